@@ -45,6 +45,13 @@ impl Envelope {
         self.author.verify(&signed(context, &self.body), &self.signature)?;
         Ok(&self.body)
     }
+
+    /// Returns the body without a check of the signature. Use it only for an envelope that was
+    /// [verified](Self::verify) before.
+    #[must_use]
+    pub const fn unverified_body(&self) -> &Bytes {
+        &self.body
+    }
 }
 
 fn signed(context: &str, body: &[u8]) -> Vec<u8> {

@@ -500,9 +500,9 @@ impl Dht {
         Ok(stored)
     }
 
-    /// Remembers a record for the actor's next incarnation.
+    /// Remembers a record that the actor has verified, for the actor's next incarnation.
     fn remember(&self, record: record::SignedRecordEnvelope) {
-        let verified = record.verify(self.since_epoch(), None, &self.0.rules);
+        let verified = record.revalidate(self.since_epoch(), None, &self.0.rules);
         let Ok(verified) = verified else { return };
         let (now, sequence) = (self.since_epoch(), verified.record().sequence);
         let mut records = self.0.records.lock();

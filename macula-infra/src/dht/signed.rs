@@ -219,8 +219,23 @@ impl<T: SignableContent> Signed<T> {
         key: Option<KademliaId>,
         rules: &RecordPolicy,
     ) -> Result<Verified<T>, ContentRejected> {
-        let body =
-            self.envelope.verify(T::CONTEXT).map_err(|_signature| ContentRejected::Forged)?;
+        self.envelope.verify(T::CONTEXT).map_err(|_signature| ContentRejected::Forged)?;
+        self.revalidate(since_epoch, key, rules)
+    }
+
+    /// Checks a statement whose signature this node has verified before, such as a stored one. The time
+    /// and the rules may have changed since, but a signature stays valid, and takes most of the time.
+    ///
+    /// # Errors
+    ///
+    /// As [`verify`](Self::verify), except [`ContentRejected::Forged`].
+    pub(super) fn revalidate(
+        &self,
+        since_epoch: Duration,
+        key: Option<KademliaId>,
+        rules: &RecordPolicy,
+    ) -> Result<Verified<T>, ContentRejected> {
+        let body = self.envelope.unverified_body();
         let content = T::decode(self.author(), body, &rules.limits)?;
         let (realm, space, name) = content.place();
         if realm != rules.realm {

@@ -144,7 +144,8 @@ impl Kademlia {
         let mut tally = QuorumTally::default();
         let since_epoch = self.read_clocks(now).since_epoch;
         let own = self.records.get(now, key);
-        if let Some(Ok(record)) = own.map(|own| own.verify(since_epoch, Some(*key), &self.rules)) {
+        let own = own.map(|own| own.revalidate(since_epoch, Some(*key), &self.rules));
+        if let Some(Ok(record)) = own {
             tally.has(self.own.node(), record);
         }
         tally
@@ -154,7 +155,7 @@ impl Kademlia {
         let since_epoch = self.read_clocks(now).since_epoch;
         let mut found = FoundProviders::default();
         for own in self.providers.find(now, key, CONTACTS_MAX) {
-            if let Ok(own) = own.verify(since_epoch, Some(*key), &self.rules) {
+            if let Ok(own) = own.revalidate(since_epoch, Some(*key), &self.rules) {
                 found.add(own);
             }
         }

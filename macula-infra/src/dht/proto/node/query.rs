@@ -79,7 +79,12 @@ impl DhtQueryKind {
         let DhtOperationOutcome::Answered(result) = outcome else { return Err(None) };
         match (self, result) {
             (Self::Value(tally, _), OpResult::Value { record, contacts }) => {
-                match record.verify(since_epoch, Some(key), rules) {
+                // Nodes return the same record. One verification is enough.
+                let verified = match tally.verified(&record) {
+                    Some(known) => Ok(known.clone()),
+                    None => record.verify(since_epoch, Some(key), rules),
+                };
+                match verified {
                     Ok(record) => tally.has(node, record),
                     // The node goes by other rules. Its record does not count, but its contacts do.
                     Err(refusal) if refusal.is_of_rules() => {

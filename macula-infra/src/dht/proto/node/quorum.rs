@@ -8,7 +8,7 @@ use macula_core::identity::NodeId;
 use super::api::{GetProvidersOk, GetRecordOk};
 use crate::dht::proto::peer::KeyedContact;
 use crate::dht::provider::{SignedProviderEnvelope, VerifiedProviderEntry};
-use crate::dht::record::VerifiedRecordEntry;
+use crate::dht::record::{SignedRecordEnvelope, VerifiedRecordEntry};
 
 /// Maximum number of different records considered for one key. Further ones are not counted.
 const RECORDS_MAX: usize = 16;
@@ -40,6 +40,11 @@ impl QuorumTally {
     /// Returns true if the result may be older than the record of other nodes.
     pub(super) const fn may_be_outdated(&self) -> bool {
         self.takes_first
+    }
+
+    /// Returns the record that was verified from the same signed bytes, if there is one.
+    pub(super) fn verified(&self, signed: &SignedRecordEnvelope) -> Option<&VerifiedRecordEntry> {
+        self.records.iter().map(|(known, _)| &**known).find(|known| known.signed() == signed)
     }
 
     /// Adds a node that has this record.

@@ -255,6 +255,12 @@ impl StoreServer {
             self.0.session_rates.lock().ask(timer::now(), caller.node()).map_err(too_often)?;
         }
         permissions::check_command(member, caller, &once.command).await?;
+        // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
+        // longer than the client's attempt, and retries would add to the load that delays the commits.
+        let stored = member.state().stored_result(&once);
+        if let Some(result) = stored {
+            return Ok(KvResponse::Applied(result));
+        }
         if matches!(once.command, Command::Grant { .. }) {
             self.0.leases.check_share(caller.node())?;
         }

@@ -24,6 +24,14 @@ fn len_of(key: &Bytes, item: Option<&KeyValue>) -> u64 {
 }
 
 impl State {
+    /// Returns the result of a command that was applied before, if it is still stored.
+    pub(in crate::kv) fn stored_result(&self, once: &KvSessionRequest) -> Option<Bytes> {
+        match self.sessions.look(once) {
+            DuplicateCheck::Answered(result) => Some(result),
+            DuplicateCheck::Fresh | DuplicateCheck::Forgotten => None,
+        }
+    }
+
     /// Applies the command of an entry, which `node` has sent. A command that was applied before has the
     /// same result.
     pub(super) fn command(

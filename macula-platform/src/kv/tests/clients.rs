@@ -343,3 +343,16 @@ async fn leader_lease_ends_in_time_with_fast_or_slow_clock() {
         assert!(ended <= Duration::from_millis(505), "{rate}: {ended:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn write_succeeds_once_if_each_commit_takes_longer_than_an_attempt() {
+    let mut world = World::of(3, base()).await;
+    for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+        world.group.wires.slow_pair(one, other, Duration::from_millis(80), 1 << 30);
+    }
+    world.config.attempt_ms = 50;
+    let revision = world.client().put("a", "1").await.unwrap();
+    world.mend();
+    let item = world.client().get("a").await.unwrap().unwrap();
+    assert_eq!((item.modified, item.version), (revision, 1));
+}

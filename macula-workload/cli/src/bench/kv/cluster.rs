@@ -15,8 +15,8 @@ use super::disk::ScratchDir;
 /// Number of voters.
 const VOTERS: usize = 3;
 
-/// Maximum time to wait for an expected state, even on the slowest machine.
-const WITHIN: Duration = Duration::from_secs(60);
+/// Maximum time to wait for a response or for an expected state, even on the slowest machine.
+pub(super) const WITHIN: Duration = Duration::from_secs(60);
 
 /// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(20);

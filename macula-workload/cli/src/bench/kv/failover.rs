@@ -1,15 +1,10 @@
 //! From a leader's end to the next acknowledged write.
 
-use std::time::Duration;
-
 use anyhow::ensure;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::kv::Kv;
 
-use super::cluster::KvTestbed;
-
-/// Maximum time of a write, retries included, before the run is aborted.
-const WITHIN: Duration = Duration::from_secs(60);
+use super::cluster::{KvTestbed, WITHIN};
 
 /// Kills `count` leaders one after another, each when all voters are healthy. Returns the times
 /// until the next acknowledged write, in milliseconds.

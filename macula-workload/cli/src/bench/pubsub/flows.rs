@@ -18,8 +18,8 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 /// declare a starved node dead, and its messages never arrive.
 const READ_WITHIN: Duration = Duration::from_secs(60);
 
-/// Resolution of timers, and so the shortest pause of a publisher.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// Shortest pause of a publisher at a steady rate.
+const PAUSE_MIN: Duration = Duration::from_micros(50);
 
 /// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -116,14 +116,12 @@ impl Feed {
             anyhow::Ok((subscription, took))
         });
         let (pubsub, topic) = (self.pubsub.clone(), self.topic.clone());
-        let publisher = tokio::spawn(async move {
+        let publish = async move {
             let pause = Duration::from_secs_f64(1.0 / rate);
             let mut due = TokioClock.now();
             for _ in 0..count {
-                // A loop that waits actively would take one of the cores from the nodes. So the messages of
-                // a millisecond follow one another.
                 if TokioClock.now() + PAUSE_MIN <= due {
-                    tokio::time::sleep(PAUSE_MIN).await;
+                    std::thread::sleep(PAUSE_MIN);
                 }
                 due += pause;
                 let now = u64::try_from((TokioClock.now() - begin).as_nanos()).unwrap_or(u64::MAX);
@@ -133,8 +131,11 @@ impl Feed {
                 let _published = pubsub.publish(&topic, payload, PublishOptions::default()).await?;
             }
             anyhow::Ok(())
-        });
-        publisher.await??;
+        };
+        // The publisher sleeps in a thread of its own. Timers of the runtime count milliseconds, and would cause
+        // bursts of thousands of messages. A loop that waits actively would take a core from the nodes.
+        let runtime = tokio::runtime::Handle::current();
+        tokio::task::spawn_blocking(move || runtime.block_on(publish)).await??;
         let (subscription, took) = reader.await??;
         self.subscriptions.push(subscription);
         Ok(took)

@@ -37,6 +37,7 @@ pub mod bootstrap;
 #[cfg(test)]
 pub(crate) mod bug;
 pub mod checksummed;
+mod compaction;
 mod config;
 mod election;
 mod error;

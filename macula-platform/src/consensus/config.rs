@@ -55,7 +55,8 @@ macula_core::settings! {
         pub election_band_ms: u64 = 100, 10..=10_000, millis "election_band";
         /// Time limit of a pre-vote.
         pub ask_within_ms: u64 = 200, 10..=10_000, millis "ask_within";
-        /// Number of log entries after which a voter takes a snapshot.
+        /// Number of log entries after which a voter takes a snapshot. After a snapshot of more than 1 MiB, the log
+        /// also has to grow by that size first.
         pub snapshot_entries: u64 = 10_000, 10..=4_294_967_295;
         /// Size of log entries in KiB after which a voter takes a snapshot, if that is sooner.
         pub snapshot_kib: u64 = 65_536, 64..=4_294_967_295;

@@ -12,7 +12,8 @@ macula_core::settings! {
     pub struct Config {
         /// Timeouts of elections, and interval of a leader's heartbeats.
         pub elections: election_timer::Config = election_timer::Config::default();
-        /// Number of log entries after which a snapshot is made.
+        /// Number of log entries after which a snapshot is made. A large one is made
+        /// once the log has grown by its size.
         pub snapshot_entries: u64 = 10_000;
         /// Size of log entries in bytes after which a snapshot is made, if that is sooner.
         pub snapshot_len: u64 = 64 << 20;
@@ -58,7 +59,8 @@ pub(super) fn openraft_config(config: &Config) -> openraft::Config {
         election_timeout_min: vote_timeout + 1,
         election_timeout_max: vote_timeout + 2,
         enable_elect: false,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
+        // The module `compaction` requests the snapshots.
+        snapshot_policy: SnapshotPolicy::Never,
         max_payload_entries: APPEND_ENTRIES,
         max_in_snapshot_log_to_keep: config.kept_entries,
         replication_lag_threshold: config.snapshot_entries.saturating_mul(2),

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 
 use super::admission::RaftSenderFilter;
 use super::checksummed::Damage;
+use super::compaction;
 use super::config::{Config, openraft_config};
 use super::election::election_driver::{self, ElectionDriver};
 use super::election::election_timer::ElectionTimer;
@@ -137,9 +138,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             restored.clone(),
         );
         let mut tasks = JoinSet::new();
-        let snapshots =
-            snapshots_by_len(raft.clone(), log.clone(), machine.applied(), config.snapshot_len);
-        tasks.spawn(snapshots);
+        let (snapshots, applied) = (machine.snapshots().clone(), machine.applied());
+        tasks.spawn(compaction::run(raft.clone(), log.clone(), snapshots, applied, config));
         tasks.spawn(report_metrics(raft.clone(), log.clone()));
         tasks.spawn(election_driver::drive(
             Arc::clone(&driver),
@@ -487,25 +487,6 @@ impl<R: ReplicatedState> ConsensusNode<R> {
                 return format!("{why}; another voter should lead");
             }
             tokio::time::sleep(self.network.lease).await;
-        }
-    }
-}
-
-/// Makes a snapshot whenever `len_max` bytes were appended since the last one.
-async fn snapshots_by_len(
-    raft: Raft<Types>,
-    log: LogStore,
-    mut applied: watch::Receiver<u64>,
-    len_max: u64,
-) {
-    let mut made_at = 0;
-    while applied.changed().await.is_ok() {
-        let appended = log.appended_len();
-        if appended - made_at >= len_max {
-            made_at = appended;
-            if raft.trigger().snapshot().await.is_err() {
-                return;
-            }
         }
     }
 }

@@ -55,6 +55,8 @@ struct Shared {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SnapshotDurability {
     last: Option<LogId>,
+    /// Size of the snapshot, in bytes.
+    len: u64,
     /// No further snapshot is made.
     has_failed: bool,
 }
@@ -73,6 +75,8 @@ struct State {
 pub struct SnapshotReader {
     used: SnapshotInUse,
     chunks: u64,
+    /// Size of all chunks, in bytes.
+    len: u64,
 }
 
 /// Number of a snapshot that is not removed as long as this value exists.
@@ -164,7 +168,7 @@ impl Snapshots {
         };
         let next = current.as_ref().map_or(0, |header| header.number + 1);
         let last = current.as_ref().and_then(|header| header.meta.last_log_id);
-        let kept = watch::Sender::new(SnapshotDurability { last, has_failed: false });
+        let kept = watch::Sender::new(SnapshotDurability { last, len: 0, has_failed: false });
         let state = Mutex::new(State { current, next, users: BTreeMap::new() });
         let snapshots = Self(Arc::new(Shared { store, state, kept }));
         match snapshots.sweep() {
@@ -173,9 +177,9 @@ impl Snapshots {
             swept => swept?,
         }
         if let Some((_, reader)) = snapshots.current() {
-            for at in 0..reader.chunks {
-                drop(reader.chunk(at)?);
-            }
+            let lens = (0..reader.chunks).map(|at| Ok(reader.chunk(at)?.len() as u64));
+            let len = lens.sum::<Result<u64, StoreError>>()?;
+            snapshots.0.kept.send_modify(|kept| kept.len = len);
         }
         Ok(snapshots)
     }
@@ -190,7 +194,7 @@ impl Snapshots {
     pub fn current(&self) -> Option<(SnapshotMeta, SnapshotReader)> {
         let header = self.0.state.lock().current.clone()?;
         let used = SnapshotInUse::new(self, header.number);
-        Some((header.meta, SnapshotReader { used, chunks: header.chunks }))
+        Some((header.meta, SnapshotReader { used, chunks: header.chunks, len: self.kept_len() }))
     }
 
     /// Copies a snapshot to this file, unless it is in this file.
@@ -214,7 +218,7 @@ impl Snapshots {
             state.next - 1
         };
         let used = SnapshotInUse::new(self, number);
-        SnapshotWriter { used, chunks: 0, waiting: Vec::new(), waiting_len: 0 }
+        SnapshotWriter { used, chunks: 0, len: 0, waiting: Vec::new(), waiting_len: 0 }
     }
 
     /// Removes the snapshots that are neither current nor in use.
@@ -241,6 +245,11 @@ impl Snapshots {
     /// Returns the last entry that the current snapshot covers.
     pub(super) fn kept(&self) -> Option<LogId> {
         self.0.kept.borrow().last
+    }
+
+    /// Returns the size of the current snapshot, in bytes.
+    pub(super) fn kept_len(&self) -> u64 {
+        self.0.kept.borrow().len
     }
 
     /// Reports that a new snapshot will not become the current one, so that no caller waits for it
@@ -270,6 +279,7 @@ impl Snapshots {
 pub struct SnapshotWriter {
     used: SnapshotInUse,
     chunks: u64,
+    len: u64,
     waiting: Vec<Bytes>,
     waiting_len: usize,
 }
@@ -287,6 +297,7 @@ impl SnapshotWriter {
     ///
     /// [`StoreError`].
     pub fn add(&mut self, chunk: Bytes) -> Result<(), StoreError> {
+        self.len += chunk.len() as u64;
         self.waiting_len += chunk.len();
         self.waiting.push(chunk);
         if self.waiting_len >= TOGETHER_LEN { self.flush() } else { Ok(()) }
@@ -319,7 +330,7 @@ impl SnapshotWriter {
     /// [`StoreError`].
     pub fn end(mut self) -> Result<SnapshotReader, StoreError> {
         self.flush()?;
-        Ok(SnapshotReader { used: self.used, chunks: self.chunks })
+        Ok(SnapshotReader { used: self.used, chunks: self.chunks, len: self.len })
     }
 }
 
@@ -346,7 +357,10 @@ impl SnapshotReader {
             };
             snapshots.0.store.write(|write| Facts::put(write, CURRENT, &header))?;
             state.current = Some(header);
-            snapshots.0.kept.send_modify(|kept| kept.last = meta.last_log_id);
+            snapshots
+                .0
+                .kept
+                .send_modify(|kept| (kept.last, kept.len) = (meta.last_log_id, self.len));
         }
         snapshots.sweep()
     }

@@ -58,7 +58,7 @@ macula_core::settings! {
         /// Number of log entries after which a voter takes a snapshot. After a snapshot of more than 1 MiB, the log
         /// also has to grow by that size first.
         pub snapshot_entries: u64 = 10_000, 10..=4_294_967_295;
-        /// Size of log entries in KiB after which a voter takes a snapshot, if that is sooner.
+        /// Size of log entries in KiB after which a voter takes a snapshot in any case.
         pub snapshot_kib: u64 = 65_536, 64..=4_294_967_295;
         /// Number of log entries that are retained after a snapshot, for voters that are slightly behind.
         pub kept_entries: u64 = 1_000, 0..=4_294_967_295;

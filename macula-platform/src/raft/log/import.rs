@@ -2,6 +2,9 @@
 //!
 //! The earlier file counts until it is removed. If the import is interrupted, the next start repeats it. A file that
 //! marks the import distinguishes its results from a log that was in use, which is never removed.
+//!
+//! A stub then takes the name of the earlier file. Release 0.1.0 cannot open the stub, and does not start. Without
+//! any file of this name, that release would found an empty cluster.
 
 use macula_core::wire::decode;
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition};
@@ -18,6 +21,11 @@ pub(in crate::raft) const FILE: &str = "log.redb";
 
 /// Name of the file that exists while a log is imported.
 const MARK: &str = "raft-import";
+
+/// Text of the stub, and its length in bytes. Release 0.1.0 would overwrite a much shorter file.
+const STUB: &[u8] =
+    b"The log is in the files raft-*.log. This file stops release 0.1.0, which cannot read them.\n";
+const STUB_LEN: usize = 8 << 10;
 
 /// Entries by index.
 pub(in crate::raft) const ENTRIES: TableDefinition<'_, u64, &[u8]> =
@@ -74,12 +82,30 @@ pub(super) fn run(medium: &dyn FileStorage, beside: &[String]) -> Result<(), Sto
     medium.rename(FILE, None).map_err(io)
 }
 
-/// Removes the mark of an import that is complete.
-pub(super) fn end(medium: &dyn FileStorage) -> Result<(), StoreError> {
-    if medium.has(MARK).map_err(io)? {
-        medium.rename(MARK, None).map_err(io)?;
+/// Writes the stub after an import that is complete, and removes the mark.
+pub(super) fn end(medium: &dyn FileStorage) -> std::io::Result<()> {
+    if !medium.has(MARK)? {
+        return Ok(());
     }
-    Ok(())
+    // An interrupted rename may leave both names.
+    if medium.has(FILE)? {
+        return medium.rename(MARK, None);
+    }
+    // The mark becomes the stub, so an incomplete stub is never taken for a log.
+    let (mark, mut stub) = (medium.file(MARK)?, STUB.to_vec());
+    stub.resize(STUB_LEN, b'\n');
+    mark.set_len(STUB_LEN as u64)?;
+    mark.write(0, &stub)?;
+    mark.sync_data()?;
+    drop(mark);
+    medium.rename(MARK, Some(FILE))
+}
+
+/// Returns true if the existing file with the name of an earlier log is the stub.
+pub(super) fn is_stub(medium: &dyn FileStorage) -> bool {
+    let mut start = [0; STUB.len()];
+    let is_read = medium.file(FILE).and_then(|file| file.read(0, &mut start)).is_ok();
+    is_read && start == STUB
 }
 
 fn facts(read: &ReadTransaction) -> Result<Option<LogFacts>, StoreError> {
@@ -91,6 +117,7 @@ fn facts(read: &ReadTransaction) -> Result<Option<LogFacts>, StoreError> {
         vote: facts.get(VOTE)?,
         committed: facts.get::<Option<_>>(COMMITTED)?.flatten(),
         purged: facts.get(PURGED)?,
+        last: None,
     }))
 }
 

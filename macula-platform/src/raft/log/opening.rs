@@ -19,7 +19,9 @@ use crate::raft::types::{MemberId, Vote};
 /// If the storage cannot be read.
 pub(in crate::raft) fn names(medium: &dyn FileStorage) -> std::io::Result<Vec<String>> {
     let mut names = medium.names()?;
-    names.retain(|name| name == import::FILE || segment::number(name).is_some());
+    names.retain(|name| {
+        segment::number(name).is_some() || (name == import::FILE && !import::is_stub(medium))
+    });
     Ok(names)
 }
 
@@ -39,7 +41,8 @@ impl LogReplay {
             LogRecord::Begin(facts, _) if self.facts.is_none() => {
                 self.facts = Some(LogFacts::clone(facts));
                 self.tail = Tail::empty(facts);
-                self.whole_from = facts.purged.map_or(0, |purged| purged.index + 1);
+                // The entries so far were in earlier files, so later records have to purge them.
+                self.whole_from = self.tail.last.map_or(0, |last| last.index + 1);
             }
             LogRecord::Append(entries) => {
                 let first = entries.first().map(|entry| entry.log_id.index);
@@ -83,7 +86,7 @@ pub(super) fn open(
         import::run(medium, &found)?;
         found = names(medium).map_err(io)?;
     }
-    import::end(medium)?;
+    import::end(medium).map_err(io)?;
     let mut numbers: Vec<u64> = found.iter().filter_map(|name| segment::number(name)).collect();
     numbers.sort_unstable();
     if numbers.is_empty() {

@@ -6,6 +6,8 @@ use crate::raft::pace::entries_len;
 use crate::raft::types::{LogId, MemberId, RaftEntry, Vote};
 
 /// Change of a log. Repeating the latest ones does no harm.
+///
+/// Files have the names of the variants, and their fields by position. So another format needs new variants.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum LogRecord {
     /// First record of each file: the state of the log, and the length of the file in bytes.
@@ -34,6 +36,8 @@ pub(super) struct LogFacts {
     pub(super) committed: Option<LogId>,
     /// Last entry that was removed because a snapshot covers it.
     pub(super) purged: Option<LogId>,
+    /// Last entry that was appended and not truncated. By this the loss of the oldest file is noticed.
+    pub(super) last: Option<LogId>,
 }
 
 impl LogRecord {
@@ -57,7 +61,11 @@ impl LogFacts {
             LogRecord::Vote(vote) => self.vote = Some(*vote),
             LogRecord::Group(group) => self.group = Some(*group),
             LogRecord::Committed(committed) => self.committed = *committed,
-            LogRecord::Append(_) | LogRecord::Truncate(..) | LogRecord::End => {}
+            LogRecord::Append(entries) => {
+                self.last = entries.last().map(|entry| entry.log_id).or(self.last);
+            }
+            LogRecord::Truncate(_, before) => self.last = *before,
+            LogRecord::End => {}
         }
     }
 }

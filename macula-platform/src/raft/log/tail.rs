@@ -34,11 +34,13 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Creates the state of a log without entries.
+    /// Creates the state of a log at the beginning of a file.
     pub(super) fn empty(facts: &LogFacts) -> Self {
-        let LogFacts { group, vote, committed, purged, .. } = *facts;
-        let flushed = purged.map_or(0, |purged| purged.index + 1);
-        Self { group, vote, committed, purged, last: purged, flushed, ..Self::default() }
+        let LogFacts { group, vote, committed, purged, last, .. } = *facts;
+        let last = last.filter(|last| purged.is_none_or(|purged| purged.index < last.index));
+        let last = last.or(purged);
+        let flushed = last.map_or(0, |last| last.index + 1);
+        Self { group, vote, committed, purged, last, flushed, ..Self::default() }
     }
 
     /// Applies a record that is on disk.

@@ -4,7 +4,7 @@ use openraft::RaftSnapshotBuilder as _;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
 
 use super::faulty::Faulty;
-use super::{LOG, Sum, all, entry, open, vote};
+use super::{LOG, Sum, all, entry, log_id, open, vote};
 use crate::raft::checksummed;
 use crate::raft::machine::StateMachineStore;
 use crate::raft::media::{FileStorage as _, set_aside};
@@ -103,6 +103,41 @@ async fn shortened_or_missing_log_file_is_damage() {
         disk.rename("elsewhere", Some(name)).unwrap();
     }
     assert_eq!(all(&mut open(&disk).unwrap()).await.len(), 400);
+}
+
+#[tokio::test]
+async fn missing_oldest_log_file_is_damage_if_no_entry_follows() {
+    let (disk, ..) = written().await;
+    let mut log = open(&disk).unwrap();
+    for term in 4.. {
+        log.save_vote(&vote(term)).await.unwrap();
+        if disk.has("raft-0000000002.log").unwrap() {
+            break;
+        }
+    }
+    drop(log);
+    disk.reboot();
+    disk.rename(LOG, None).unwrap();
+    let damaged = open(&disk).map(drop).expect_err("a log was opened without its entries");
+    assert!(damaged.is_damage(), "{damaged}");
+}
+
+#[tokio::test]
+async fn log_format_is_stable() {
+    let disk = Faulty::new(1);
+    let mut log = open(&disk).unwrap();
+    log.set_group(log.member()).await.unwrap();
+    for index in 0..3 {
+        log.blocking_append([entry(3, index)]).await.unwrap();
+        log.flushed().await.unwrap();
+    }
+    log.truncate(log_id(3, 2)).await.unwrap();
+    log.purge(log_id(3, 0)).await.unwrap();
+    log.flushed().await.unwrap();
+    log.save_committed(Some(log_id(3, 1))).await.unwrap();
+    log.save_vote(&vote(4)).await.unwrap();
+    // Files of this format exist. Another digest needs a migration.
+    insta::assert_snapshot!(blake3::hash(&disk.bytes(LOG)));
 }
 
 #[tokio::test]

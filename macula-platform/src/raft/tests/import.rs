@@ -41,7 +41,7 @@ async fn check(disk: &Faulty) {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote(3)));
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(2, 150)));
     assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(log_id(1, 3)));
-    assert!(!disk.has(FILE).unwrap(), "the earlier file is still there");
+    assert!(disk.bytes(FILE).starts_with(b"The log is in"), "the earlier file is no stub");
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn damaged_log_of_earlier_release_is_rejected_and_kept() {
     }
 }
 
-/// For instance after a downgrade, which founds another cluster, and a second upgrade.
+/// For instance after a backup of the earlier release was copied over the folder.
 #[tokio::test]
 async fn log_in_use_is_kept_beside_log_of_earlier_release() {
     let disk = Faulty::new(1);
@@ -116,6 +116,7 @@ async fn log_in_use_is_kept_beside_log_of_earlier_release() {
     check(&disk).await;
     disk.close_all();
     let files = names(&disk).unwrap();
+    disk.rename(FILE, None).unwrap();
     write_earlier_log(&disk);
     for _ in 0..2 {
         disk.close_all();
@@ -124,5 +125,5 @@ async fn log_in_use_is_kept_beside_log_of_earlier_release() {
         assert_eq!(names(&disk).unwrap().len(), files.len() + 1, "a log was removed");
     }
     disk.rename(FILE, None).unwrap();
-    check(&disk).await;
+    assert_eq!(all(&mut open(&disk).unwrap()).await.len(), ENTRY_INDEXES.count());
 }

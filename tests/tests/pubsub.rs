@@ -249,5 +249,5 @@ fn injected_uncounted_drop_is_detected() {
 
 #[test]
 fn injected_duplicate_delivery_over_relays_is_detected() {
-    finds("nothing_comes_twice", (PubSubDefect::ResendsWhatMayBeThere, 13), &RELAYED);
+    finds("nothing_comes_twice", (PubSubDefect::ResendsWhatMayBeThere, 18), &RELAYED);
 }

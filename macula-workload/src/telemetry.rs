@@ -11,6 +11,7 @@ mod events;
 #[cfg(feature = "log")]
 mod log;
 mod log_level;
+mod members;
 mod process;
 mod recorder;
 mod runtime;
@@ -21,5 +22,6 @@ pub(crate) use events::{EventLog, Numbered};
 pub use log::{LogGuard, LogSetupError, log_layer, start_log};
 pub(crate) use log_level::set_log_level;
 pub use log_level::{name_log, on_log_level};
+pub use members::log_members;
 pub use recorder::{AlreadyInstalled, declared, install, set_recording};
 pub(crate) use recorder::{render, upkeep};

@@ -88,6 +88,7 @@ impl SingletonController {
                 return;
             }
         };
+        tracing::info!(election = %name, %token, "this node was elected");
         let _guard = StopChildOnDrop { reign: handle.clone(), shutdown: *shutdown };
         // The child has to begin its stop at that time: the shutdown bound, and a margin for a kill
         // to take effect.
@@ -108,6 +109,7 @@ impl SingletonController {
             }
         }
         self.stop().await;
+        tracing::info!(election = %name, %token, "this node no longer leads the election");
         // Whatever is left of the child holds a clone of its own.
         drop(leadership);
     }

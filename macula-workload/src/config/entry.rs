@@ -291,7 +291,11 @@ impl ConfigEntry<'_> {
         match self.string(expected)? {
             "none" => Ok(None),
             "" => Err(self.wrong(expected)),
-            text => Ok(Some(self.text.folder().unwrap_or_else(|| Path::new("")).join(text))),
+            text => {
+                let path = self.text.folder().unwrap_or_else(|| Path::new("")).join(text);
+                // Messages show the path without `/./`.
+                Ok(Some(path.components().collect()))
+            }
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::supervision::ExitReason;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinSet;
 
 use super::{Builder, Error, Node, RunError, RunningNode, StopError};
 use crate::config::{self, Config};
@@ -167,7 +168,8 @@ impl Node {
 
     /// Runs the node until SIGINT or SIGTERM, and then stops it without errors for callers: the node
     /// [drains](Self::drain) for at most `node.drain`, or a second after SIGINT. SIGHUP
-    /// [reloads](Self::reload) identity and access rules.
+    /// [reloads](Self::reload) identity and access rules. Meanwhile the node logs the members that join and
+    /// leave.
     ///
     /// The future also completes when another task stops the node.
     ///
@@ -190,6 +192,10 @@ impl Node {
 
     async fn run_and_stop(&self) -> Result<(), RunError> {
         let (mut stop, mut hangup) = (StopSignals::new()?, signal(SignalKind::hangup())?);
+        tracing::info!(node = %self.id(), listening = ?self.mesh().listening(), "node started");
+        // The task ends when the set is dropped.
+        let mut tasks = JoinSet::new();
+        tasks.spawn(telemetry::log_members(self.mesh().membership().clone()));
         let signal = loop {
             tokio::select! {
                 signal = stop.next() => break signal,

@@ -240,7 +240,9 @@ impl LogBatch {
         let (mut rest, mut records) = (self.body.as_slice(), Vec::new());
         while !rest.is_empty() {
             let record = decode_next(&mut rest);
-            records.push(record.map_err(|error| invalid("a record", &error))?);
+            // The checksum is right, so these are the bytes that were written.
+            let what = "a record, which another version of Macula may have written,";
+            records.push(record.map_err(|error| invalid(what, &error))?);
         }
         Ok(records)
     }

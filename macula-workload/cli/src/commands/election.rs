@@ -83,7 +83,9 @@ pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
                 let columns = ["election", "node", "token", "asked_to_resign"];
                 let elections = count(len(found, "elections"), "election has", "elections have");
                 let rows = table(&columns, list(found, "elections"));
-                report(&format!("{elections} a leader"), "", &rows)
+                let hint = "  an elected task that fails gives up its election: `macula events --failures` shows why";
+                let is_empty = list(found, "elections").is_empty();
+                report(&format!("{elections} a leader"), if is_empty { hint } else { "" }, &rows)
             })?;
             let last = list(&found, "elections").last().and_then(|last| last.get("election"));
             let has_more = found.get("has_more").and_then(Value::as_bool) == Some(true);

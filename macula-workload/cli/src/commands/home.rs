@@ -29,7 +29,7 @@ fn folder(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
 ///
 /// If none is: no node was run without a configuration.
 pub(super) fn configuration() -> Result<PathBuf, CommandFailure> {
-    let none = "there is no default node: name a node with --config FILE, or start the default one with `macula run`";
+    let none = "there is no default node: name a node with --config DIR, or start the default one with `macula run`";
     let path = folder(|name| std::env::var_os(name)).map(|folder| folder.join(CONFIGURATION));
     path.filter(|path| path.exists()).context(none).map_err(CommandFailure::Usage)
 }

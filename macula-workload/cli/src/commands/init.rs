@@ -166,7 +166,11 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
         );
         say(&escape::line(&hint));
     }
-    let hint = format!("start the node with: macula run {}", args.directory.display());
+    let folder = args.directory.display();
+    let mut hint = format!("start the node with: macula run {folder}");
+    if Path::new("Cargo.toml").exists() {
+        hint.push_str(&format!(", or with a program of `macula new`: cargo run -- {folder}"));
+    }
     say(&escape::line(&hint));
     Ok(())
 }

@@ -20,8 +20,8 @@ pub(super) enum RpcCommand {
         /// Name of the procedure, such as `node.ping`.
         #[arg(value_name = "PROCEDURE")]
         procedure: String,
-        /// Argument of the call, as JSON.
-        #[arg(value_name = "JSON")]
+        /// Argument of the call, as JSON. A procedure that takes `()` needs none.
+        #[arg(value_name = "JSON", default_value = "null")]
         question: String,
         /// Time limit of the call: at most 50s.
         #[arg(long, value_name = "DURATION", default_value = "5s",

@@ -1,7 +1,6 @@
 //! `macula run`: a node until a signal.
 
 mod alone;
-mod members;
 mod service;
 
 use std::time::Duration;
@@ -117,7 +116,7 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
             "the node has no listen address and no relay: only nodes that this node connects to can call its services"
         );
     }
-    let members = tokio::spawn(members::tell(node.mesh().membership().clone()));
+    let members = tokio::spawn(telemetry::log_members(node.mesh().membership().clone()));
     let alone = tokio::spawn(alone::warn(node.mesh().clone(), has_seeds));
     let events = node.events();
     let told = tokio::task::spawn_blocking(move || if json { tell(events) } else { Ok(()) });

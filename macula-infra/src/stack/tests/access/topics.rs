@@ -203,7 +203,13 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
         }
     };
     tokio::time::timeout(WITHIN, waiting).await.expect("it is put down");
-    for _ in 0..20 {
+    // Each flush waits for a heartbeat of the tree, so it covers several messages.
+    for _ in 0..4 {
+        for _ in 0..4 {
+            let promised = PublishOptions::at_least_once();
+            let told = pubsub.publish(&feed, Bytes::from("for two"), promised).await;
+            assert_eq!(told, Ok(PublishOutcome::Accepted { subscribers: 2 }));
+        }
         let report = publish("for two").await;
         assert_eq!(report.dropped(), 0, "{report:?}");
     }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use macula_workload::NodeId;
-use macula_workload::membership::{Event, Membership};
+use macula_core::identity::NodeId;
+use macula_infra::membership::{Event, Membership};
 use tokio::sync::broadcast::error::RecvError;
 
 /// Nodes that the log has reported as members.
@@ -31,7 +31,10 @@ impl ReportedNodes {
 }
 
 /// Logs the members that join and leave while the node runs, including those that joined earlier.
-pub(super) async fn tell(membership: Membership) {
+///
+/// [`Node::run_until_signal`](crate::Node::run_until_signal) does this. A program that waits in another way can spawn
+/// this future.
+pub async fn log_members(membership: Membership) {
     let mut told = ReportedNodes::default();
     // The subscription starts before the first read, so that no change is missed.
     let mut events = membership.events();
@@ -78,7 +81,7 @@ fn named(node: &NodeId, names: &BTreeMap<NodeId, Arc<str>>) -> String {
 #[cfg(test)]
 mod tests {
     use macula_core::identity::Keypair;
-    use macula_workload::membership::DepartureKind;
+    use macula_infra::membership::DepartureKind;
 
     use super::*;
 

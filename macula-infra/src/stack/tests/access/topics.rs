@@ -170,13 +170,14 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
         }
     };
     tokio::time::timeout(WITHIN, known).await.expect("two are known");
-    let publish = async |payload: &'static str| {
-        let promised = PublishOptions::at_least_once();
-        let told = pubsub.publish(&feed, Bytes::from(payload), promised).await;
-        assert_eq!(told, Ok(PublishOutcome::Accepted { subscribers: 2 }));
+    let publish = async |payload: &'static str, count| {
+        for _ in 0..count {
+            let told = pubsub.publish(&feed, payload, PublishOptions::at_least_once()).await;
+            assert_eq!(told, Ok(PublishOutcome::Accepted { subscribers: 2 }));
+        }
         tokio::time::timeout(WITHIN, pubsub.flush(&feed)).await.expect("it arrives")
     };
-    publish("it grows").await;
+    publish("it grows", 1).await;
     // The thief has learned the id of the broadcast, and makes its own node believe that it is a
     // tree member.
     let id = *pubsub.trees().first().expect("it is a broadcast");
@@ -205,12 +206,7 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     tokio::time::timeout(WITHIN, waiting).await.expect("it is put down");
     // Each flush waits for a heartbeat of the tree, so it covers several messages.
     for _ in 0..4 {
-        for _ in 0..4 {
-            let promised = PublishOptions::at_least_once();
-            let told = pubsub.publish(&feed, Bytes::from("for two"), promised).await;
-            assert_eq!(told, Ok(PublishOutcome::Accepted { subscribers: 2 }));
-        }
-        let report = publish("for two").await;
+        let report = publish("for two", 5).await;
         assert_eq!(report.dropped(), 0, "{report:?}");
     }
     while let Some(event) = stolen.try_next() {

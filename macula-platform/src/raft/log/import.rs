@@ -22,7 +22,8 @@ pub(in crate::raft) const FILE: &str = "log.redb";
 /// Name of the file that exists while a log is imported.
 const MARK: &str = "raft-import";
 
-/// Text of the stub, and its length in bytes. Release 0.1.0 would overwrite a much shorter file.
+/// Text at the end of the stub, and the length of the stub in bytes. Release 0.1.0 overwrites the beginning of the
+/// stub before it fails, and would replace a much shorter file.
 const STUB: &[u8] =
     b"The log is in the files raft-*.log. This file stops release 0.1.0, which cannot read them.\n";
 const STUB_LEN: usize = 8 << 10;
@@ -92,8 +93,8 @@ pub(super) fn end(medium: &dyn FileStorage) -> std::io::Result<()> {
         return medium.rename(MARK, None);
     }
     // The mark becomes the stub, so an incomplete stub is never taken for a log.
-    let (mark, mut stub) = (medium.file(MARK)?, STUB.to_vec());
-    stub.resize(STUB_LEN, b'\n');
+    let (mark, mut stub) = (medium.file(MARK)?, vec![b'\n'; STUB_LEN - STUB.len()]);
+    stub.extend_from_slice(STUB);
     mark.set_len(STUB_LEN as u64)?;
     mark.write(0, &stub)?;
     mark.sync_data()?;
@@ -103,9 +104,11 @@ pub(super) fn end(medium: &dyn FileStorage) -> std::io::Result<()> {
 
 /// Returns true if the existing file with the name of an earlier log is the stub.
 pub(super) fn is_stub(medium: &dyn FileStorage) -> bool {
-    let mut start = [0; STUB.len()];
-    let is_read = medium.file(FILE).and_then(|file| file.read(0, &mut start)).is_ok();
-    is_read && start == STUB
+    let (at, mut end) = ((STUB_LEN - STUB.len()) as u64, [0; STUB.len()]);
+    medium.file(FILE).is_ok_and(|file| {
+        let has_len = file.len().is_ok_and(|len| len == STUB_LEN as u64);
+        has_len && file.read(at, &mut end).is_ok() && end == STUB
+    })
 }
 
 fn facts(read: &ReadTransaction) -> Result<Option<LogFacts>, StoreError> {

@@ -41,7 +41,7 @@ async fn check(disk: &Faulty) {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote(3)));
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(2, 150)));
     assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(log_id(1, 3)));
-    assert!(disk.bytes(FILE).starts_with(b"The log is in"), "the earlier file is no stub");
+    assert!(disk.bytes(FILE).ends_with(b"cannot read them.\n"), "the earlier file is no stub");
 }
 
 #[tokio::test]
@@ -106,6 +106,19 @@ async fn damaged_log_of_earlier_release_is_rejected_and_kept() {
         assert!(disk.has(FILE).unwrap(), "the earlier file was removed");
         disk.close_all();
     }
+}
+
+#[tokio::test]
+async fn converted_log_opens_after_earlier_release_has_failed_on_its_stub() {
+    let disk = Faulty::new(1);
+    write_earlier_log(&disk);
+    check(&disk).await;
+    disk.close_all();
+    // That release first writes the copy of the header.
+    let mut stub = disk.bytes(FILE);
+    stub[..4_096].fill(1);
+    disk.put(FILE, &stub);
+    check(&disk).await;
 }
 
 /// For instance after a backup of the earlier release was copied over the folder.

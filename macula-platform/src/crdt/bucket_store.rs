@@ -66,6 +66,8 @@ struct Shared {
     outputs: Arc<ReplicaOutputs>,
     /// True once the node has discovered its mesh.
     knows_mesh: AtomicBool,
+    /// Held while replicas get the state of the mesh, so that an earlier state cannot arrive last.
+    mesh_update: Mutex<()>,
     /// Start number with which buckets are opened.
     start: AtomicU64,
     /// Buckets that are open from the start: the configured ones, and those on disk.
@@ -152,6 +154,7 @@ impl BucketStore {
             opening: Mutex::default(),
             outputs: Arc::default(),
             knows_mesh: AtomicBool::new(false),
+            mesh_update: Mutex::default(),
             start: AtomicU64::new(origin.new_life),
             initial,
             left: Mutex::default(),
@@ -263,6 +266,7 @@ impl BucketStore {
         buckets.insert(Arc::clone(name), Arc::clone(&bucket));
         drop(buckets);
         self.0.left.lock().remove(name);
+        let _in_order = self.0.mesh_update.lock();
         bucket.tell(Event::Near(self.0.outputs.reachable()));
         bucket.tell(Event::KnowsMesh(self.knows_mesh()));
         bucket
@@ -343,6 +347,7 @@ impl BucketStore {
         let nodes: BTreeMap<u64, NodeId> =
             nodes.iter().map(|node| (number_of(*node), *node)).collect();
         let numbers: BTreeSet<u64> = nodes.keys().copied().collect();
+        let _in_order = self.0.mesh_update.lock();
         self.0.outputs.set_reachable(nodes);
         self.tell_all(|| Event::Near(numbers.clone()));
     }
@@ -355,6 +360,7 @@ impl BucketStore {
     /// Sets whether the node has discovered its mesh. The [reachable nodes](Self::set_reachable) are
     /// set before.
     pub(super) fn set_knows_mesh(&self, knows: bool) {
+        let _in_order = self.0.mesh_update.lock();
         self.0.knows_mesh.store(knows, Ordering::Release);
         self.tell_all(|| Event::KnowsMesh(knows));
     }

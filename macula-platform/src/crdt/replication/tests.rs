@@ -9,6 +9,7 @@ mod leaving;
 mod levels;
 mod liars;
 mod many;
+mod overtaken;
 mod restored;
 mod returning;
 mod storms;

@@ -128,8 +128,10 @@ pub(crate) struct QueuedMessage {
 pub(crate) enum UnsentMessage {
     /// Message of the publisher's end.
     Publisher,
-    /// Message of the subscriber's end.
+    /// Welcome or report of the subscriber's end.
     Subscriber,
+    /// Interest update or replay request of the subscriber's end.
+    Interest,
     /// Message about retained values.
     Retained,
     /// Message that is not repeated.
@@ -142,10 +144,8 @@ impl UnsentMessage {
             SessionMessage::Hello { .. }
             | SessionMessage::Ask { .. }
             | SessionMessage::Batch(_) => Self::Publisher,
-            SessionMessage::Welcome { .. }
-            | SessionMessage::Interest(_)
-            | SessionMessage::Replay(_)
-            | SessionMessage::Report { .. } => Self::Subscriber,
+            SessionMessage::Welcome { .. } | SessionMessage::Report { .. } => Self::Subscriber,
+            SessionMessage::Interest(_) | SessionMessage::Replay(_) => Self::Interest,
             SessionMessage::Retained(_) => Self::Retained,
             _ => Self::Other,
         }

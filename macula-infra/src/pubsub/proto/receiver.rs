@@ -137,6 +137,14 @@ impl ReceiverSession {
         }
     }
 
+    /// Queues an empty interest update, unless an update waits. Its version shows the publisher
+    /// whether earlier ones are missing.
+    pub(crate) fn queue_version(&mut self) {
+        if !self.queue.iter().any(|(message, _)| matches!(message, SessionMessage::Interest(_))) {
+            self.queue_interests(Vec::new(), Vec::new());
+        }
+    }
+
     /// Returns `true` if more messages wait.
     pub(crate) fn has_more(&self) -> bool {
         !self.queue.is_empty() || !self.changes.is_empty()

@@ -80,7 +80,7 @@ pub(crate) struct SenderSession {
     forbidden: BTreeSet<Pattern>,
     /// Subscriptions that have requested a replay in this session.
     replayed: BTreeSet<SubId>,
-    /// Replays that wait for capacity.
+    /// Replays that wait for capacity, or for the interests in their prefix.
     replays: VecDeque<ReplayRequest>,
     /// Number of hellos without a response.
     attempts: u32,
@@ -333,18 +333,32 @@ impl SenderSession {
     }
 
     /// Queues the replay request of a subscription. Repeated requests are ignored.
-    pub(crate) fn replay(&mut self, request: ReplayRequest) {
+    ///
+    /// Returns `true` if the interests in its prefix must be requested again. The subscriber's end
+    /// sends the interest before the request, so an unknown interest may be lost.
+    pub(crate) fn queue_replay(&mut self, request: ReplayRequest) -> bool {
         let is_free = self.replayed.len() < REPLAYS_MAX && self.replays.len() < REPLAYS_WAITING_MAX;
-        if is_free && self.replayed.insert(request.sub) {
-            self.replays.push_back(request);
+        if !is_free || !self.replayed.insert(request.sub) {
+            return false;
         }
+        let interest = InterestKey { pattern: request.pattern.clone(), group: None };
+        let next = self.interests.range(&interest..).next();
+        let is_known = next.is_some_and(|(known, _)| known.pattern == interest.pattern);
+        self.replays.push_back(request);
+        let answered = self.asked.get_mut(interest.pattern.prefix());
+        !is_known && answered.is_some_and(std::mem::take)
     }
 
     /// Takes the next replay request, if all flows have capacity. So at most one replay exceeds the
     /// limit of queued messages.
+    ///
+    /// A request also waits for the interests in its prefix. Otherwise the subscription would miss
+    /// the messages between the replay and the arrival of its interest.
     pub(crate) fn next_replay(&mut self) -> Option<ReplayRequest> {
         let is_free = FlowId::all().all(|flow| self.has_capacity(flow));
-        if is_free { self.replays.pop_front() } else { None }
+        self.replays.pop_front_if(|request| {
+            is_free && self.asked.get(request.pattern.prefix()).is_none_or(|answered| *answered)
+        })
     }
 
     /// Returns at most `max` patterns of the node's interests.

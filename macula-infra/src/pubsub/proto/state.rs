@@ -172,6 +172,12 @@ impl PubSubState {
         (parked + senders + self.unassigned.count() + self.out.len(), receivers)
     }
 
+    /// Returns the session in which a node publishes to this one.
+    #[cfg(test)]
+    pub(super) fn session_from(&self, publisher: NodeId) -> Option<SessionId> {
+        self.receivers.get(&publisher).map(|receiver| receiver.session)
+    }
+
     #[cfg(test)]
     pub(super) const fn broadcasts(&self) -> &Broadcasts {
         &self.broadcasts

@@ -6,6 +6,7 @@
 //! capacity, it waits and is delivered to none yet. An at-most-once message skips subscribers
 //! without capacity, which are notified of the gap once they have some.
 
+mod held;
 mod latest;
 mod run;
 mod spec;
@@ -26,6 +27,7 @@ use super::message::{
 };
 use super::trie::Trie;
 
+use held::HeldMessages;
 use latest::Latest;
 pub(crate) use spec::{
     HandOff, LocalRecipients, MessageOrigin, Replayed, SubscriberCapacity, SubscriptionSpec,
@@ -65,6 +67,8 @@ struct LocalSubscription {
     refusals: BTreeMap<NodeId, bool>,
     /// Collected retained values, if the subscription wants only the latest of each topic.
     latest: Option<Box<Latest>>,
+    /// Messages of broadcasts that wait for the end of a replay.
+    held: HeldMessages,
 }
 
 /// All subscriptions with the same pattern and group.
@@ -204,6 +208,7 @@ impl Subscribers {
             gaps,
             refusals: BTreeMap::new(),
             latest: spec.replay.is_latest().then(Box::default),
+            held: HeldMessages::default(),
             spec,
         };
         let is_short = sub.is_short;
@@ -317,6 +322,7 @@ impl Subscribers {
             self.changed_gaps.insert(id);
         }
         sub.emit_pending(&mut self.events);
+        self.release_held(id);
         self.update_short(id);
         true
     }
@@ -393,11 +399,7 @@ impl Subscribers {
     /// Returns `true` if a subscription gets new messages of the publisher, and not only replayed
     /// ones.
     fn is_live(&self, sub: &LocalSubscription, origin: MessageOrigin) -> bool {
-        !self.replaying.contains(&sub.id)
-            || sub.spec.replayed.get(&origin.publisher).is_some_and(|replayed| {
-                replayed.incarnation == origin.incarnation.node
-                    && replayed.flows & origin.flow.bit() != 0
-            })
+        !self.replaying.contains(&sub.id) || sub.spec.replay_end(origin).is_some()
     }
 
     /// Delivers a message to all its recipients, or to none if it has to wait for one of them.
@@ -522,6 +524,7 @@ impl Subscribers {
         replayed.flows |= origin.flow.bit();
         let (publisher, replayed) = (origin.publisher, *replayed);
         self.replays.push_back(Output::Replayed { to: id, publisher, replayed });
+        self.release_held(id);
     }
 }
 

@@ -7,5 +7,6 @@ mod faults;
 mod found;
 mod groups;
 mod large;
+mod lost_interests;
 mod retained;
 mod world;

@@ -189,7 +189,7 @@ impl BroadcastReceiver {
                 }
                 PendingDelivery::Message(message, until) => {
                     let sequence = message.sequence;
-                    match subscribers.deliver(origin, message, &recipients) {
+                    match subscribers.deliver_broadcast(origin, message, &recipients) {
                         HandOff::Ended(failure) => {
                             self.pass(1, sequence, DeliveryFailure::outcome(failure));
                         }

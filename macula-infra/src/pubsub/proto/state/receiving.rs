@@ -111,21 +111,27 @@ impl PubSubState {
             self.receivers.insert(from, ReceiverSession::new(session, incarnation));
             self.blocked.remove(&from);
         }
+        // Replay requests may be lost with a connection.
+        self.repeat_replays(from);
         let Some(receiver) = self.receivers.get_mut(&from) else { return };
         receiver.resend_report();
-        // Replay requests may be lost with a connection.
-        for sub in receiver.replaying.clone() {
-            let request = self.subscribers.pending_replay(sub, from, receiver.incarnation);
-            if let Some(request) = request {
-                receiver.repeat_replay(request);
-            }
-        }
         let (version, received) = (receiver.version, receiver.received());
         let incarnation = self.identity.incarnation;
         let window = Window::new(&self.identity.config);
         let welcome = SessionMessage::Welcome { incarnation, window, version, received };
         self.send(from, session, welcome);
         self.notify_publisher(now, from);
+    }
+
+    /// Queues the replay requests again that a publisher has not completed.
+    fn repeat_replays(&mut self, node: NodeId) {
+        let Some(receiver) = self.receivers.get_mut(&node) else { return };
+        for sub in receiver.replaying.clone() {
+            let request = self.subscribers.pending_replay(sub, node, receiver.incarnation);
+            if let Some(request) = request {
+                receiver.repeat_replay(request);
+            }
+        }
     }
 
     pub(super) fn drop_receiver(&mut self, node: NodeId) {
@@ -205,11 +211,23 @@ impl PubSubState {
         }
     }
 
-    /// Repeats a report that could not be sent. Missing interests are detected by their version.
+    /// Repeats a report that could not be sent.
     pub(super) fn repeat_report(&mut self, now: Instant, to: NodeId, session: SessionId) {
         let receiver = self.receivers.get_mut(&to);
         if let Some(receiver) = receiver.filter(|receiver| receiver.session == session) {
             receiver.resend_report();
+            self.report_within(now, to, REPORT_AGAIN);
+        }
+    }
+
+    /// Handles an interest update or a replay request that could not be sent.
+    ///
+    /// The next hello would show the loss too, but a publisher sends none while it gets reports.
+    pub(super) fn repeat_interests(&mut self, now: Instant, to: NodeId, session: SessionId) {
+        let receiver = self.receivers.get_mut(&to);
+        if let Some(receiver) = receiver.filter(|receiver| receiver.session == session) {
+            receiver.queue_version();
+            self.repeat_replays(to);
             self.report_within(now, to, REPORT_AGAIN);
         }
     }

@@ -152,12 +152,7 @@ impl PubSubState {
                 self.welcomed(now, from, (incarnation, window), (version, &received));
             }
             SessionMessage::Interest(update) => self.update_interests(now, from, update),
-            SessionMessage::Replay(request) => {
-                if let Some(sender) = self.senders.get_mut(&from) {
-                    sender.replay(request);
-                }
-                self.replay(now, from);
-            }
+            SessionMessage::Replay(request) => self.replay_requested(now, from, request),
             SessionMessage::Report { incarnation, flows } => {
                 self.reported(now, from, incarnation, &flows);
             }
@@ -323,6 +318,17 @@ impl PubSubState {
             self.update_interest(now, node, &interest, (before, after));
         }
         self.check_searches(now);
+        self.replay(now, node);
+    }
+
+    /// Queues a replay request, and requests the interests again if that of the subscription is
+    /// missing.
+    fn replay_requested(&mut self, now: Instant, node: NodeId, request: ReplayRequest) {
+        let Some(sender) = self.senders.get_mut(&node) else { return };
+        if sender.queue_replay(request) {
+            self.ask_soon(now, node);
+        }
+        self.replay(now, node);
     }
 
     /// Sends requested earlier messages to a node, as far as its queues have capacity.
@@ -397,6 +403,7 @@ impl PubSubState {
             // Replicas compare their values when they are connected again.
             UnsentMessage::Retained => self.replicas.remove(to),
             UnsentMessage::Subscriber => self.repeat_report(now, to, session),
+            UnsentMessage::Interest => self.repeat_interests(now, to, session),
             UnsentMessage::Publisher => {
                 let sender = self.senders.get_mut(&to);
                 let sender = sender.filter(|sender| {

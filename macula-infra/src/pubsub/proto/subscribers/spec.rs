@@ -75,6 +75,14 @@ impl SubscriptionSpec {
         let pattern = self.interest.pattern.clone();
         ReplayRequest::new(id, pattern, self.replay, self.free.messages)
     }
+
+    /// Returns the last replayed sequence number of a flow, or 0, once its replay is complete.
+    pub(super) fn replay_end(&self, origin: MessageOrigin) -> Option<u64> {
+        let replayed = self.replayed.get(&origin.publisher)?;
+        let is_complete = replayed.incarnation == origin.incarnation.node
+            && replayed.flows & origin.flow.bit() != 0;
+        replayed.last.get(origin.flow.index()).copied().filter(|_| is_complete)
+    }
 }
 
 /// Progress of the replay from one publisher's node.

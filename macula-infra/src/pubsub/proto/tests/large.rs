@@ -1,7 +1,5 @@
 //! Broadcasts whose parts are slow, late, full, or gone for a while.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use macula_core::sim::{Address, Faults};
 
@@ -258,12 +256,13 @@ fn message_in_replay_and_broadcast_is_delivered_once() {
             }
             audience.world.run(ms(30));
         }
+        audience.world.sim.heal();
+        // Only the probe of an idle session, after 15 seconds, shows that all its frames were lost.
         audience.world.run(ms(20_000));
         for (address, id) in late {
             let seen = audience.world.seen(address, id);
-            let numbers: BTreeSet<u64> = seen.iter().map(|message| message.sequence).collect();
-            assert_eq!(numbers.len(), seen.len(), "{address:?}");
-            assert!(numbers.contains(&1) && numbers.contains(&60), "{numbers:?}");
+            let numbers: Vec<u64> = seen.iter().map(|message| message.sequence).collect();
+            assert_eq!(numbers, (1..=60).collect::<Vec<_>>(), "seed {seed}, {address:?}");
             duplicates += audience.world.records.borrow()[&address].subs[&id].duplicates.len();
         }
     }

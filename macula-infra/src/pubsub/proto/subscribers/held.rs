@@ -1,0 +1,196 @@
+//! Messages of a broadcast that arrive before the end of a replay.
+//!
+//! A subscription gets new messages of a publisher only after its replay. Direct messages follow the
+//! replay in the same flow. Messages of a broadcast take other routes, and can overtake it. So the
+//! subscription holds them until the replay is complete.
+
+use std::collections::VecDeque;
+
+use super::super::super::message::GapReason;
+use super::super::ids::SubId;
+use super::super::message::{DeliveryFailure, MissingMessages, RoutedMessage};
+use super::{HandOff, LocalRecipients, MessageOrigin, Subscribers};
+
+/// Held messages of one subscription, in the order of their arrival.
+#[derive(Debug, Default)]
+pub(super) struct HeldMessages {
+    messages: VecDeque<(MessageOrigin, RoutedMessage)>,
+    /// Length of the payloads, in bytes.
+    len: usize,
+}
+
+impl HeldMessages {
+    fn push(&mut self, origin: MessageOrigin, message: RoutedMessage) {
+        self.len += message.payload.len();
+        self.messages.push_back((origin, message));
+    }
+
+    fn pop(&mut self) -> Option<(MessageOrigin, RoutedMessage)> {
+        self.messages.pop_front().inspect(|(_, message)| self.len -= message.payload.len())
+    }
+}
+
+impl Subscribers {
+    /// Delivers a message of a broadcast, and holds it for the subscriptions that wait for a replay.
+    pub(crate) fn deliver_broadcast(
+        &mut self,
+        origin: MessageOrigin,
+        message: RoutedMessage,
+        recipients: &LocalRecipients,
+    ) -> HandOff {
+        let waits = |id: &SubId| self.subs.get(id).is_some_and(|sub| !self.is_live(sub, origin));
+        let waiting: Vec<SubId> = recipients.plain.iter().copied().filter(waits).collect();
+        if waiting.is_empty() {
+            return self.deliver(origin, message, recipients);
+        }
+        match self.deliver(origin, message.clone(), recipients) {
+            HandOff::Ended(failure) => {
+                waiting.into_iter().for_each(|id| self.hold(id, origin, message.clone()));
+                HandOff::Ended(failure.filter(|failure| *failure != DeliveryFailure::Unsubscribed))
+            }
+            waiting @ HandOff::Waiting(_) => waiting,
+        }
+    }
+
+    /// Holds a message. Beyond the capacity of the subscription, the oldest ones become a gap.
+    fn hold(&mut self, id: SubId, origin: MessageOrigin, message: RoutedMessage) {
+        let Some(sub) = self.subs.get_mut(&id) else { return };
+        let capacity = sub.spec.capacity;
+        while (sub.held.messages.len() >= capacity.messages || sub.held.len >= capacity.bytes)
+            && let Some((origin, oldest)) = sub.held.pop()
+        {
+            let why = GapReason::SlowSubscriber;
+            sub.miss(origin.publisher, &MissingMessages::one(&oldest.topic, oldest.sequence, why));
+            self.changed_gaps.insert(id);
+        }
+        sub.held.push(origin, message);
+        sub.emit_pending(&mut self.events);
+        self.update_short(id);
+    }
+
+    /// Delivers the held messages that follow a complete replay, as far as there is capacity.
+    ///
+    /// The others of that replay stay only while the subscription has no capacity. So no later
+    /// message can overtake them.
+    pub(super) fn release_held(&mut self, id: SubId) {
+        let count = self.subs.get(&id).map_or(0, |sub| sub.held.messages.len());
+        for _ in 0..count {
+            let Some(sub) = self.subs.get_mut(&id) else { return };
+            let Some((origin, message)) = sub.held.pop() else { return };
+            match sub.spec.replay_end(origin) {
+                Some(last) if message.sequence <= last => {}
+                Some(_) if sub.spec.free.is_free() => {
+                    // The publisher has already counted the message as delivered.
+                    let _missed = self.deliver_one(origin, message, id);
+                }
+                _ => sub.held.push(origin, message),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use bytes::Bytes;
+    use macula_core::identity::Keypair;
+
+    use super::super::super::api::Output;
+    use super::super::super::event_run::EventRun;
+    use super::super::super::ids::{FlowId, PublisherIncarnation};
+    use super::super::super::message::{DeliveryTarget, InterestKey};
+    use super::super::{SubscriberCapacity, SubscriptionSpec};
+    use super::*;
+    use crate::pubsub::message::{Event, Priority, Qos, Replay};
+
+    const ID: SubId = SubId(1);
+
+    /// Subscription that waits for a replay, with capacity for four messages.
+    struct Replaying {
+        subscribers: Subscribers,
+        origin: MessageOrigin,
+    }
+
+    impl Replaying {
+        fn new() -> Self {
+            let capacity = SubscriberCapacity { messages: 4, bytes: 1_000 };
+            let spec = SubscriptionSpec {
+                interest: InterestKey { pattern: "feed".parse().unwrap(), group: None },
+                qos: Qos::AtLeastOnce,
+                replay: Replay { last: Some(100), ..Replay::default() },
+                capacity,
+                free: capacity,
+                replayed: BTreeMap::new(),
+                gaps: Vec::new(),
+            };
+            let mut subscribers = Subscribers::default();
+            subscribers.add(ID, spec);
+            let origin = MessageOrigin {
+                publisher: Keypair::from_seed([1; 32]).node_id(),
+                incarnation: PublisherIncarnation::default(),
+                flow: FlowId::of(Priority::Normal, Qos::AtLeastOnce),
+            };
+            Self { subscribers, origin }
+        }
+
+        fn receive(&mut self, sequence: u64, is_replayed: bool) -> HandOff {
+            let message = RoutedMessage {
+                topic: "feed".parse().unwrap(),
+                sequence,
+                payload: Bytes::new(),
+                more: <_>::default(),
+                target: if is_replayed { DeliveryTarget::one(ID) } else { DeliveryTarget::PLAIN },
+                version: None,
+                trace: None,
+                is_forbidden: false,
+            };
+            let recipients = self.subscribers.recipients(&message.topic);
+            match is_replayed {
+                true => self.subscribers.deliver(self.origin, message, &recipients),
+                false => self.subscribers.deliver_broadcast(self.origin, message, &recipients),
+            }
+        }
+
+        /// Reads the queued events, as sequence numbers. `Err` has the first number of a gap.
+        fn read(&mut self) -> Vec<Result<u64, u64>> {
+            let outputs = std::iter::from_fn(|| self.subscribers.poll_output());
+            let runs = outputs.flat_map(|output| match output {
+                Output::Deliver { events, .. } => events,
+                _ => Vec::new(),
+            });
+            let number = |event| match event {
+                Event::Message(message) => Ok(message.sequence),
+                Event::Gap(gap) => Err(gap.from),
+                other => panic!("{other:?}"),
+            };
+            let read: Vec<_> = runs.flat_map(EventRun::into_events).map(number).collect();
+            self.subscribers.consumed(ID, SubscriberCapacity { messages: read.len(), bytes: 0 });
+            read
+        }
+    }
+
+    #[test]
+    fn held_messages_follow_replay_in_order_as_capacity_becomes_free() {
+        let mut sub = Replaying::new();
+        for (sequence, is_replayed) in
+            [3, 4, 5, 6].map(|n| (n, false)).into_iter().chain([1, 2, 3].map(|n| (n, true)))
+        {
+            assert_eq!(sub.receive(sequence, is_replayed), HandOff::Ended(None));
+        }
+        sub.subscribers.end_replay(sub.origin, ID);
+        assert!(matches!(sub.receive(7, false), HandOff::Waiting(_)));
+        assert_eq!(sub.read(), [1, 2, 3, 4].map(Ok));
+        assert_eq!(sub.receive(7, false), HandOff::Ended(None));
+        assert_eq!(sub.read(), [5, 6, 7].map(Ok));
+    }
+
+    #[test]
+    fn held_messages_beyond_capacity_become_gap() {
+        let mut sub = Replaying::new();
+        (1..=5).for_each(|sequence| drop(sub.receive(sequence, false)));
+        assert_eq!(sub.read(), [Err(1)]);
+        sub.subscribers.end_replay(sub.origin, ID);
+        assert_eq!(sub.read(), [2, 3, 4, 5].map(Ok));
+    }
+}

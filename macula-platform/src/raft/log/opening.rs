@@ -40,7 +40,7 @@ impl LogReplay {
             // Later files repeat what earlier ones have.
             LogRecord::Begin(facts, _) if self.facts.is_none() => {
                 self.facts = Some(LogFacts::clone(facts));
-                self.tail = Tail::empty(facts);
+                self.tail = Tail::from_facts(facts);
                 // The entries so far were in earlier files, so later records have to purge them.
                 self.whole_from = self.tail.last.map_or(0, |last| last.index + 1);
             }

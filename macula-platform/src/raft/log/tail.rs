@@ -35,7 +35,7 @@ pub(super) struct Tail {
 
 impl Tail {
     /// Creates the state of a log at the beginning of a file.
-    pub(super) fn empty(facts: &LogFacts) -> Self {
+    pub(super) fn from_facts(facts: &LogFacts) -> Self {
         let LogFacts { group, vote, committed, purged, last, .. } = *facts;
         let last = last.filter(|last| purged.is_none_or(|purged| purged.index < last.index));
         let last = last.or(purged);

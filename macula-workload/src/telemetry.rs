@@ -8,6 +8,7 @@
 //! recorder of its own keeps that one.
 
 mod events;
+mod histograms;
 #[cfg(feature = "log")]
 mod log;
 mod log_level;

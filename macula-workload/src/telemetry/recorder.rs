@@ -1,37 +1,26 @@
 //! The recorder of this process, and its metrics in the text format of Prometheus.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use macula_core::metrics::{Metric, MetricKind};
 use macula_core::supervision::TreeNode;
 use macula_infra::mesh::Mesh;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
-use metrics_exporter_prometheus::{
-    BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
-};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
+use super::histograms::BucketedHistograms;
 use super::{process, runtime, supervision};
 
-/// Bounds of the buckets of durations, in seconds.
-const SECONDS: &[f64] = &[
-    0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
-    5.0, 10.0, 30.0, 60.0,
-];
-
-/// Bounds of the buckets of sizes, in bytes.
-const BYTES: &[f64] =
-    &[64.0, 256.0, 1_024.0, 4_096.0, 16_384.0, 65_536.0, 262_144.0, 1_048_576.0, 4_194_304.0];
-
-/// Bounds of the buckets of counts.
-const COUNTS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0];
-
-/// Interval at which values of histograms are moved into their buckets.
+/// Interval at which values of histograms without buckets are moved into their summaries.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 
 /// The metrics of this process.
 static INSTALLED: OnceLock<PrometheusHandle> = OnceLock::new();
+
+/// The histograms with buckets of this process. The exporter has all other metrics.
+static HISTOGRAMS: LazyLock<BucketedHistograms> = LazyLock::new(BucketedHistograms::new);
 
 /// True while metrics are recorded.
 static IS_RECORDING: AtomicBool = AtomicBool::new(true);
@@ -55,6 +44,7 @@ impl Recorder for Switched {
     }
 
     fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        HISTOGRAMS.describe(&name, help.clone());
         self.0.describe_histogram(name, unit, help);
     }
 
@@ -74,7 +64,9 @@ impl Recorder for Switched {
 
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
         match IS_RECORDING.load(Ordering::Relaxed) {
-            true => self.0.register_histogram(key, metadata),
+            true => {
+                HISTOGRAMS.register(key).unwrap_or_else(|| self.0.register_histogram(key, metadata))
+            }
             false => Histogram::noop(),
         }
     }
@@ -95,20 +87,12 @@ pub fn install() -> Result<(), AlreadyInstalled> {
     if INSTALLED.get().is_some() {
         return Ok(());
     }
-    let recorder = builder().map_err(|_never| AlreadyInstalled)?.build_recorder();
-    let handle = recorder.handle();
+    let recorder = Switched(PrometheusBuilder::new().build_recorder());
+    let handle = recorder.0.handle();
     declared().chain(process::METRICS).for_each(|metric| describe(&recorder, metric));
-    metrics::set_global_recorder(Switched(recorder)).map_err(|_other| AlreadyInstalled)?;
+    metrics::set_global_recorder(recorder).map_err(|_other| AlreadyInstalled)?;
     drop(INSTALLED.set(handle));
     Ok(())
-}
-
-fn builder() -> Result<PrometheusBuilder, BuildError> {
-    let of = |suffix: &str| Matcher::Suffix(suffix.to_owned());
-    PrometheusBuilder::new()
-        .set_buckets_for_metric(of("_seconds"), SECONDS)?
-        .set_buckets_for_metric(of("_bytes"), BYTES)?
-        .set_buckets_for_metric(of("_writes"), COUNTS)
 }
 
 /// Returns the declarations of all metrics of a node, but for those of the process itself.
@@ -137,10 +121,12 @@ pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Op
         supervision::record(tree, is_ready);
     }
     macula_infra::metrics::record(mesh);
-    Some(handle.render())
+    let mut text = handle.render();
+    HISTOGRAMS.render(&mut text);
+    Some(text)
 }
 
-/// Limits the memory of histograms. Runs until the future is dropped.
+/// Limits the memory of histograms without buckets. Runs until the future is dropped.
 pub(crate) async fn upkeep() {
     while let Some(handle) = INSTALLED.get() {
         tokio::time::sleep(UPKEEP_EVERY).await;

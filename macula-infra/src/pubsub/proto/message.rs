@@ -263,6 +263,15 @@ pub(crate) struct InterestKey {
     pub(crate) group: Option<Arc<str>>,
 }
 
+impl InterestKey {
+    /// Returns the interest that covers all patterns with a prefix. A prefix of maximum length leaves no
+    /// space for one.
+    pub(crate) fn covering(prefix: &str) -> Option<Self> {
+        let all = if prefix.is_empty() { "**".to_owned() } else { format!("{prefix}.**") };
+        all.parse().ok().map(|pattern| Self { pattern, group: None })
+    }
+}
+
 /// Changed interest of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct InterestEntry {
@@ -281,6 +290,9 @@ pub(crate) struct InterestUpdate {
     #[serde(rename = "anew")]
     pub(crate) replaced: Vec<Arc<str>>,
     pub(crate) entries: Vec<InterestEntry>,
+    /// Set if the next update continues this one. Release 546fc10 neither sets nor reads it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_more: bool,
     /// Patterns without permission, which the receiver has removed from the interests.
     #[serde(skip)]
     pub(crate) forbidden: Vec<Pattern>,

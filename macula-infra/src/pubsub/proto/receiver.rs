@@ -45,6 +45,8 @@ pub(crate) struct ReceiverSession {
     answering: BTreeSet<Arc<str>>,
     /// Subscriptions that have requested a replay.
     pub(crate) replaying: BTreeSet<SubId>,
+    /// Set if an interest update or a replay request was not sent, until it is repeated.
+    pub(crate) has_unsent: bool,
 }
 
 impl ReceiverSession {
@@ -59,6 +61,7 @@ impl ReceiverSession {
             queue: VecDeque::new(),
             answering: BTreeSet::new(),
             replaying: BTreeSet::new(),
+            has_unsent: false,
         }
     }
 
@@ -155,15 +158,15 @@ impl ReceiverSession {
         self.queue.push_back((SessionMessage::Replay(request), Vec::new()));
     }
 
-    /// Repeats a replay request, unless it is still queued.
-    pub(crate) fn repeat_replay(&mut self, request: ReplayRequest) {
-        let is_same = |message: &SessionMessage| match message {
-            SessionMessage::Replay(queued) => queued.sub == request.sub,
-            _ => false,
-        };
-        if !self.queue.iter().any(|(message, _)| is_same(message)) {
-            self.queue_replay(request);
+    /// Returns the subscriptions whose replay request has left the queue.
+    pub(crate) fn sent_replays(&self) -> BTreeSet<SubId> {
+        let mut sent = self.replaying.clone();
+        for (message, _) in &self.queue {
+            if let SessionMessage::Replay(queued) = message {
+                sent.remove(&queued.sub);
+            }
         }
+        sent
     }
 
     /// Queues messages with interests, in portions.
@@ -189,6 +192,7 @@ impl ReceiverSession {
                 version: self.version,
                 replaced: std::mem::take(&mut replaced),
                 entries: portion,
+                has_more: entries.len() > 0,
                 forbidden: Vec::new(),
             });
             if entries.len() == 0 {

@@ -29,8 +29,8 @@ const INTERESTS_MAX: usize = 65_536;
 /// Maximum number of replays in one session.
 const REPLAYS_MAX: usize = 65_536;
 
-/// Maximum number of replays that wait for capacity. Further ones are dropped, and requested again
-/// after the next hello.
+/// Maximum number of replays that wait for capacity. Further ones are dropped. A hello then makes
+/// the other end repeat them.
 const REPLAYS_WAITING_MAX: usize = 1_024;
 
 /// Initial delay before a hello is repeated.
@@ -59,6 +59,14 @@ pub(crate) enum SessionState {
     Refused,
 }
 
+/// List of all interests in some prefixes, of which further portions are expected.
+#[derive(Debug)]
+struct InterestReplacement {
+    prefixes: Vec<Arc<str>>,
+    /// Earlier interests in the prefixes that no portion has listed yet.
+    unlisted: BTreeSet<InterestKey>,
+}
+
 /// The publisher's end.
 #[derive(Debug)]
 pub(crate) struct SenderSession {
@@ -74,6 +82,7 @@ pub(crate) struct SenderSession {
     /// Version of the interests.
     version: u64,
     interests: BTreeMap<InterestKey, InterestState>,
+    replacement: Option<InterestReplacement>,
     /// Number of interests without capacity.
     paused: usize,
     /// Patterns that the node may not subscribe to, of which it is notified.
@@ -82,6 +91,8 @@ pub(crate) struct SenderSession {
     replayed: BTreeSet<SubId>,
     /// Replays that wait for capacity, or for the interests in their prefix.
     replays: VecDeque<ReplayRequest>,
+    /// Set if a replay request was dropped because too many waited.
+    has_dropped_replays: bool,
     /// Number of hellos without a response.
     attempts: u32,
     /// Start of the current greeting.
@@ -100,10 +111,12 @@ impl SenderSession {
             asked: BTreeMap::new(),
             version: 0,
             interests: BTreeMap::new(),
+            replacement: None,
             paused: 0,
             forbidden: BTreeSet::new(),
             replayed: BTreeSet::new(),
             replays: VecDeque::new(),
+            has_dropped_replays: false,
             attempts: 0,
             since: now,
         }
@@ -251,7 +264,7 @@ impl SenderSession {
         update: InterestUpdate,
         mut changed: impl FnMut(&InterestKey, Option<InterestState>, Option<InterestState>),
     ) -> bool {
-        let InterestUpdate { version, replaced, entries, .. } = update;
+        let InterestUpdate { version, replaced, entries, has_more, .. } = update;
         if version <= self.version {
             return true;
         }
@@ -265,20 +278,8 @@ impl SenderSession {
             |InterestEntry { pattern, group, state }| (InterestKey { pattern, group }, state);
         let mut entries: BTreeMap<InterestKey, InterestState> =
             entries.into_iter().map(entry).collect();
-        if !replaced.is_empty() {
-            for prefix in &replaced {
-                // The node may send prefixes that were not requested, which are not recorded.
-                if let Some(answered) = self.asked.get_mut(prefix) {
-                    *answered = true;
-                }
-            }
-            let is_replaced = |interest: &&InterestKey| {
-                replaced.iter().any(|prefix| **prefix == *interest.pattern.prefix())
-            };
-            for interest in self.interests.keys().filter(is_replaced) {
-                entries.entry(interest.clone()).or_insert(InterestState::Gone);
-            }
-        }
+        let gone = self.replace_interests(replaced, &entries, has_more);
+        entries.extend(gone.into_iter().map(|interest| (interest, InterestState::Gone)));
         for (interest, state) in entries {
             let now = (state != InterestState::Gone).then_some(state);
             let before = match now {
@@ -298,6 +299,38 @@ impl SenderSession {
             }
         }
         is_next
+    }
+
+    /// Processes a portion of a list that replaces interests; the first one names the prefixes. After the
+    /// last one they count as answered, and the result has the interests that the list did not have.
+    fn replace_interests(
+        &mut self,
+        prefixes: Vec<Arc<str>>,
+        listed: &BTreeMap<InterestKey, InterestState>,
+        has_more: bool,
+    ) -> BTreeSet<InterestKey> {
+        if !prefixes.is_empty() {
+            let is_replaced = |interest: &&InterestKey| {
+                prefixes.iter().any(|prefix| **prefix == *interest.pattern.prefix())
+            };
+            let unlisted = self.interests.keys().filter(is_replaced).cloned().collect();
+            self.replacement = Some(InterestReplacement { prefixes, unlisted });
+        }
+        if let Some(replacement) = &mut self.replacement {
+            for interest in listed.keys() {
+                replacement.unlisted.remove(interest);
+            }
+        }
+        let Some(complete) = self.replacement.take_if(|_| !has_more) else {
+            return BTreeSet::new();
+        };
+        for prefix in &complete.prefixes {
+            // The node may send prefixes that were not requested, which are not recorded.
+            if let Some(answered) = self.asked.get_mut(prefix) {
+                *answered = true;
+            }
+        }
+        complete.unlisted
     }
 
     /// Records patterns that the node may not subscribe to.
@@ -337,16 +370,31 @@ impl SenderSession {
     /// Returns `true` if the interests in its prefix must be requested again. The subscriber's end
     /// sends the interest before the request, so an unknown interest may be lost.
     pub(crate) fn queue_replay(&mut self, request: ReplayRequest) -> bool {
-        let is_free = self.replayed.len() < REPLAYS_MAX && self.replays.len() < REPLAYS_WAITING_MAX;
-        if !is_free || !self.replayed.insert(request.sub) {
+        if self.replayed.len() >= REPLAYS_MAX || self.replayed.contains(&request.sub) {
             return false;
         }
-        let interest = InterestKey { pattern: request.pattern.clone(), group: None };
-        let next = self.interests.range(&interest..).next();
-        let is_known = next.is_some_and(|(known, _)| known.pattern == interest.pattern);
+        if self.replays.len() >= REPLAYS_WAITING_MAX {
+            self.has_dropped_replays = true;
+            return false;
+        }
+        let pattern = request.pattern.clone();
+        self.replayed.insert(request.sub);
         self.replays.push_back(request);
-        let answered = self.asked.get_mut(interest.pattern.prefix());
-        !is_known && answered.is_some_and(std::mem::take)
+        !self.has_interest(&pattern)
+            && self.asked.get_mut(pattern.prefix()).is_some_and(std::mem::take)
+    }
+
+    /// Returns `true` if the node has an interest with this pattern, or one that covers its prefix.
+    fn has_interest(&self, pattern: &Pattern) -> bool {
+        let first = InterestKey { pattern: pattern.clone(), group: None };
+        self.interests.range(first..).next().is_some_and(|(known, _)| known.pattern == *pattern)
+            || InterestKey::covering(pattern.prefix())
+                .is_some_and(|cover| self.interests.contains_key(&cover))
+    }
+
+    /// Returns `true` once, if replay requests were dropped and all others are served.
+    pub(crate) fn take_dropped_replays(&mut self) -> bool {
+        self.replays.is_empty() && std::mem::take(&mut self.has_dropped_replays)
     }
 
     /// Takes the next replay request, if all flows have capacity. So at most one replay exceeds the
@@ -368,7 +416,7 @@ impl SenderSession {
 
     /// Removes and returns all interests of the node.
     pub(crate) fn take_interests(&mut self) -> BTreeMap<InterestKey, InterestState> {
-        (self.version, self.paused) = (0, 0);
+        (self.version, self.paused, self.replacement) = (0, 0, None);
         std::mem::take(&mut self.interests)
     }
 
@@ -380,6 +428,7 @@ impl SenderSession {
         now: Instant,
     ) -> (Vec<QueuedDelivery>, Vec<QueuedDelivery>) {
         (self.session, self.subscriber, self.version) = (session, None, 0);
+        self.replacement = None;
         self.greet_again(now);
         self.forbidden.clear();
         self.replayed.clear();
@@ -398,5 +447,46 @@ impl SenderSession {
         }
         in_flight.iter_mut().for_each(|delivery| delivery.may_be_delivered = true);
         (in_flight, waiting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::super::message::SessionMessage;
+    use super::super::receiver::ReceiverSession;
+    use super::*;
+    use crate::pubsub::message::Replay;
+
+    #[test]
+    fn interests_in_several_portions_replace_earlier_ones_after_last_portion() {
+        let prefix: Arc<str> = "a".into();
+        let key = |number: usize| InterestKey {
+            pattern: format!("a.*.{number}").parse().unwrap(),
+            group: None,
+        };
+        let mut receiver = ReceiverSession::new(SessionId(1), PublisherIncarnation::default());
+        let mut sender = SenderSession::new(SessionId(1), TokioClock.now(), Config::default());
+        sender.ask(&prefix);
+        let mut answer = |sender: &mut SenderSession, first: usize| {
+            let entries = (first..1_000).map(|number| (key(number), InterestState::Open));
+            receiver.queue_interests(vec![Arc::clone(&prefix)], entries.collect());
+            let (portions, mut changes) = (receiver.next_messages(), Vec::new());
+            assert!(portions.len() > 1);
+            for portion in portions {
+                assert_eq!(sender.next_replay(), None, "the replay must wait for all interests");
+                let SessionMessage::Interest(update) = portion else { panic!("{portion:?}") };
+                assert!(
+                    sender.update_interests(update, |key, _, now| changes.push((key.clone(), now)))
+                );
+            }
+            changes
+        };
+        let request = ReplayRequest::new(SubId(1), key(999).pattern, Replay::default(), 1);
+        sender.queue_replay(request.clone());
+        assert_eq!(answer(&mut sender, 0).len(), 1_000);
+        assert_eq!(sender.next_replay(), Some(request));
+        assert_eq!(answer(&mut sender, 1), [(key(0), None)]);
     }
 }

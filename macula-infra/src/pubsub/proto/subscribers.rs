@@ -297,10 +297,7 @@ impl Subscribers {
         if !is_covered || interest.group.is_some() || self.uncovered.contains(prefix) {
             return interest.clone();
         }
-        let all = if prefix.is_empty() { "**".to_owned() } else { format!("{prefix}.**") };
-        // A prefix of maximum length leaves no space for a pattern that covers it.
-        all.parse()
-            .map_or_else(|_| interest.clone(), |pattern| InterestKey { pattern, group: None })
+        InterestKey::covering(prefix).unwrap_or_else(|| interest.clone())
     }
 
     /// Removes a subscription that has ended.
@@ -508,12 +505,20 @@ impl Subscribers {
     /// Records missing messages for all their subscribers outside of queue groups.
     pub(crate) fn missing(&mut self, origin: MessageOrigin, missing: &MissingMessages) {
         for id in self.recipients(&missing.topic).plain {
-            let is_live = self.subs.get(&id).is_some_and(|sub| self.is_live(sub, origin));
-            if let Some(sub) = self.subs.get_mut(&id).filter(|_| is_live) {
-                sub.miss(origin.publisher, missing);
-                self.changed_gaps.insert(id);
-                sub.emit_pending(&mut self.events);
+            if self.subs.get(&id).is_some_and(|sub| self.is_live(sub, origin)) {
+                self.record_gap(id, origin, missing);
             }
+        }
+    }
+
+    /// Records a gap of a subscription. During a replay gaps only add up, and leave it the capacity.
+    fn record_gap(&mut self, id: SubId, origin: MessageOrigin, missing: &MissingMessages) {
+        let is_live = self.subs.get(&id).is_some_and(|sub| self.is_live(sub, origin));
+        let Some(sub) = self.subs.get_mut(&id) else { return };
+        sub.miss(origin.publisher, missing);
+        self.changed_gaps.insert(id);
+        if is_live {
+            sub.emit_pending(&mut self.events);
         }
     }
 
@@ -523,6 +528,11 @@ impl Subscribers {
         let replayed = sub.replayed_by(origin);
         replayed.flows |= origin.flow.bit();
         let (publisher, replayed) = (origin.publisher, *replayed);
+        if !sub.gaps.is_empty() {
+            self.changed_gaps.insert(id);
+            sub.emit_pending(&mut self.events);
+        }
+        sub.held.is_due = true;
         self.replays.push_back(Output::Replayed { to: id, publisher, replayed });
         self.release_held(id);
     }

@@ -84,6 +84,7 @@ fn of_sessions() -> Vec<SessionMessage> {
                 entry("game.**", Some("workers"), InterestState::Paused),
                 entry("game.room7", None, InterestState::Gone),
             ],
+            has_more: false,
             forbidden: Vec::new(),
         }),
         SessionMessage::Replay(ReplayRequest {
@@ -294,7 +295,7 @@ fn decoding_rejects_messages_above_limits() {
     let group = Some("g".repeat(GROUP_LEN_MAX + 1).into());
     let entry = InterestEntry { pattern: "a".parse().unwrap(), group, state: InterestState::Open };
     let (replaced, entries, forbidden) = (Vec::new(), vec![entry], Vec::new());
-    let update = InterestUpdate { version: 1, replaced, entries, forbidden };
+    let update = InterestUpdate { version: 1, replaced, entries, has_more: false, forbidden };
     let long = refused(&SessionMessage::Interest(update));
     assert!(matches!(long, PubSubDecodeError::TooMany { .. }));
     let entries = vec![FlowEntry::ReplayEnd(SubId(1)); BATCH_ENTRIES_MAX + 1];

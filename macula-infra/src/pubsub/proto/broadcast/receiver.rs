@@ -204,7 +204,7 @@ impl BroadcastReceiver {
                 }
                 PendingDelivery::Missing(missing) => missing,
             };
-            subscribers.missing(origin, &missing);
+            subscribers.missing_in_broadcast(origin, &missing);
             let outcome = match missing.why {
                 GapReason::Expired => DeliveryOutcome::Expired,
                 GapReason::SlowSubscriber => DeliveryOutcome::Dropped(DropReason::SlowSubscriber),

@@ -126,10 +126,10 @@ impl PubSubState {
     /// Queues the replay requests again that a publisher has not completed.
     fn repeat_replays(&mut self, node: NodeId) {
         let Some(receiver) = self.receivers.get_mut(&node) else { return };
-        for sub in receiver.replaying.clone() {
+        for sub in receiver.sent_replays() {
             let request = self.subscribers.pending_replay(sub, node, receiver.incarnation);
             if let Some(request) = request {
-                receiver.repeat_replay(request);
+                receiver.queue_replay(request);
             }
         }
     }
@@ -199,6 +199,12 @@ impl PubSubState {
     /// Sends a publisher the report of received messages, and changed interests.
     pub(super) fn notify_publisher(&mut self, now: Instant, node: NodeId) {
         self.timers.clear(Timer::Report(node));
+        if let Some(receiver) = self.receivers.get_mut(&node)
+            && std::mem::take(&mut receiver.has_unsent)
+        {
+            receiver.queue_version();
+            self.repeat_replays(node);
+        }
         let Some(receiver) = self.receivers.get_mut(&node) else { return };
         let session = receiver.session;
         let mut messages = receiver.next_messages();
@@ -226,8 +232,7 @@ impl PubSubState {
     pub(super) fn repeat_interests(&mut self, now: Instant, to: NodeId, session: SessionId) {
         let receiver = self.receivers.get_mut(&to);
         if let Some(receiver) = receiver.filter(|receiver| receiver.session == session) {
-            receiver.queue_version();
-            self.repeat_replays(to);
+            receiver.has_unsent = true;
             self.report_within(now, to, REPORT_AGAIN);
         }
     }

@@ -344,6 +344,10 @@ impl PubSubState {
             sender.flows().iter_mut().for_each(|flow| flow.end_replay(sub));
             self.send_soon(now, node);
         }
+        if self.senders.get_mut(&node).is_some_and(SenderSession::take_dropped_replays) {
+            // The response to a hello repeats them. A session with traffic has no other probes.
+            self.probe(now, node);
+        }
     }
 
     fn reported(

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use super::super::super::message::GapReason;
 use super::super::ids::SubId;
 use super::super::message::{DeliveryFailure, MissingMessages, RoutedMessage};
-use super::{HandOff, LocalRecipients, MessageOrigin, Subscribers};
+use super::{HandOff, LocalRecipients, MessageOrigin, SubscriberCapacity, Subscribers};
 
 /// Held messages of one subscription, in the order of their arrival.
 #[derive(Debug, Default)]
@@ -17,6 +17,8 @@ pub(super) struct HeldMessages {
     messages: VecDeque<(MessageOrigin, RoutedMessage)>,
     /// Length of the payloads, in bytes.
     len: usize,
+    /// Set while there may be messages whose replay is complete.
+    pub(super) is_due: bool,
 }
 
 impl HeldMessages {
@@ -52,38 +54,49 @@ impl Subscribers {
         }
     }
 
+    /// Records missing messages of a broadcast, also for the subscriptions that wait for a replay.
+    pub(crate) fn missing_in_broadcast(
+        &mut self,
+        origin: MessageOrigin,
+        missing: &MissingMessages,
+    ) {
+        for id in self.recipients(&missing.topic).plain {
+            self.record_gap(id, origin, missing);
+        }
+    }
+
     /// Holds a message. Beyond the capacity of the subscription, the oldest ones become a gap.
     fn hold(&mut self, id: SubId, origin: MessageOrigin, message: RoutedMessage) {
-        let Some(sub) = self.subs.get_mut(&id) else { return };
-        let capacity = sub.spec.capacity;
-        while (sub.held.messages.len() >= capacity.messages || sub.held.len >= capacity.bytes)
-            && let Some((origin, oldest)) = sub.held.pop()
-        {
-            let why = GapReason::SlowSubscriber;
-            sub.miss(origin.publisher, &MissingMessages::one(&oldest.topic, oldest.sequence, why));
-            self.changed_gaps.insert(id);
+        while let Some(sub) = self.subs.get_mut(&id) {
+            let SubscriberCapacity { messages, bytes } = sub.spec.capacity;
+            let is_full = sub.held.messages.len() >= messages || sub.held.len >= bytes;
+            let Some((of, oldest)) = is_full.then(|| sub.held.pop()).flatten() else {
+                return sub.held.push(origin, message);
+            };
+            let missing =
+                MissingMessages::one(&oldest.topic, oldest.sequence, GapReason::SlowSubscriber);
+            self.record_gap(id, of, &missing);
         }
-        sub.held.push(origin, message);
-        sub.emit_pending(&mut self.events);
-        self.update_short(id);
     }
 
     /// Delivers the held messages that follow a complete replay, as far as there is capacity.
     ///
-    /// The others of that replay stay only while the subscription has no capacity. So no later
-    /// message can overtake them.
+    /// Such messages stay only while the subscription has no capacity. So no later message can
+    /// overtake them.
     pub(super) fn release_held(&mut self, id: SubId) {
-        let count = self.subs.get(&id).map_or(0, |sub| sub.held.messages.len());
-        for _ in 0..count {
+        let Some(sub) = self.subs.get_mut(&id).filter(|sub| sub.held.is_due) else { return };
+        for (origin, message) in std::mem::take(&mut sub.held).messages {
             let Some(sub) = self.subs.get_mut(&id) else { return };
-            let Some((origin, message)) = sub.held.pop() else { return };
             match sub.spec.replay_end(origin) {
                 Some(last) if message.sequence <= last => {}
                 Some(_) if sub.spec.free.is_free() => {
                     // The publisher has already counted the message as delivered.
                     let _missed = self.deliver_one(origin, message, id);
                 }
-                _ => sub.held.push(origin, message),
+                end => {
+                    sub.held.is_due |= end.is_some();
+                    sub.held.push(origin, message);
+                }
             }
         }
     }
@@ -100,7 +113,7 @@ mod tests {
     use super::super::super::event_run::EventRun;
     use super::super::super::ids::{FlowId, PublisherIncarnation};
     use super::super::super::message::{DeliveryTarget, InterestKey};
-    use super::super::{SubscriberCapacity, SubscriptionSpec};
+    use super::super::SubscriptionSpec;
     use super::*;
     use crate::pubsub::message::{Event, Priority, Qos, Replay};
 
@@ -188,9 +201,19 @@ mod tests {
     #[test]
     fn held_messages_beyond_capacity_become_gap() {
         let mut sub = Replaying::new();
-        (1..=5).for_each(|sequence| drop(sub.receive(sequence, false)));
-        assert_eq!(sub.read(), [Err(1)]);
+        (1..=6).for_each(|sequence| drop(sub.receive(sequence, false)));
         sub.subscribers.end_replay(sub.origin, ID);
-        assert_eq!(sub.read(), [2, 3, 4, 5].map(Ok));
+        assert_eq!(sub.read(), [Err(1), Ok(3), Ok(4), Ok(5)]);
+        assert_eq!(sub.read(), [Ok(6)]);
+    }
+
+    #[test]
+    fn gap_in_broadcast_is_reported_when_it_overtakes_replay() {
+        let mut sub = Replaying::new();
+        let missing = MissingMessages::one(&"feed".parse().unwrap(), 1, GapReason::OutOfReach);
+        sub.subscribers.missing_in_broadcast(sub.origin, &missing);
+        drop(sub.receive(2, false));
+        sub.subscribers.end_replay(sub.origin, ID);
+        assert_eq!(sub.read(), [Err(1), Ok(2)]);
     }
 }

@@ -71,3 +71,16 @@ fn interest_reaches_publisher_before_next_probe_when_it_was_not_sent() {
     world.run(ms(100));
     assert_eq!(world.seen(SUBSCRIBER, id).len(), 1);
 }
+
+#[test]
+fn replays_beyond_limit_of_waiting_ones_are_served_before_next_probe() {
+    let (mut world, _) = subscribe_unnoticed(all_stored());
+    // All requests wait for the lost interest.
+    let ids: Vec<SubId> = (0..1_100)
+        .map(|_| world.subscribe_with(SUBSCRIBER, "feed.*", None, (10, all_stored())))
+        .collect();
+    let options = PublishOptions { keep: true, ..PublishOptions::default() };
+    assert!(world.publish(PUBLISHER, "feed.prices", options));
+    world.run(ms(3_000));
+    assert_eq!(ids.iter().filter(|id| world.seen(SUBSCRIBER, **id).len() == 1).count(), ids.len());
+}

@@ -2,7 +2,8 @@
 //!
 //! `rmp-serde` compiles its whole reader again for each type that a program decodes: an eighth of the
 //! code of `macula-infra`. Here only the calls of the visitor are generic. The result is the same, as
-//! the test `deserializer_agrees_with_rmp_serde` checks.
+//! the test `deserializer_agrees_with_rmp_serde` checks, with two exceptions. A visitor gets a number
+//! in the width that it requests or in 64 bits, and not in the encoded width. Enums count as a level.
 
 use std::fmt::Display;
 
@@ -247,6 +248,19 @@ fn incorrect(expected: usize) -> DecodeError {
     DecodeError::custom(format_args!("array had incorrect length, expected {expected}"))
 }
 
+/// Defines methods that pass a number in the requested width, if it fits. A handwritten visitor may accept no other.
+macro_rules! narrow_numbers {
+    ($($method:ident: $unsigned:ident, $signed:ident;)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+            match self.token()? {
+                Token::Unsigned(number) if let Ok(narrow) = number.try_into() => visitor.$unsigned(narrow),
+                Token::Signed(number) if let Ok(narrow) = number.try_into() => visitor.$signed(narrow),
+                token => self.visit(token, visitor),
+            }
+        }
+    )*};
+}
+
 impl<'de> Deserializer<'de> for &mut BodyDeserializer<'de> {
     type Error = DecodeError;
 
@@ -349,9 +363,25 @@ impl<'de> Deserializer<'de> for &mut BodyDeserializer<'de> {
         self.array(visitor)
     }
 
+    narrow_numbers! {
+        deserialize_u8: visit_u8, visit_i8;
+        deserialize_i8: visit_u8, visit_i8;
+        deserialize_u16: visit_u16, visit_i16;
+        deserialize_i16: visit_u16, visit_i16;
+        deserialize_u32: visit_u32, visit_i32;
+        deserialize_i32: visit_u32, visit_i32;
+    }
+
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        if !self.is_next(|first| first == 0xca) {
+            return self.deserialize_any(visitor);
+        }
+        self.take(1)?;
+        visitor.visit_f32(f32::from_be_bytes(self.number()?))
+    }
+
     forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit map
-        identifier ignored_any
+        bool i64 u64 f64 char str string bytes byte_buf unit map identifier ignored_any
     }
 }
 

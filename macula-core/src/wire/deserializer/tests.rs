@@ -150,3 +150,38 @@ proptest! {
         agree_on_each_type(&bytes);
     }
 }
+
+#[test]
+fn visitor_gets_number_in_requested_width() {
+    use serde::Deserializer as _;
+
+    /// Visitor that accepts one width of each kind of number.
+    struct Narrow;
+
+    impl serde::de::Visitor<'_> for Narrow {
+        type Value = f64;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a narrow number")
+        }
+
+        fn visit_u8<E>(self, number: u8) -> Result<f64, E> {
+            Ok(number.into())
+        }
+
+        fn visit_i16<E>(self, number: i16) -> Result<f64, E> {
+            Ok(number.into())
+        }
+
+        fn visit_f32<E>(self, number: f32) -> Result<f64, E> {
+            Ok(number.into())
+        }
+    }
+
+    let bytes = rmp_serde::to_vec(&(200_u8, -300_i16, 1.5_f32, 256_u16)).unwrap();
+    let mut from = BodyDeserializer::new(&bytes[1..]);
+    let read =
+        [from.deserialize_u8(Narrow), from.deserialize_i16(Narrow), from.deserialize_f32(Narrow)];
+    assert_eq!(read.map(Result::unwrap), [200.0, -300.0, 1.5]);
+    assert!(from.deserialize_u8(Narrow).is_err());
+}

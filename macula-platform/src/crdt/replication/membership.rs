@@ -136,13 +136,13 @@ impl Replica {
     /// Handles the report of a node that it does not hold the bucket.
     ///
     /// The report is a response, and a hello message that the node sent later can overtake it. So a
-    /// node in the member table is asked again, as one that does not answer.
+    /// node in the member table, even an evicted one, is asked again as if it had not answered.
     pub(super) fn not_a_member(&mut self, now: Instant, from: u64) {
         let pause = Config::ms(self.config.greet_ms_max) * NOT_MEMBER_PAUSE;
         let peer = self.peers.entry(from).or_default();
         let was_active = std::mem::replace(&mut peer.active, false);
         peer.has_reported = true;
-        if !self.group.members.holds(from) {
+        if self.group.members.entry(from).is_none() {
             peer.hello_at = Some(now + pause);
         }
         if was_active {

@@ -56,7 +56,10 @@ struct MessageSamples {
     written: Vec<f64>,
     acknowledged: Vec<f64>,
     wildcards: Vec<f64>,
+    /// Median and 99th percentile of the latencies in each round, and its rate.
     latency: Vec<f64>,
+    latency_p99: Vec<f64>,
+    paced: Vec<f64>,
     fan_out: Vec<f64>,
 }
 
@@ -87,7 +90,12 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
         samples.bulk.push(rate(count, took.as_secs_f64()));
     }
     let half = quantile(&mut samples.one_to_one, 0.5) / 2.0;
-    samples.latency = feed.latencies(part(2_000_000), half).await?;
+    for _ in 0..ROUNDS {
+        let (paced, mut latencies) = feed.latencies(count, half).await?;
+        samples.paced.push(paced);
+        samples.latency.push(quantile(&mut latencies, 0.5));
+        samples.latency_p99.push(quantile(&mut latencies, 0.99));
+    }
     let subscriptions = (SUBSCRIPTIONS / scale).max(100);
     let others = nodes.subscribe_beside(subscriptions)?;
     let mut wild = nodes.feed("w.feed.one").await?;
@@ -167,7 +175,8 @@ fn report(mut samples: MessageSamples) -> Vec<Measure> {
     let wildcards = median(|samples| &mut samples.wildcards);
     let fan_out = median(|samples| &mut samples.fan_out);
     let latency = median(|samples| &mut samples.latency);
-    let p99 = quantile(&mut samples.latency, 0.99);
+    let p99 = median(|samples| &mut samples.latency_p99);
+    let paced = median(|samples| &mut samples.paced);
     let raw = "frames pipelined on one raw stream";
     vec![
         Measure::new("one_to_one", "1/s", one_to_one).against(raw, frames),
@@ -176,6 +185,7 @@ fn report(mut samples: MessageSamples) -> Vec<Measure> {
             .against("the same bytes on one raw stream, in writes of 256 frames", bulk)
             .note("the raw frames are neither encoded nor decoded"),
         Measure::new("latency", "us", latency).p99(p99).note("at half the rate of one_to_one"),
+ Measure::new("latency_rate", "1/s", paced).against("one_to_one", one_to_one).note("the rate that was reached during the measurement of latency"),
         Measure::new("batching_gain", "1/s", one_to_one)
             .against("one write per message", written),
         Measure::new("batching_of_messages", "1/s", one_to_one)

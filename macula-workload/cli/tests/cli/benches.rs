@@ -53,6 +53,7 @@ fn bench_pubsub_reports_all_figures() {
             "one_to_one_of_bulk",
             "batching_of_messages",
             "latency",
+            "latency_rate",
             "batching_gain",
             "fan_out_32",
             "wildcards_100k",

@@ -18,8 +18,8 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 /// declare a starved node dead, and its messages never arrive.
 const READ_WITHIN: Duration = Duration::from_secs(60);
 
-/// Shortest pause of a publisher at a steady rate.
-const PAUSE_MIN: Duration = Duration::from_micros(50);
+/// Maximum number of messages that a publisher at a steady rate publishes before it yields.
+const BURST_MAX: usize = 256;
 
 /// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -101,14 +101,23 @@ impl Feed {
         Ok(rate(count * audience, took.as_secs_f64()))
     }
 
-    /// Publishes at a rate, and gives how long each message was under way, in microseconds.
-    pub(super) async fn latencies(&mut self, count: usize, rate: f64) -> anyhow::Result<Vec<f64>> {
+    /// Publishes `count` messages at a rate. Returns the rate that was reached, and the latency of each
+    /// message in microseconds.
+    pub(super) async fn latencies(
+        &mut self,
+        count: usize,
+        per_second: f64,
+    ) -> anyhow::Result<(f64, Vec<f64>)> {
         let begin = TokioClock.now();
-        let Some(mut subscription) = self.subscriptions.pop() else { return Ok(Vec::new()) };
+        let mut subscription = self.subscriptions.pop().context("the topic has no subscriber")?;
         let reader = tokio::spawn(async move {
             let mut took = Vec::with_capacity(count);
             for _ in 0..count {
-                let payload = payload(subscription.next().await)?;
+                let event = match subscription.try_next() {
+                    None => subscription.next().await,
+                    event => event,
+                };
+                let payload = payload(event)?;
                 let sent = payload.first_chunk::<8>().map_or(0, |sent| u64::from_le_bytes(*sent));
                 let now = TokioClock.now() - begin;
                 took.push((now - Duration::from_nanos(sent)).as_secs_f64() * 1e6);
@@ -116,29 +125,30 @@ impl Feed {
             anyhow::Ok((subscription, took))
         });
         let (pubsub, topic) = (self.pubsub.clone(), self.topic.clone());
-        let publish = async move {
-            let pause = Duration::from_secs_f64(1.0 / rate);
-            let mut due = TokioClock.now();
-            for _ in 0..count {
-                if TokioClock.now() + PAUSE_MIN <= due {
-                    std::thread::sleep(PAUSE_MIN);
-                }
-                due += pause;
-                let now = u64::try_from((TokioClock.now() - begin).as_nanos()).unwrap_or(u64::MAX);
+        // The publisher is a task that yields between the messages that are due. Timers count milliseconds, and
+        // would cause bursts of a thousand messages. A thread of its own would compete with those of the runtime
+        // for the cores, and the result would be the time slice of the operating system.
+        let publisher = tokio::spawn(async move {
+            let mut sent = 0;
+            while sent < count {
+                let now = TokioClock.now() - begin;
                 let mut payload = vec![7; BODY_LEN];
-                payload.splice(..8, now.to_le_bytes());
-                // If the message is not accepted, its reader reports the loss.
-                let _published = pubsub.publish(&topic, payload, PublishOptions::default()).await?;
+                payload.splice(..8, u64::try_from(now.as_nanos())?.to_le_bytes());
+                let (payload, end) = (Bytes::from(payload), count.min(sent + BURST_MAX));
+                while sent < end && rate(sent, now.as_secs_f64()) < per_second {
+                    // If the message is not accepted, its reader reports the loss.
+                    let _published =
+                        pubsub.publish(&topic, payload.clone(), PublishOptions::default()).await?;
+                    sent += 1;
+                }
+                tokio::task::yield_now().await;
             }
             anyhow::Ok(())
-        };
-        // The publisher sleeps in a thread of its own. Timers of the runtime count milliseconds, and would cause
-        // bursts of thousands of messages. A loop that waits actively would take a core from the nodes.
-        let runtime = tokio::runtime::Handle::current();
-        tokio::task::spawn_blocking(move || runtime.block_on(publish)).await??;
+        });
+        publisher.await??;
         let (subscription, took) = reader.await??;
         self.subscriptions.push(subscription);
-        Ok(took)
+        Ok((rate(count, (TokioClock.now() - begin).as_secs_f64()), took))
     }
 }
 

@@ -42,6 +42,19 @@ pub(super) fn until_done(folders: &Folders, through: &str, words: &[&str]) -> St
     }
 }
 
+/// Repeats a command until it fails and its output has some words, and returns that output.
+pub(super) fn until_failed(folders: &Folders, through: &str, words: &[&str], has: &str) -> Output {
+    let end = TokioClock.now() + WITHIN;
+    loop {
+        let output = run(folders, through, words);
+        let said = text(&output.stdout) + &text(&output.stderr);
+        assert!(!output.status.success() && TokioClock.now() < end, "{words:?}: {said}");
+        if said.contains(has) {
+            return output;
+        }
+    }
+}
+
 /// Starts the nodes, of which the first is known to the others.
 pub(super) fn start(folders: &Folders, ids: &[String; 3]) -> [Running; 3] {
     start_with(folders, ids, &[])

@@ -7,7 +7,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
-use super::agreement::{run, until_done};
+use super::agreement::{run, until_done, until_failed};
 use super::{Folders, Running, macula, text, told};
 
 /// A bound for the worst machine.
@@ -102,9 +102,10 @@ fn what_cannot_be_is_told(folders: &Folders, other: &str) {
     mistyped.wait().unwrap();
     until_held(folders, &["disk", "lobby"]);
     let many = ["crdt", "inc", "lobby/score", "--level", "3", "--within", "100ms"];
-    let late = fails(folders, &many, 1);
-    assert!(late.contains("2 of 2 members were reached"), "{late}");
-    let late = run(folders, "a", &[&many[..], &["--json"]].concat());
+    // On a busy machine, the other member can miss that time.
+    let late = until_failed(folders, "a", &many, "2 of 2 members were reached");
+    assert_eq!(late.status.code(), Some(1));
+    let late = until_failed(folders, "a", &[&many[..], &["--json"]].concat(), r#""reached":2"#);
     let late: Value = serde_json::from_slice(&late.stdout).unwrap();
     assert_eq!(late, json!({ "reached": 2, "members": 2, "wanted": 3 }));
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, start_with, until_done};
+use super::agreement::{run, start_with, until_done, until_failed};
 use super::{Folders, Running, text};
 
 #[test]
@@ -37,8 +37,7 @@ fn raft_rebuild_restores_voter_with_damaged_files_from_other_voters() {
     std::fs::write(&log, &bytes).unwrap();
     let seed = format!("mesh.seeds={}", a.address);
     let c = Running::start_with(&folders, "c", ids[2].clone(), &[&seed, "consensus.role=voter"]);
-    let damaged = run(&folders, "b", &["raft", "status", "--node", &ids[2]]);
-    assert!(text(&damaged.stderr).contains("damaged"), "{}", text(&damaged.stderr));
+    until_failed(&folders, "b", &["raft", "status", "--node", &ids[2]], "damaged");
     // The node meanwhile reads and writes like any client.
     until_done(&folders, "c", &["kv", "put", "meanwhile", "1"]);
 

@@ -2,8 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, start, until_done};
+use super::agreement::{run, until_done};
 use super::{Folders, Running, text};
+
+/// A leader that is paused on a busy machine must not lose its lease.
+const LEASE: &str = "consensus.lease=3s";
 
 fn status(folders: &Folders) -> Value {
     serde_json::from_str(&until_done(folders, "a", &["raft", "status", "--json"])).unwrap()
@@ -13,15 +16,17 @@ fn status(folders: &Folders) -> Value {
 fn voter_restored_from_backup_follows_again_while_leader_stays() {
     let folders = Folders::new("restore");
     let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
-    let [a, b, c] = start(&folders, &ids);
+    let a = Running::start_with(&folders, "a", ids[0].clone(), &[LEASE]);
+    let seed = format!("mesh.seeds={}", a.address);
+    let voter = |name, id: &String| {
+        Running::start_with(&folders, name, id.clone(), &[&seed, "consensus.role=voter", LEASE])
+    };
+    let (b, c) = (voter("b", &ids[1]), voter("c", &ids[2]));
     for voter in &ids[1..] {
         until_done(&folders, "a", &["raft", "add-voter", voter]);
     }
     until_done(&folders, "a", &["kv", "put", "before", "1"]);
-    let again = || {
-        let seed = format!("mesh.seeds={}", a.address);
-        Running::start_with(&folders, "c", ids[2].clone(), &[&seed, "consensus.role=voter"])
-    };
+    let again = || voter("c", &ids[2]);
     c.stop();
     let copy = |from: &str, to: &str| {
         let copied = std::process::Command::new("cp").args(["-a", from, to]).status().unwrap();

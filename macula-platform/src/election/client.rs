@@ -107,11 +107,12 @@ impl Elections {
         if candidacies.len() >= CANDIDACIES_MAX {
             return Err(Error::TooMany(candidacies.len()));
         }
-        let id = *self.0.newest.borrow() + 1;
-        candidacies.insert(id, Arc::clone(&state));
-        ::metrics::gauge!(metrics::CANDIDACIES).increment(1.0);
+        self.0.newest.send_modify(|newest| {
+            *newest += 1;
+            candidacies.insert(*newest, Arc::clone(&state));
+        });
         drop(candidacies);
-        self.0.newest.send_modify(|newest| *newest = id.max(*newest));
+        ::metrics::gauge!(metrics::CANDIDACIES).increment(1.0);
         Ok(Candidacy::new(state, self.0.config(options)))
     }
 

@@ -181,6 +181,28 @@ async fn campaign_rejects_invalid_name_ttl_and_excess_candidacies() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn campaigns_of_concurrent_threads_are_all_registered() {
+    const THREADS: usize = 4;
+    const EACH: usize = 256;
+    let mut nodes = Nodes::new(5, None).await;
+    let one = nodes.boot(11);
+    // The runtime does not run meanwhile, so no candidacy is removed.
+    for round in 0..50 {
+        let start = std::sync::Barrier::new(THREADS);
+        std::thread::scope(|scope| {
+            for _ in 0..THREADS {
+                scope.spawn(|| {
+                    start.wait();
+                    (0..EACH).for_each(|_| drop(one.campaign("a", options()).unwrap()));
+                });
+            }
+        });
+        let registered = std::mem::take(&mut *one.0.candidacies.lock());
+        assert_eq!(registered.len(), THREADS * EACH, "round {round}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn observer_reports_gap_when_leaders_may_be_missed() {
     let mut nodes = Nodes::new(6, None).await;
     let (one, kv) = (nodes.boot(11), nodes.world.client());

@@ -6,8 +6,14 @@
 mod job_queue;
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::LazyLock;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+
+/// Time after which an example is killed, so that one that hangs fails its test.
+const HANGS_AFTER: Duration = Duration::from_mins(3);
 
 /// The folder of the built examples, beside the `macula` command. They are built as part of the workspace, as
 /// `cargo test --workspace` has done: alone they would have other features, and all dependencies were built again.
@@ -26,7 +32,16 @@ static EXAMPLES: LazyLock<PathBuf> = LazyLock::new(|| {
 
 /// Runs an example and returns its output.
 fn run(name: &str) -> String {
-    let output = Command::new(EXAMPLES.join(name)).output().unwrap();
+    let mut example = Command::new(EXAMPLES.join(name));
+    // Without backtraces, the output of an example fits into its pipes.
+    example.env("RUST_BACKTRACE", "0");
+    let mut child = example.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let end = TokioClock.now() + HANGS_AFTER;
+    while child.try_wait().unwrap().is_none() && TokioClock.now() < end {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    child.kill().unwrap();
+    let output = child.wait_with_output().unwrap();
     let said = String::from_utf8(output.stdout).unwrap();
     let complaint = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{name} failed: {}\n{said}\n{complaint}", output.status);

@@ -12,7 +12,6 @@ pub(crate) use announcer::RegistrationChange;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use macula_core::network::NameStore;
@@ -44,8 +43,9 @@ struct Shared {
     /// Names that the directory may list. After a restart, the actor withdraws those no longer
     /// served.
     listed: Mutex<BTreeSet<Arc<str>>>,
-    /// Number of changes to the names.
-    changes: AtomicU64,
+    /// Number of changes to the names. Locked while a change is sent and while an actor attaches its inbox,
+    /// so that the actor counts each change once.
+    changes: Mutex<u64>,
     /// Progress of publication in the directory.
     progress: watch::Sender<Progress>,
 }
@@ -83,14 +83,15 @@ impl RegisteredNames {
             metadata: Box::new(metadata),
             gauge,
             listed: Mutex::default(),
-            changes: AtomicU64::new(0),
+            changes: Mutex::default(),
             progress: watch::Sender::default(),
         }))
     }
 
     /// Reports a change. Changes of one name are reported in order.
     pub(crate) fn change(&self, change: RegistrationChange) {
-        self.0.changes.fetch_add(1, Ordering::Relaxed);
+        let mut changes = self.0.changes.lock();
+        *changes += 1;
         self.0.actor.send_unbounded(Input::Change(change));
     }
 
@@ -110,7 +111,7 @@ impl RegisteredNames {
     ///
     /// If the future is dropped, nothing happens.
     pub(crate) async fn announced(&self) {
-        let changes = self.0.changes.load(Ordering::Relaxed);
+        let changes = *self.0.changes.lock();
         let mut progress = self.0.progress.subscribe();
         // The sender exists as long as this handle.
         drop(progress.wait_for(|at| at.changes >= changes && at.unannounced == 0).await);

@@ -498,7 +498,6 @@ fn build_services(
     };
     let pubsub_parts = pubsub::PubSubParts {
         pubsub: pubsub.clone(),
-        pool: pool.clone(),
         post: frames.clone(),
         life,
         is_alone: Arc::new(move || is_first && members.members().is_empty()),

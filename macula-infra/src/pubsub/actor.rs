@@ -24,14 +24,13 @@ use super::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId};
 use super::proto::message::SessionMessage;
 use super::proto::sharding::CROWDED_AT;
 use super::proto::state::PubSubState;
-use super::session::{refused, takes_part};
+use super::session::refused;
 use super::shared::Shared;
 use super::subscriber::SubscriberState;
 use super::{metrics, wire};
 use crate::actor_inbox::AttachGuard;
 use crate::contact::Contact;
 use crate::outbound::{FrameSender, OutgoingFrame};
-use crate::pool::Pool;
 use crate::transport::lane::Lane;
 
 /// Maximum number of queued inputs. Publishers wait if the inbox is full. Input from other nodes is
@@ -70,7 +69,6 @@ impl PubSub {
 /// Components of the actor.
 pub(crate) struct PubSubParts {
     pub(crate) pubsub: PubSub,
-    pub(crate) pool: Pool,
     pub(crate) post: FrameSender,
     /// Incarnation of the node.
     pub(crate) life: u64,
@@ -91,7 +89,7 @@ pub(crate) fn worker(
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<PubSubActor>, InvalidId> {
     Worker::with("pubsub", move |_: &_| {
-        let PubSubParts { pubsub, pool, post, life, is_alone } = &parts;
+        let PubSubParts { pubsub, post, life, is_alone } = &parts;
         let shared = Arc::clone(&pubsub.0);
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let actor = shared.incarnations.fetch_add(1, Ordering::Relaxed) + 1;
@@ -111,21 +109,22 @@ pub(crate) fn worker(
         let entropy = SeededRng::from_seed(entropy().next_u64().wrapping_add(actor));
         shared.trees.lock().clear();
         let machine = PubSubState::new(identity, Arc::clone(&shared.archive), entropy);
+        let connections = shared.connections.lock();
         let subscribers = shared.subscribers.lock();
         let forgets_pending =
             planted!(shared.config.bug, crate::pubsub::proto::bug::PubSubDefect::ForgetsWhatItHad);
         let attached = shared.publishers.restart(forgets_pending, || shared.actor.attach(&inbox));
         for subscriber in subscribers.values() {
-            let spec = Box::new(subscriber.spec());
-            inbox.push_unbounded(Input::Subscribe { id: subscriber.id, spec });
+            subscriber.register(&shared.actor);
         }
         drop(subscribers);
         for (prefix, depth) in shared.depths() {
             inbox.push_unbounded(Input::Announced { prefix, depth: Some(depth) });
         }
-        for link in pool.links().iter().filter(|link| takes_part(&shared, link)) {
-            inbox.push_unbounded(Input::Connected { node: link.node() });
+        for (&node, &count) in connections.iter() {
+            (0..count).for_each(|_| inbox.push_unbounded(Input::Connected { node }));
         }
+        drop(connections);
         shared.reopen();
         shared.publishers.turn.notify_waiters();
         let effects = PubSubEffects {

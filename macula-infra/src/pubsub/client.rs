@@ -382,7 +382,7 @@ impl PubSub {
             Arc::new(SubscriberState::new(id, pattern.clone(), options, (prefix, &shared.config)));
         subscribers.insert(id, Arc::clone(&state));
         // Sent under the lock, so that each incarnation of the actor gets the subscription once.
-        shared.actor.send_unbounded(Input::Subscribe { id, spec: Box::new(state.spec()) });
+        state.register(&shared.actor);
         drop(subscribers);
         Ok(Subscription { shared: Arc::clone(shared), state, buffer: <_>::default() })
     }

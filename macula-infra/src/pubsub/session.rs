@@ -44,7 +44,7 @@ impl ProtocolHandler for PubSubService {
         let shared = Arc::clone(&self.0.0);
         let takes_part = takes_part(&shared, link);
         if takes_part {
-            shared.actor.send(Input::Connected { node: link.node() });
+            shared.connected(link.node());
         }
         Arc::new(PubSubLinkHandler { shared, takes_part })
     }
@@ -134,7 +134,7 @@ fn trace_arrival(message: &SessionMessage) {
 }
 
 /// Returns `true` if messages are exchanged with a peer.
-pub(super) fn takes_part(shared: &Shared, link: &PeerConnection) -> bool {
+fn takes_part(shared: &Shared, link: &PeerConnection) -> bool {
     link.peer().trusted && shared.access.is_of_this_realm(link.peer())
 }
 
@@ -278,7 +278,9 @@ impl ConnectionHandler for PubSubLinkHandler {
     fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
-        self.shared.actor.send(Input::Disconnected { node: link.node() });
+        if self.takes_part {
+            self.shared.disconnected(link.node());
+        }
     }
 
     fn as_any(&self) -> &(dyn Any + Send + Sync) {

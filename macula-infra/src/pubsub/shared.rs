@@ -53,6 +53,9 @@ pub(super) struct Shared {
     pub(super) actor: ActorSender<Input>,
     pub(super) publishers: TopicPublishers,
     pub(super) subscribers: Mutex<BTreeMap<SubId, Arc<SubscriberState>>>,
+    /// Number of open connections to each node that takes part. Locked while a change is sent and while an
+    /// actor attaches its inbox, so that the actor counts each connection once.
+    pub(super) connections: Mutex<BTreeMap<NodeId, usize>>,
     pub(super) archive: Arc<Mutex<Archive>>,
     /// Sequence number of the last message.
     pub(super) sequence: AtomicU64,
@@ -110,6 +113,7 @@ impl Shared {
             publishers: TopicPublishers::new(actor.clone()),
             actor,
             subscribers: Mutex::default(),
+            connections: Mutex::default(),
             archive: Arc::new(Mutex::new(Archive::new(config.kept))),
             sequence: AtomicU64::new(0),
             incarnations: AtomicU64::new(0),
@@ -121,6 +125,22 @@ impl Shared {
             ids: AtomicU64::new(1),
             payloads: ::metrics::histogram!(metrics::PAYLOAD),
         }
+    }
+
+    /// Records a new connection, and notifies the actor.
+    pub(super) fn connected(&self, node: NodeId) {
+        let mut connections = self.connections.lock();
+        *connections.entry(node).or_default() += 1;
+        self.actor.send_unbounded(Input::Connected { node });
+    }
+
+    /// Records the end of a connection, and notifies the actor.
+    pub(super) fn disconnected(&self, node: NodeId) {
+        let mut connections = self.connections.lock();
+        if let Some(count @ 2..) = connections.remove(&node) {
+            connections.insert(node, count - 1);
+        }
+        self.actor.send_unbounded(Input::Disconnected { node });
     }
 
     /// Announces a subscription, and returns the announced prefix.

@@ -12,11 +12,13 @@ use tokio::sync::Notify;
 
 use super::message::{Event, Gap, SubscribeOptions};
 use super::proto::Config;
+use super::proto::api::Input;
 use super::proto::dedup::DedupWindow;
 use super::proto::event_run::EventRun;
 use super::proto::ids::SubId;
 use super::proto::message::InterestKey;
 use super::proto::subscribers::{REPLAYED_MAX, Replayed, SubscriberCapacity, SubscriptionSpec};
+use crate::actor_inbox::ActorSender;
 
 /// Number of queued events from which short payloads are copied. Otherwise each could keep the
 /// memory of its whole batch allocated.
@@ -110,10 +112,15 @@ impl SubscriberState {
         }
     }
 
-    /// Returns the request and state that a restarted actor needs.
-    pub(super) fn spec(&self) -> SubscriptionSpec {
-        let free = self.capacity.saturating_sub(self.queue.lock().used);
-        SubscriptionSpec { free, ..self.spec.lock().clone() }
+    /// Sends the request and the state of the subscription to the actor.
+    ///
+    /// The queue stays locked meanwhile. Otherwise a reader could free capacity, and notify the actor
+    /// before it knows the subscription. That capacity would be lost.
+    pub(super) fn register(&self, actor: &ActorSender<Input>) {
+        let queue = self.queue.lock();
+        let free = self.capacity.saturating_sub(queue.used);
+        let spec = Box::new(SubscriptionSpec { free, ..self.spec.lock().clone() });
+        actor.send_unbounded(Input::Subscribe { id: self.id, spec });
     }
 
     /// Queues events, for which the actor has reserved capacity. Discards duplicates, and returns

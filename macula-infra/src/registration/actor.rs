@@ -1,7 +1,6 @@
 //! Supervised actor that publishes names in the directory.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::TokioClock;
@@ -35,8 +34,10 @@ pub(crate) fn worker(
         // Unbounded: the number of changes is limited by the calls of the components that own the
         // names.
         let inbox = InputQueue::new(usize::MAX);
-        let changes = announced.0.changes.load(Ordering::Relaxed);
-        let attached = announced.0.actor.attach(&inbox);
+        let (changes, attached) = {
+            let changes = announced.0.changes.lock();
+            (*changes, announced.0.actor.attach(&inbox))
+        };
         let listed = announced.0.listed.lock().clone();
         let sync = RegistrationSync::new((announced.0.current)(), &listed, changes);
         let (announced, operations) = (announced.clone(), JoinSet::new());

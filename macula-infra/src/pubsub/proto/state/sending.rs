@@ -344,9 +344,13 @@ impl PubSubState {
             sender.flows().iter_mut().for_each(|flow| flow.end_replay(sub));
             self.send_soon(now, node);
         }
-        if self.senders.get_mut(&node).is_some_and(SenderSession::take_dropped_replays) {
-            // The response to a hello repeats them. A session with traffic has no other probes.
-            self.probe(now, node);
+        if let Some(sender) = self.senders.get_mut(&node)
+            && sender.state == SessionState::Open
+            && sender.take_dropped_replays()
+        {
+            // The other end repeats them after a hello. A session with traffic sends no probes.
+            sender.greet_again(now);
+            self.greet(now, node);
         }
     }
 

@@ -37,14 +37,19 @@ impl PubSubState {
         }
         self.departed.remove(&node);
         self.crashed.remove(&node);
+        self.announce_to(node);
+        // A pending hello to the node is sent at once.
+        if self.senders.get(&node).is_some_and(|sender| sender.state == SessionState::Greeting) {
+            self.timers.set(Timer::Retry(node), now);
+        }
+    }
+
+    /// Notifies a node of the retained values and the subscriptions here.
+    fn announce_to(&mut self, node: NodeId) {
         self.announce_replica(node);
         let prefixes = self.subscribers.prefixes(PREFIXES_MAX);
         if !prefixes.is_empty() && !self.receivers.contains_key(&node) {
             self.send(node, SessionId::NONE, SessionMessage::NewPrefixes { prefixes });
-        }
-        // A pending hello to the node is sent at once.
-        if self.senders.get(&node).is_some_and(|sender| sender.state == SessionState::Greeting) {
-            self.timers.set(Timer::Retry(node), now);
         }
     }
 
@@ -66,8 +71,10 @@ impl PubSubState {
     }
 
     /// Removes a node that is gone from the mesh, with its subscriptions.
+    ///
+    /// Its connections count until they end. After a quick restart, the new incarnation is connected
+    /// before the previous one is reported as gone.
     pub(super) fn gone(&mut self, now: Instant, node: NodeId) {
-        self.connected.remove(&node);
         let prefixes = self.topics.prefixes_of(node);
         self.departed(node, false);
         self.replicas.remove(node);
@@ -91,6 +98,9 @@ impl PubSubState {
         self.crashed.remove(&node);
         for prefix in self.removed.remove(&node).unwrap_or_default() {
             self.add_nodes(now, &prefix, vec![node]);
+        }
+        if self.connected.contains_key(&node) {
+            self.announce_to(node);
         }
         self.check_searches(now);
     }

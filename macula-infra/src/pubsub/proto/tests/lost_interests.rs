@@ -84,3 +84,13 @@ fn replays_beyond_limit_of_waiting_ones_are_served_before_next_probe() {
     world.run(ms(3_000));
     assert_eq!(ids.iter().filter(|id| world.seen(SUBSCRIBER, **id).len() == 1).count(), ids.len());
 }
+
+#[test]
+fn subscription_reaches_restarted_publisher_when_it_connected_before_its_crash_was_reported() {
+    let mut world = World::new(1, 2, Faults::NONE);
+    known(&mut world, PUBLISHER, "feed.prices", 0);
+    world.sim.input(SUBSCRIBER, |_| Input::Gone { node: node(PUBLISHER) });
+    world.sim.input(SUBSCRIBER, |_| Input::Returned { node: node(PUBLISHER) });
+    let id = world.subscribe_with(SUBSCRIBER, "feed.*", None, (1_000, all_stored()));
+    assert_receives_all(&mut world, id);
+}

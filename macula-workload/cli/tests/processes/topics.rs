@@ -7,6 +7,7 @@ use std::process::{Child, Output, Stdio};
 
 use serde_json::json;
 
+use super::agreement::until_done;
 use super::{Folders, Running, macula, text, told};
 
 fn publish(folders: &Folders, at: &str, words: &[&str]) -> Output {
@@ -70,6 +71,10 @@ fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
     let promised = ["news.today", "hello", "--at-least-once"];
     while !text(&publish(&folders, "a", &promised).stdout).contains("delivered to 1 subscriber") {}
     assert_eq!(heard.next().unwrap().unwrap(), "news.today hello");
+
+    // The first publisher may know the subscriber from its connection, before the directory does.
+    let providers = ["dht", "providers", "news", "--space", "sub", "--json"];
+    while !until_done(&folders, "c", &providers).contains(&b.node) {}
 
     // The first publisher has a session with the subscriber's node. The second has to find that
     // node first.

@@ -61,7 +61,8 @@ mod limits;
 mod scan;
 
 pub use body::{
-    decode, decode_next, encode_frame, encode_raw, from_body, to_body, to_body_within, write_body,
+    body_len, decode, decode_next, encode, encode_frame, encode_raw, from_body, to_body,
+    to_body_within, write_body,
 };
 pub use decode::FrameDecoder;
 pub use error::{BodyError, EncodeError, MalformedFrame};

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use data_encoding::{BASE32_NOPAD, Encoding, Specification};
 use ed25519_dalek::VerifyingKey;
@@ -17,12 +18,12 @@ const SHORT_LEN: usize = 10;
 const TEXT_LEN: usize = 52;
 
 /// Base32 (RFC 4648) in lower case and without padding.
-fn base32() -> Encoding {
+static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut lower = Specification::new();
     lower.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
     // The specification is a constant that is good.
     lower.encoding().unwrap_or(BASE32_NOPAD)
-}
+});
 
 /// Maximum number of valid keys that each thread caches: 256 KiB.
 const CHECKED_MAX: usize = 8_192;
@@ -121,7 +122,7 @@ impl NodeId {
     /// Returns the [short](Self::short) form of an id of which only the first bytes are known.
     #[must_use]
     pub fn short_of(first: [u8; 8]) -> String {
-        base32().encode(&first).chars().take(SHORT_LEN).collect()
+        BASE32.encode(&first).chars().take(SHORT_LEN).collect()
     }
 
     /// Verifies the node's signature of a message (RFC 8032). Strict checks leave each message only
@@ -139,7 +140,7 @@ impl NodeId {
 
 impl Display for NodeId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(&base32().encode(&self.0))
+        f.pad(&BASE32.encode(&self.0))
     }
 }
 
@@ -156,7 +157,7 @@ impl FromStr for NodeId {
         if text.len() != TEXT_LEN {
             return Err(InvalidNodeId::Length(text.chars().count()));
         }
-        let bytes = base32()
+        let bytes = BASE32
             .decode(text.as_bytes())
             .map_err(|error| InvalidNodeId::Character { position: error.position + 1 })?;
         Self::from_bytes(bytes.try_into().map_err(|_length| InvalidNodeId::Key)?)

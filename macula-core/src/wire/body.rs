@@ -1,5 +1,7 @@
 //! Bodies: MessagePack with named fields, written straight into a buffer and read with caps.
 
+use std::io::Write;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rmp_serde::Serializer;
 use serde::{Deserialize, Serialize};
@@ -17,11 +19,51 @@ const BODY_LEN_USUAL: usize = 256;
 /// Maximum length of the text of a decoding error, in characters.
 const REASON_CHARS_MAX: usize = 256;
 
-/// Appends a value in MessagePack with named fields.
-fn append<T: Serialize + ?Sized>(out: &mut BytesMut, value: &T) -> Result<(), EncodeError> {
+/// Destination of encoded bytes.
+///
+/// Most writes have a few bytes, and the compiler knows their number. They compile to single instructions
+/// here, and to calls of `memcpy` with the writer of `bytes`.
+enum BodySink<'a> {
+    Buffer(&'a mut BytesMut),
+    /// Number of bytes so far.
+    Count(&'a mut usize),
+}
+
+impl Write for BodySink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        match self {
+            Self::Buffer(out) => out.extend_from_slice(bytes),
+            Self::Count(len) => **len += bytes.len(),
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes a value in MessagePack with named fields.
+fn append<T: Serialize + ?Sized>(sink: BodySink<'_>, value: &T) -> Result<(), EncodeError> {
     value
-        .serialize(&mut Serializer::new(out.writer()).with_struct_map())
+        .serialize(&mut Serializer::new(sink).with_struct_map())
         .map_err(|error| EncodeError::Body(error.to_string()))
+}
+
+/// Returns the length of a value in MessagePack with named fields, in bytes. No limit is checked.
+///
+/// # Errors
+///
+/// [`EncodeError::Body`] if the value has no form in MessagePack.
+pub fn body_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, EncodeError> {
+    let mut len = 0;
+    append(BodySink::Count(&mut len), value)?;
+    Ok(len)
 }
 
 /// Appends a frame: a header, and `body` in MessagePack with named fields. Returns the number of
@@ -45,7 +87,7 @@ pub fn encode_frame<T: Serialize + ?Sized>(
 ) -> Result<usize, EncodeError> {
     let mut frame = UncommittedFrame { kept: out.len(), out };
     frame.out.put_bytes(0, HEADER_LEN);
-    append(frame.out, body)?;
+    append(BodySink::Buffer(frame.out), body)?;
     let (header_bytes, body) = frame.out.split_at_mut(frame.kept).1.split_at_mut(HEADER_LEN);
     header_bytes.copy_from_slice(&header(kind, flags, id, body.len(), limits)?);
     check(body, limits)?;
@@ -150,12 +192,23 @@ pub fn write_body<T: Serialize + ?Sized>(
     limits: &Limits,
 ) -> Result<(), EncodeError> {
     out.clear();
-    append(out, value)?;
+    append(BodySink::Buffer(out), value)?;
     let max = limits.frame_len_max;
     if out.len() > max {
         return Err(EncodeError::TooLong { len: out.len(), max });
     }
     check(out, limits)
+}
+
+/// Encodes a value in MessagePack with named fields, into memory of exactly its length. No limit is checked.
+///
+/// # Errors
+///
+/// As [`body_len`].
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, EncodeError> {
+    let mut out = BytesMut::with_capacity(body_len(value)?);
+    append(BodySink::Buffer(&mut out), value)?;
+    Ok(out.freeze())
 }
 
 /// Decodes a body, after its [validation](validate).

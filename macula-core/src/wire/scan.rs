@@ -19,8 +19,13 @@ pub fn validate(body: &[u8], limits: &Limits) -> Result<(), BodyError> {
     if body.len() > limits.frame_len_max {
         return Err(BodyError::TooLong { len: body.len(), max: limits.frame_len_max });
     }
-    let max = limits.depth_max.min(DEPTH_CAP);
     let mut walk = Walk { rest: body, len: body.len() };
+    // A single string or number needs no list of levels.
+    if walk.value()?.is_none() {
+        return walk.finish();
+    }
+    walk.rest = body;
+    let max = limits.depth_max.min(DEPTH_CAP);
     // Number of values that each open level still lacks, except the innermost, which is `left`.
     let mut open = [0_usize; DEPTH_CAP];
     let (mut depth, mut count, mut left) = (0_usize, 0_usize, 1_usize);
@@ -139,6 +144,8 @@ impl Walk<'_> {
 
     /// Walks over a value. For an array or a map, only over its head, and returns the number of
     /// values in it.
+    // A call would return each result through memory.
+    #[inline(always)]
     fn value(&mut self) -> Result<Option<usize>, BodyError> {
         let offset = self.offset();
         let first = self.number::<1>()?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use macula_core::wire::{Limits, from_body};
+use macula_core::wire::{Limits, encode, from_body};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
@@ -86,7 +86,7 @@ pub(super) enum RaftResponse {
 
 /// Encodes a message in MessagePack, with the names of its fields.
 pub(crate) fn write<T: Serialize>(message: &T) -> Result<Bytes, String> {
-    rmp_serde::to_vec_named(message).map(Bytes::from).map_err(|error| error.to_string())
+    encode(message).map_err(|error| error.to_string())
 }
 
 /// Decodes a message from another node, within limits for its size, depth and number of elements.

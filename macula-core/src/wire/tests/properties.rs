@@ -177,6 +177,14 @@ fn cut(bytes: &Bytes, mut cuts: Vec<usize>, limits: Limits) -> Result<Vec<Frame>
 
 proptest! {
     #[test]
+    fn encoders_write_the_bytes_of_rmp_serde(zoo in zoo()) {
+        let expected = rmp_serde::to_vec_named(&zoo).unwrap();
+        prop_assert_eq!(body_len(&zoo).unwrap(), expected.len());
+        prop_assert_eq!(&encode(&zoo).unwrap(), &expected);
+        prop_assert_eq!(&to_body(&zoo, 1 << 20).unwrap(), &expected);
+    }
+
+    #[test]
     fn frames_decode_when_cut_anywhere(
         sent in vec((any::<(u8, u16, u64)>(), vec(any::<u8>(), 0..200)), 0..10),
         cuts in vec(any::<usize>(), 0..40),

@@ -113,15 +113,16 @@ where
             let now = self.clock.now();
             if let Some(input) = self.inbox.pop() {
                 self.machine.handle(now, input);
-            } else if self.machine.poll_timeout().is_some_and(|(at, _)| at <= now) {
-                self.machine.handle_timeout(now);
             } else if self.inbox.answer_bell() {
                 // Inputs that came during the turn have sent no wake-up, so this looks once more.
                 continue;
             } else {
-                self.set_alarm(now);
-                self.effects.observe(&self.machine);
-                return;
+                let deadline = self.machine.poll_timeout().map(|(at, _reason)| at);
+                if deadline.is_none_or(|at| at > now) {
+                    self.set_alarm(now, deadline);
+                    return self.effects.observe(&self.machine);
+                }
+                self.machine.handle_timeout(now);
             }
             self.carry_out(now);
         }
@@ -137,10 +138,8 @@ where
     }
 
     /// An alarm that is too early is left alone: it costs one idle turn and no new task.
-    fn set_alarm(&mut self, now: Instant) {
-        let Some((at, _reason)) = self.machine.poll_timeout() else {
-            return;
-        };
+    fn set_alarm(&mut self, now: Instant, deadline: Option<Instant>) {
+        let Some(at) = deadline else { return };
         if self.alarm.as_ref().is_some_and(|alarm| alarm.at <= at && alarm.at > now) {
             return;
         }

@@ -7,10 +7,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use macula_core::driver::InputQueue;
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 
 /// Sender of inputs to the current incarnation of an actor. Clones share the inbox.
-pub(crate) struct ActorSender<I>(Arc<Mutex<Option<InputQueue<I>>>>);
+pub(crate) struct ActorSender<I>(Arc<RwLock<Option<InputQueue<I>>>>);
 
 impl<I> Clone for ActorSender<I> {
     fn clone(&self) -> Self {
@@ -26,14 +26,14 @@ impl<I> Default for ActorSender<I> {
 
 impl<I> Debug for ActorSender<I> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("ActorSender").field(&self.0.lock().is_some()).finish()
+        f.debug_tuple("ActorSender").field(&self.0.read().is_some()).finish()
     }
 }
 
 impl<I> ActorSender<I> {
     /// Attaches the inbox of a new incarnation, until the returned guard is dropped.
     pub(crate) fn attach(&self, inbox: &InputQueue<I>) -> AttachGuard<I> {
-        *self.0.lock() = Some(inbox.clone());
+        *self.0.write() = Some(inbox.clone());
         AttachGuard(self.clone())
     }
 
@@ -44,14 +44,14 @@ impl<I> ActorSender<I> {
 
     /// Tries to send an input, or returns the reason of the failure.
     pub(crate) fn try_send(&self, input: I) -> Result<(), TrySendError> {
-        let inbox = self.0.lock();
+        let inbox = self.0.read();
         let inbox = inbox.as_ref().ok_or(TrySendError::Nobody)?;
         inbox.try_push(input).map_err(|_full| TrySendError::Full)
     }
 
     /// Sends an input even if the inbox is full: one that must not be lost, and is rare.
     pub(crate) fn send_unbounded(&self, input: I) {
-        let inbox = self.0.lock().clone();
+        let inbox = self.0.read().clone();
         if let Some(inbox) = inbox {
             inbox.push_unbounded(input);
         }
@@ -74,7 +74,7 @@ pub(crate) struct AttachGuard<I>(ActorSender<I>);
 impl<I> Drop for AttachGuard<I> {
     fn drop(&mut self) {
         // A supervisor ends one incarnation before it starts the next.
-        *self.0.0.lock() = None;
+        *self.0.0.write() = None;
     }
 }
 

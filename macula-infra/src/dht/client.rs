@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
@@ -344,24 +344,30 @@ impl Dht {
     /// complete.
     pub async fn ask(&self, within: Duration, command: Command) -> Result<DhtQueryResult, Error> {
         let (label, began) = (label(&command), TokioClock.now());
-        let answer = self.execute(within, command).await;
+        let answer = self.execute(began, within, command).await;
         let took = TokioClock.now().saturating_duration_since(began);
         metrics::ended(label, took, answer.is_ok());
         answer
     }
 
-    async fn execute(&self, within: Duration, command: Command) -> Result<DhtQueryResult, Error> {
-        let (id, deadline) = (self.next(), TokioClock.now() + within);
+    async fn execute(
+        &self,
+        began: Instant,
+        within: Duration,
+        command: Command,
+    ) -> Result<DhtQueryResult, Error> {
+        let (id, deadline) = (self.next(), began + within);
         let (sender, answer) = oneshot::channel();
         self.0.waiting.lock().insert(id, sender);
-        let waiter = DhtCommandGuard { dht: self, id };
+        let mut guard = DhtCommandGuard { dht: self, id, is_answered: false };
         let command = Input::Command { id, command, deadline };
         self.0.actor.try_send(command).map_err(|error| match error {
             TrySendError::Nobody => Error::Restarting,
             TrySendError::Full => Error::Failed(DhtQueryError::Busy(FULL)),
         })?;
         let answer = tokio::time::timeout_at(deadline.into(), answer).await;
-        drop(waiter);
+        guard.is_answered = matches!(answer, Ok(Ok(_)));
+        drop(guard);
         match answer {
             Ok(Ok(answer)) => Ok(answer?),
             Ok(Err(_ended)) => Err(Error::Restarting),
@@ -652,11 +658,12 @@ const fn label(command: &Command) -> &'static str {
 struct DhtCommandGuard<'a> {
     dht: &'a Dht,
     id: CommandId,
+    is_answered: bool,
 }
 
 impl Drop for DhtCommandGuard<'_> {
     fn drop(&mut self) {
-        if self.dht.0.waiting.lock().remove(&self.id).is_some() {
+        if !self.is_answered && self.dht.0.waiting.lock().remove(&self.id).is_some() {
             self.dht.0.actor.send(Input::Forget { id: self.id });
         }
     }

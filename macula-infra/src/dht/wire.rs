@@ -13,7 +13,7 @@ mod result;
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_core::wire::{BodyError, EncodeError, Limits, from_body, to_body};
+use macula_core::wire::{BodyError, EncodeError, Limits, body_len, from_body, to_body};
 use serde::{Deserialize, Serialize};
 
 use super::signed::SIGNED_LEN_MAX;
@@ -171,7 +171,7 @@ impl DhtReply {
 
 /// Returns the encoded size of a value, in bytes.
 fn encoded_len<T: Serialize>(value: &T) -> usize {
-    to_body(value, BODY_LEN_MAX).map_or(usize::MAX, |body| body.len())
+    body_len(value).ok().filter(|len| *len <= BODY_LEN_MAX).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

@@ -125,7 +125,8 @@ pub struct Kademlia {
     members: KnownMembers,
     cache: Cache<KademliaId, GetRecordOk, CommandId>,
     estimator: Estimator,
-    queries: BTreeMap<DhtQueryId, DhtQuery>,
+    /// Queries in progress, boxed because the map moves its values.
+    queries: BTreeMap<DhtQueryId, Box<DhtQuery>>,
     /// Deadlines of the lookups of queries.
     deadlines: TimerQueue<DhtQueryId>,
     /// Pending operations of other nodes.

@@ -1,6 +1,9 @@
 //! Operations that a node requests from another.
 
-use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::result::OpKind;
 use super::{CONTACTS_MAX, encoded_len};
@@ -15,8 +18,7 @@ const BYTES_PER_COST: usize = 4096;
 pub(super) const WORD_CHARS_MAX: usize = 64;
 
 /// Operation requested from a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "WireOp", try_from = "WireOp")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KademliaRpc {
     /// Check that the node is alive.
     Ping,
@@ -108,16 +110,17 @@ mod word {
 }
 
 /// Keyword and fields of an operation.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct WireOp {
-    op: String,
+struct WireOp<'a> {
+    #[serde(borrow)]
+    op: Cow<'a, str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<KademliaId>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    record: Option<record::SignedRecordEnvelope>,
+    record: Option<Cow<'a, record::SignedRecordEnvelope>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    provider: Option<provider::SignedProviderEnvelope>,
+    provider: Option<Cow<'a, provider::SignedProviderEnvelope>>,
     /// True if the record is stored only if there is none.
     #[serde(skip_serializing_if = "is_false")]
     if_absent: bool,
@@ -133,46 +136,59 @@ const fn is_false(flag: &bool) -> bool {
     !*flag
 }
 
-impl From<KademliaRpc> for WireOp {
-    fn from(op: KademliaRpc) -> Self {
-        let named = |word: &str| Self { op: word.to_owned(), ..Self::default() };
+impl Serialize for KademliaRpc {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        WireOp::from(self).serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for KademliaRpc {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        WireOp::deserialize(from)?.try_into().map_err(D::Error::custom)
+    }
+}
+
+impl<'a> From<&'a KademliaRpc> for WireOp<'a> {
+    fn from(op: &'a KademliaRpc) -> Self {
+        let named = |word: &'a str| Self { op: word.into(), ..Self::default() };
         match op {
             KademliaRpc::Ping => named(word::PING),
             KademliaRpc::FindNode { target } => {
-                Self { key: Some(target), ..named(word::FIND_NODE) }
+                Self { key: Some(*target), ..named(word::FIND_NODE) }
             }
-            KademliaRpc::FindValue { key } => Self { key: Some(key), ..named(word::FIND_VALUE) },
+            KademliaRpc::FindValue { key } => Self { key: Some(*key), ..named(word::FIND_VALUE) },
             KademliaRpc::Store { record, condition } => Self {
-                record: Some(record),
-                if_absent: condition == RecordCondition::Absent,
+                record: Some(Cow::Borrowed(record)),
+                if_absent: *condition == RecordCondition::Absent,
                 if_sequence: match condition {
-                    RecordCondition::Sequence(sequence) => Some(sequence),
+                    RecordCondition::Sequence(sequence) => Some(*sequence),
                     RecordCondition::Any | RecordCondition::Absent => None,
                 },
                 ..named(word::STORE)
             },
             KademliaRpc::FindProviders { key, max } => {
-                Self { key: Some(key), max: u64::try_from(max).ok(), ..named(word::FIND_PROVIDERS) }
+                let max = u64::try_from(*max).ok();
+                Self { key: Some(*key), max, ..named(word::FIND_PROVIDERS) }
             }
             KademliaRpc::Provide { provider } => {
-                Self { provider: Some(provider), ..named(word::PROVIDE) }
+                Self { provider: Some(Cow::Borrowed(provider)), ..named(word::PROVIDE) }
             }
-            KademliaRpc::Unknown { word } => Self { op: word, ..Self::default() },
+            KademliaRpc::Unknown { word } => named(word),
         }
     }
 }
 
-impl TryFrom<WireOp> for KademliaRpc {
+impl TryFrom<WireOp<'_>> for KademliaRpc {
     type Error = &'static str;
 
-    fn try_from(wire: WireOp) -> Result<Self, Self::Error> {
+    fn try_from(wire: WireOp<'_>) -> Result<Self, Self::Error> {
         let key = || wire.key.ok_or("operation without a key");
-        Ok(match wire.op.as_str() {
+        Ok(match &*wire.op {
             word::PING => Self::Ping,
             word::FIND_NODE => Self::FindNode { target: key()? },
             word::FIND_VALUE => Self::FindValue { key: key()? },
             word::STORE => Self::Store {
-                record: wire.record.ok_or("store without a record")?,
+                record: wire.record.ok_or("store without a record")?.into_owned(),
                 condition: match (wire.if_absent, wire.if_sequence) {
                     (false, None) => RecordCondition::Any,
                     (true, None) => RecordCondition::Absent,
@@ -186,7 +202,8 @@ impl TryFrom<WireOp> for KademliaRpc {
                 Self::FindProviders { key: key()?, max: max.clamp(1, CONTACTS_MAX) }
             }
             word::PROVIDE => {
-                Self::Provide { provider: wire.provider.ok_or("provide without a provider")? }
+                let provider = wire.provider.ok_or("provide without a provider")?;
+                Self::Provide { provider: provider.into_owned() }
             }
             _ => Self::Unknown { word: wire.op.chars().take(WORD_CHARS_MAX).collect() },
         })

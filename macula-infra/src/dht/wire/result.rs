@@ -1,6 +1,9 @@
 //! Results of operations.
 
-use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::op::WORD_CHARS_MAX;
 use super::refusal::{DhtRejectReason, WireRefusal};
@@ -28,8 +31,7 @@ pub enum OpKind {
 }
 
 /// Result of an operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "WireResult", try_from = "WireResult")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpResult {
     /// The node is alive.
     Pong,
@@ -136,16 +138,17 @@ mod word {
 }
 
 /// Keyword and fields of a result.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct WireResult {
-    result: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    contacts: Vec<Contact>,
+struct WireResult<'a> {
+    #[serde(borrow)]
+    result: Cow<'a, str>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    contacts: Cow<'a, [Contact]>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    record: Option<record::SignedRecordEnvelope>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    providers: Vec<provider::SignedProviderEnvelope>,
+    record: Option<Cow<'a, record::SignedRecordEnvelope>>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    providers: Cow<'a, [provider::SignedProviderEnvelope]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     total: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -154,33 +157,49 @@ struct WireResult {
     refusal: Option<WireRefusal>,
 }
 
-impl From<OpResult> for WireResult {
-    fn from(result: OpResult) -> Self {
-        let named = |word: &str| Self { result: word.to_owned(), ..Self::default() };
+impl Serialize for OpResult {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        WireResult::from(self).serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for OpResult {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        WireResult::deserialize(from)?.try_into().map_err(D::Error::custom)
+    }
+}
+
+impl<'a> From<&'a OpResult> for WireResult<'a> {
+    fn from(result: &'a OpResult) -> Self {
+        let named = |word: &'a str| Self { result: word.into(), ..Self::default() };
         match result {
             OpResult::Pong => named(word::PONG),
-            OpResult::Nodes { contacts } => Self { contacts, ..named(word::NODES) },
+            OpResult::Nodes { contacts } => {
+                Self { contacts: contacts.into(), ..named(word::NODES) }
+            }
             OpResult::Value { record, contacts } => {
-                Self { record: Some(record), contacts, ..named(word::VALUE) }
+                let record = Some(Cow::Borrowed(record));
+                Self { record, contacts: contacts.into(), ..named(word::VALUE) }
             }
             OpResult::Providers { providers, total, contacts } => {
-                Self { providers, total: Some(total), contacts, ..named(word::PROVIDERS) }
+                let (providers, contacts) = (providers.into(), contacts.into());
+                Self { providers, total: Some(*total), contacts, ..named(word::PROVIDERS) }
             }
             OpResult::Kept { already } => {
                 Self { already: already.then_some(true), ..named(word::KEPT) }
             }
             OpResult::Refused(refusal) => {
-                Self { refusal: Some(refusal.into()), ..named(word::REFUSED) }
+                Self { refusal: Some(refusal.clone().into()), ..named(word::REFUSED) }
             }
-            OpResult::Unknown { word } => Self { result: word, ..Self::default() },
+            OpResult::Unknown { word } => named(word),
         }
     }
 }
 
-impl TryFrom<WireResult> for OpResult {
+impl TryFrom<WireResult<'_>> for OpResult {
     type Error = &'static str;
 
-    fn try_from(wire: WireResult) -> Result<Self, Self::Error> {
+    fn try_from(wire: WireResult<'_>) -> Result<Self, Self::Error> {
         if wire.contacts.len() > CONTACTS_MAX {
             return Err("too many contacts");
         }
@@ -190,16 +209,17 @@ impl TryFrom<WireResult> for OpResult {
         if wire.providers.len() > CONTACTS_MAX {
             return Err("too many providers");
         }
-        let contacts = wire.contacts;
-        Ok(match wire.result.as_str() {
+        let contacts = wire.contacts.into_owned();
+        Ok(match &*wire.result {
             word::PONG => Self::Pong,
             word::NODES => Self::Nodes { contacts },
             word::VALUE => {
-                Self::Value { record: wire.record.ok_or("value without a record")?, contacts }
+                let record = wire.record.ok_or("value without a record")?;
+                Self::Value { record: record.into_owned(), contacts }
             }
             word::PROVIDERS => Self::Providers {
                 total: wire.total.unwrap_or(0),
-                providers: wire.providers,
+                providers: wire.providers.into_owned(),
                 contacts,
             },
             word::KEPT => Self::Kept { already: wire.already.unwrap_or(false) },

@@ -90,7 +90,9 @@ impl Kademlia {
         fresh: bool,
         deadline: Instant,
     ) {
+        let mut earlier = None;
         if fresh {
+            earlier = self.cache.get_mut(&key).and_then(|got| got.record.take());
             // A query that began earlier may have missed a recent put.
             self.cache.forget(&key);
         } else {
@@ -107,7 +109,7 @@ impl Kademlia {
                 CachedAnswer::Search => {}
             }
         }
-        let tally = self.own_tally(now, &key);
+        let tally = self.own_tally(now, &key).with_earlier(earlier);
         let kind = DhtQueryKind::Value(tally, fresh.then_some(id));
         self.start_query(now, key, kind, deadline);
     }
@@ -198,7 +200,7 @@ impl Kademlia {
         let lookup = self.lookup(now, key, deadline, self.config.lookup.k);
         let operations = Vec::new();
         let query = DhtQuery { lookup, deadline, kind, operations, is_overloaded: false };
-        self.queries.insert(id, query);
+        self.queries.insert(id, Box::new(query));
         self.drive(now, id);
     }
 
@@ -375,7 +377,7 @@ impl Kademlia {
         if let Some(command) = query.kind.command() {
             self.commands.remove(&command);
         }
-        Some(query)
+        Some(*query)
     }
 
     /// Cancels the query of an abandoned command.

@@ -82,6 +82,9 @@ impl DhtQueryKind {
                 // Nodes return the same record. One verification is enough.
                 let verified = match tally.verified(&record) {
                     Some(known) => Ok(known.clone()),
+                    None if tally.is_earlier(&record) => {
+                        record.revalidate(since_epoch, Some(key), rules)
+                    }
                     None => record.verify(since_epoch, Some(key), rules),
                 };
                 match verified {

@@ -21,6 +21,8 @@ const PROVIDERS_MAX: usize = 1_024;
 pub(super) struct QuorumTally {
     records: Vec<(Arc<VerifiedRecordEntry>, Vec<NodeId>)>,
     answered: usize,
+    /// Result of an earlier search. It does not count, but its signature is known to be valid.
+    earlier: Option<Arc<VerifiedRecordEntry>>,
     /// True if any record is enough.
     takes_first: bool,
 }
@@ -29,6 +31,16 @@ impl QuorumTally {
     /// Returns the tally for a search that ends with the first record.
     pub(super) fn with_first_record(self) -> Self {
         Self { takes_first: true, ..self }
+    }
+
+    /// Returns the tally for a search that may find the record of an earlier one again.
+    pub(super) fn with_earlier(self, earlier: Option<Arc<VerifiedRecordEntry>>) -> Self {
+        Self { earlier, ..self }
+    }
+
+    /// Returns true if an earlier search has verified the same signed bytes.
+    pub(super) fn is_earlier(&self, signed: &SignedRecordEnvelope) -> bool {
+        self.earlier.as_ref().is_some_and(|earlier| earlier.signed() == signed)
     }
 
     /// Returns true if the search can end before all nodes have responded. Usually `agree` nodes must have the same

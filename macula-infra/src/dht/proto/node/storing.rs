@@ -59,10 +59,7 @@ impl Kademlia {
             }
             return;
         }
-        let Some(DhtQuery { kind: DhtQueryKind::Store(store), .. }) = self.queries.get_mut(&id)
-        else {
-            return;
-        };
+        let Some(store) = self.store_query(id) else { return };
         store.nodes = peers.iter().map(|peer| (peer.node(), None)).collect();
         let (item, left) = (store.item.clone(), deadline.saturating_duration_since(now));
         let deadline = now + left.saturating_sub((left / 8).min(RESULT_WITHIN_MAX));
@@ -73,6 +70,14 @@ impl Kademlia {
             } else {
                 self.submit(now, peer, item.request(), deadline, Purpose::Store(id));
             }
+        }
+    }
+
+    /// Returns a query that stores an item.
+    fn store_query(&mut self, id: DhtQueryId) -> Option<&mut DhtStoreQuery> {
+        match &mut self.queries.get_mut(&id)?.kind {
+            DhtQueryKind::Store(store) => Some(store),
+            _ => None,
         }
     }
 
@@ -114,7 +119,7 @@ impl Kademlia {
         node: NodeId,
         outcome: DhtOperationOutcome,
     ) {
-        if let Some(DhtQuery { kind: DhtQueryKind::Store(store), .. }) = self.queries.get_mut(&id)
+        if let Some(store) = self.store_query(id)
             && store.add_result(node, status(outcome))
         {
             self.end_store(now, id, None);

@@ -59,7 +59,8 @@ pub struct RequestTracker {
     pub(super) next_request: u64,
     /// First request id of this incarnation. Smaller ones belong to an earlier incarnation.
     first_request: u64,
-    pub(super) pending: BTreeMap<DhtOperationId, PendingDhtOperation>,
+    /// Pending operations, boxed because the map moves its values.
+    pub(super) pending: BTreeMap<DhtOperationId, Box<PendingDhtOperation>>,
     pub(super) pending_bytes: usize,
     pub(super) requests: BTreeMap<RequestId, Request>,
     /// Requests that timed out, but may still get a response.
@@ -132,7 +133,7 @@ impl RequestTracker {
         let (begun, peer) = (now, to.node);
         let pending =
             PendingDhtOperation { peer, op, len, begun, deadline, attempts: 0, sent_in: None };
-        self.pending.insert(ticket, pending);
+        self.pending.insert(ticket, Box::new(pending));
         self.timers.set(Timer::Deadline(ticket), deadline);
         self.timers.set(Timer::Slow(ticket), now + slow_after);
         self.schedule(now, peer);
@@ -315,7 +316,7 @@ impl RequestTracker {
         self.out.push_back(done);
     }
 
-    fn take(&mut self, ticket: DhtOperationId) -> Option<PendingDhtOperation> {
+    fn take(&mut self, ticket: DhtOperationId) -> Option<Box<PendingDhtOperation>> {
         let pending = self.pending.remove(&ticket)?;
         self.pending_bytes = self.pending_bytes.saturating_sub(pending.len);
         self.timers.clear(Timer::Deadline(ticket));

@@ -226,7 +226,7 @@ fn report(mut samples: DhtSamples) -> Vec<Measure> {
         samples
             .get
             .beside_plain("get", question)
-            .note("without the cache; each get queries three nodes at once and uses the first response"),
+            .note("without the cache; each get queries three nodes at once; the records do not change, so their signatures are verified once"),
         samples.find.beside_plain("find_providers", question).note(
             "each call queries three nodes at once, and verifies the signatures of the five providers in the first response",
         ),

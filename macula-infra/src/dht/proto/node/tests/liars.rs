@@ -12,6 +12,8 @@ use macula_core::random::SeededRng;
 use macula_core::sim::{Address, Faults};
 use macula_core::wire::{Limits, from_body, to_body};
 
+use super::super::query::DhtQueryKind;
+use super::super::quorum::QuorumTally;
 use super::super::{
     Command, CommandId, Config, DhtMode, DhtQueryResult, DhtStoreStatus, Input, Kademlia, Output,
     Quorum, RecordRole,
@@ -21,8 +23,9 @@ use crate::contact::Contact;
 use crate::dht::key::{KademliaId, RealmId};
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;
+use crate::dht::proto::requests::DhtOperationOutcome;
 use crate::dht::proto::time::ClockReading;
-use crate::dht::record::{Record, SignedRecordEnvelope};
+use crate::dht::record::{ContentRejected, Record, SignedRecordEnvelope};
 use crate::dht::validation::RecordPolicy;
 use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
 
@@ -209,6 +212,29 @@ fn expired_record_is_rejected() {
     let [.., lie] = &lies();
     read(lie);
     stored(lie);
+}
+
+#[test]
+fn earlier_result_neither_counts_nor_admits_forged_or_expired_record() {
+    let (mesh, rules) = (mesh(13), RecordPolicy::new(realm()));
+    let (now, signed) = (mesh.since_epoch(), changed(&mesh, |_| {}));
+    let earlier = Arc::new(signed.verify(now, None, &rules).unwrap());
+    let tally = || QuorumTally::default().with_earlier(Some(Arc::clone(&earlier)));
+    assert_eq!(tally().result().record, None);
+    let respond = |record: &SignedRecordEnvelope, at| {
+        let result = OpResult::Value { record: record.clone(), contacts: Vec::new() };
+        let (node, outcome) = (contact(LIARS[0]).node, DhtOperationOutcome::Answered(result));
+        DhtQueryKind::Value(tally(), None).add_response(node, outcome, (at, key(NAME)), &rules)
+    };
+    assert_eq!(respond(&signed, now), Ok((Vec::new(), true)));
+    let expired = respond(&signed, earlier.kept_until());
+    assert!(matches!(expired, Err(Some(ContentRejected::Expired { .. }))), "{expired:?}");
+    // The signature is the last field.
+    let mut bytes = to_body(&signed, 4_096).unwrap().to_vec();
+    *bytes.last_mut().unwrap() ^= 1;
+    for forged in [forged(&mesh), from_body(&bytes, &Limits::default()).unwrap()] {
+        assert_eq!(respond(&forged, now), Err(Some(ContentRejected::Forged)));
+    }
 }
 
 #[test]

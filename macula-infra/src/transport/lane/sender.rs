@@ -209,21 +209,25 @@ impl Shared {
     fn spawn_writer(self: &Arc<Self>, stream: Option<SendStream>) {
         let shared = Arc::clone(self);
         drop(tokio::spawn(async move {
+            after_ready_tasks().await;
             if let Err(closed) = shared.write_pending(stream).await {
                 shared.end(shared.queue.lock(), closed);
             }
         }));
     }
 
+    /// Opens the stream, and names its lane.
+    async fn open(&self) -> Result<SendStream, Closed> {
+        let mut stream = self.peer.open().await?;
+        let lane = Bytes::copy_from_slice(&[self.lane.number()]);
+        stream.send(lane).await.map_err(|error| closed(&error))?;
+        Ok(stream)
+    }
+
     async fn write_pending(&self, stream: Option<SendStream>) -> Result<(), Closed> {
         let mut stream = match stream {
             Some(stream) => stream,
-            None => {
-                let mut stream = self.peer.open().await?;
-                let lane = Bytes::copy_from_slice(&[self.lane.number()]);
-                stream.send(lane).await.map_err(|error| closed(&error))?;
-                stream
-            }
+            None => Box::pin(self.open()).await?,
         };
         loop {
             let batch = {
@@ -253,6 +257,21 @@ impl Shared {
     }
 }
 
+/// Waits until the tasks that are ready now have run, and have added their frames. Tokio runs a new task before them.
+///
+/// After `yield_now`, no other thread could take this task over while one of those tasks blocks.
+async fn after_ready_tasks() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 /// Removes the first pending frame.
 fn first_frame(pending: &mut BytesMut) -> Bytes {
     let header = pending.first_chunk().map(FixedHeader::decode);
@@ -274,4 +293,31 @@ fn write(stream: &mut SendStream, pending: &mut BytesMut) -> Result<bool, Closed
 
 fn closed(error: &s2n_quic::stream::Error) -> Closed {
     Closed::from_stream(error).unwrap_or_else(|| Closed::Other(ReadError::Reset.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+    use tokio::task::JoinSet;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn writer_task_runs_after_tasks_that_were_ready() {
+        let (sender, mut order) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            let mut tasks = JoinSet::new();
+            for name in ["first", "second", "writer"] {
+                let sender = sender.clone();
+                tasks.spawn(async move {
+                    if name == "writer" {
+                        super::after_ready_tasks().await;
+                    }
+                    sender.send(name).unwrap();
+                });
+            }
+            tasks.join_all().await;
+        });
+        for expected in ["first", "second", "writer"] {
+            assert_eq!(order.recv().await, Some(expected));
+        }
+    }
 }

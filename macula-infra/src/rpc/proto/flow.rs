@@ -25,6 +25,9 @@ const ITEM_OVERHEAD: usize = 64;
 /// Maximum number of bytes sent ahead of the reader.
 pub(crate) const BYTES_AHEAD_MAX: u32 = 256 * 1024;
 
+/// Number of grants that return the whole credit. With only two, the sender and the reader often wait for each other.
+const GRANTS: u32 = 4;
+
 /// Credit that one side grants the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct CreditGrant {
@@ -217,7 +220,8 @@ impl<E: Clone> StreamSide<E> {
         self.read.items += 1;
         let len = u32::try_from(item.len()).unwrap_or(u32::MAX);
         self.read.bytes = self.read.bytes.saturating_add(len);
-        let is_due = self.read.items >= WINDOW.items / 2 || self.read.bytes >= WINDOW.bytes / 2;
+        let is_due =
+            self.read.items >= WINDOW.items / GRANTS || self.read.bytes >= WINDOW.bytes / GRANTS;
         let grant = (is_due && self.end.is_none() && !self.is_finished).then(|| {
             let grant = std::mem::take(&mut self.read);
             self.receiving.grant(grant);

@@ -1,6 +1,9 @@
 //! Outbound calls, until their response, their deadline or their cancellation.
+//!
+//! The future of each call is allocated and copied. So its rare steps are boxed, and the others are pinned in place.
 
 use std::borrow::Cow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -113,7 +116,7 @@ impl OutboundCall {
             // A call whose headers have no space for the trace is not traced.
             self.headers = self.headers.clone().with(TRACEPARENT, trace).unwrap_or(self.headers);
         }
-        let response = self.call(body, began + self.within).instrument(span.clone()).await;
+        let response = pin!(self.call(body, began + self.within)).instrument(span.clone()).await;
         let took = TokioClock.now().saturating_duration_since(began);
         let outcome = self.remote.calling.metrics.record(took, &response);
         span.in_scope(|| tracing::debug!(outcome, ?took, "called"));
@@ -122,11 +125,14 @@ impl OutboundCall {
 
     async fn call(&self, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
         if self.remote.node == self.remote.calling.node() {
-            let response =
-                tokio::time::timeout_at(deadline.into(), self.call_local(body, deadline));
+            let response = Box::pin(self.call_local(body, deadline));
+            let response = tokio::time::timeout_at(deadline.into(), response);
             return response.await.unwrap_or(Err(CallError::TimedOut { within: self.within }));
         }
-        let guard = self.connect(deadline).await?;
+        let guard = match self.remote.calling.pool.try_acquire(self.remote.node) {
+            Some(guard) => guard,
+            None => Box::pin(self.connect(deadline)).await?,
+        };
         let link = Arc::clone(guard.link());
         let unsupported = || CallError::Unsupported("calls".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
@@ -217,26 +223,40 @@ impl PendingRemoteRequest<'_> {
         response: oneshot::Receiver<Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
         let deadline = self.deadline.into();
-        let sent = tokio::time::timeout_at(deadline, self.send(&body)).await;
-        let stream = sent.unwrap_or_else(|_elapsed| Err(self.busy()))?;
+        let stream = if self.try_send(&body).is_ok() {
+            None
+        } else {
+            let sent = tokio::time::timeout_at(deadline, Box::pin(self.send(&body))).await;
+            sent.unwrap_or_else(|_elapsed| Err(self.busy()))?
+        };
         self.is_open = true;
         let response =
-            tokio::time::timeout_at(deadline, self.receive(body, stream, response)).await;
+            tokio::time::timeout_at(deadline, pin!(self.receive(body, stream, response))).await;
         let timed_out = Err(CallError::TimedOut { within: self.call.within });
         let response = response.unwrap_or(timed_out);
         self.is_open = matches!(response, Err(CallError::TimedOut { .. }));
         response
     }
 
+    /// Sends the request in a frame, if the lane has capacity now.
+    fn try_send(&self, body: &[u8]) -> Result<(), SendFrameError> {
+        let link = self.guard.link();
+        let (len, max) = (body.len(), link.limits().frame_len_max);
+        if len > max {
+            return Err(EncodeError::TooLong { len, max }.into());
+        }
+        link.lane(Lane::Rpc)
+            .send((CALL, HeaderFlags::default(), self.id), &self.request(body, None))
+    }
+
     /// Sends a request that fits in a frame. For a longer one, returns the stream for its body, on
     /// which nothing was sent.
     async fn send(&self, body: &[u8]) -> Result<Option<BulkSender>, CallError> {
         let (link, is_patient) = (self.guard.link(), self.call.patient);
-        let lane = link.lane(Lane::Rpc);
-        while body.len() <= link.limits().frame_len_max {
-            match lane.send((CALL, HeaderFlags::default(), self.id), &self.request(body, None)) {
+        loop {
+            match self.try_send(body) {
                 Ok(()) => return Ok(None),
-                Err(SendFrameError::Full { .. }) if is_patient => lane.room().await,
+                Err(SendFrameError::Full { .. }) if is_patient => link.lane(Lane::Rpc).room().await,
                 Err(SendFrameError::Full { .. }) => return Err(self.busy()),
                 Err(SendFrameError::Encode(EncodeError::TooLong { .. })) => break,
                 Err(error) => return Err(error.into()),
@@ -267,8 +287,10 @@ impl PendingRemoteRequest<'_> {
     ) -> Result<Bytes, CallError> {
         let link = self.guard.link();
         if let Some(stream) = stream {
-            let request = self.request(&[], u64::try_from(body.len()).ok());
-            let sending = stream.send((CALL, BULK, self.id), &request, body, link.limits());
+            let sending = Box::pin(async {
+                let request = self.request(&[], u64::try_from(body.len()).ok());
+                stream.send((CALL, BULK, self.id), &request, body, link.limits()).await
+            });
             tokio::select! {
                 biased;
                 response = &mut response => return response.unwrap_or_else(|_closed| Err(lost(link))),

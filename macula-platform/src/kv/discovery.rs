@@ -183,7 +183,7 @@ impl VoterDirectory {
             }
         }
         // All known voters were asked, or none is known.
-        let mut voters = match tokio::time::timeout(within, self.find()).await {
+        let mut voters = match tokio::time::timeout(within, Box::pin(self.find())).await {
             Ok(Ok(voters)) => voters,
             // The known voters may be reachable again.
             Ok(Err(NoVoter::NotFound(_))) | Err(_) => self.known.lock().voters.clone(),

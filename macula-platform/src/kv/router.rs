@@ -1,4 +1,6 @@
 //! Requests of a client: each is sent until a voter answers, or the time is over.
+//!
+//! The future of each request is allocated and copied, so its rare steps are boxed.
 
 use std::time::{Duration, Instant};
 
@@ -134,7 +136,7 @@ impl VoterRouter {
             voters.check_cluster(used, was_tried)?;
             let left = until.saturating_duration_since(timer::now());
             if left.is_zero() {
-                return Err(self.timed_out((ask, target), last, was_tried).await);
+                return Err(Box::pin(self.timed_out((ask, target), last, was_tried)).await);
             }
             // A long request is not sent again while it is still in flight.
             let within = left.min(self.attempt + longer + transfer_time(question.encoded.len()));
@@ -155,13 +157,7 @@ impl VoterRouter {
             if question.group != voters.group() {
                 question = EncodedKvRequest::new(ask, voters.group())?;
             }
-            // On the heap: what calls this is nested deeply, and has a limit.
-            let attempt = Box::pin(self.attempt(voter, &question, within));
-            let tried = if target == KvRequestTarget::Leader {
-                self.unless_another_leads(voter, attempt).await
-            } else {
-                attempt.await
-            };
+            let tried = self.watched_attempt(voter, target, &question, within).await;
             match self.checked(voter, tried, question.group).await {
                 KvAttemptResult::Answered(reply) => {
                     if target == KvRequestTarget::Leader {
@@ -180,7 +176,7 @@ impl VoterRouter {
                 KvAttemptResult::Failed(error) => return Err(error),
                 KvAttemptResult::Elsewhere(found) => {
                     last.why = format!("{} is in cluster {found}", voter.short());
-                    let noted = voters.note_other_cluster(voter, found);
+                    let noted = Box::pin(voters.note_other_cluster(voter, found));
                     drop(tokio::time::timeout(left, noted).await);
                     self.back_off(&mut tries, None, left).await;
                 }
@@ -236,7 +232,7 @@ impl VoterRouter {
         if !is_unknown || asked.is_none() {
             return tried;
         }
-        let status = self.voters.status_of(voter, FORMER_WITHIN).await;
+        let status = Box::pin(self.voters.status_of(voter, FORMER_WITHIN)).await;
         let group = status.and_then(|status| status.group);
         group.filter(|group| Some(*group) != asked).map_or(tried, KvAttemptResult::Elsewhere)
     }
@@ -250,22 +246,24 @@ impl VoterRouter {
         tokio::time::sleep(Duration::from_micros(wait).min(left)).await;
     }
 
-    /// Waits for a leader's response, but stops when a voter reports another leader. Only one of all waiting
+    /// Makes an attempt. One at a leader stops when a voter reports another leader. Only one of all waiting
     /// requests asks the voters.
-    async fn unless_another_leads(
+    async fn watched_attempt(
         &self,
-        leader: NodeId,
-        attempt: impl Future<Output = KvAttemptResult>,
+        voter: NodeId,
+        target: KvRequestTarget,
+        question: &EncodedKvRequest,
+        within: Duration,
     ) -> KvAttemptResult {
         let other_leader = async {
             tokio::time::sleep(PATIENCE).await;
             let _guard = self.looking.lock().await;
-            self.voters.other_leader(leader).await
+            Box::pin(self.voters.other_leader(voter)).await
         };
         tokio::select! {
             biased;
-            tried = attempt => tried,
-            other = other_leader => KvAttemptResult::Again {
+            tried = self.attempt(voter, question, within) => tried,
+            other = other_leader, if target == KvRequestTarget::Leader => KvAttemptResult::Again {
                 why: "another voter leads".to_owned(),
                 hint: Some(other),
                 may_be_done: true,
@@ -292,7 +290,8 @@ impl VoterRouter {
         // Administration requests always pass the access rules, even on this node.
         let client = if ask.is_of_operators() { change } else { call };
         if let Some(local) = local.as_ref().filter(|_| to == *node && !ask.is_of_operators()) {
-            return match tokio::time::timeout(within, local.answer_own(ask.clone())).await {
+            let reply = Box::pin(local.answer_own(ask.clone()));
+            return match tokio::time::timeout(within, reply).await {
                 Ok(reply) => judged(reply, *group),
                 Err(_elapsed) => again("no response in time", true),
             };

@@ -1,6 +1,7 @@
 //! Answers requests of clients, at a voter.
 
 use std::fmt::Debug;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -221,18 +222,18 @@ impl StoreServer {
             }
             KvRequest::KeepAlive(lease) => {
                 permissions::check_lease(member, caller, lease).await?;
-                let ttl_ms = self.0.leases.keep_alive(member, lease).await?;
+                let ttl_ms = Box::pin(self.0.leases.keep_alive(member, lease)).await?;
                 Ok(KvResponse::Kept { ttl_ms, group: member.group() })
             }
             KvRequest::Status => Ok(KvResponse::Status(Box::new(self.status_of(member)))),
             KvRequest::Change(change) => {
                 permissions::check_change(member, caller, Some(&change))?;
-                self.0.changer.change(member, change).await
+                Box::pin(self.0.changer.change(member, change)).await
             }
             KvRequest::Snapshot => {
                 permissions::check_change(member, caller, None)?;
                 // After an error, the client must not retry: that would take as long.
-                let made = member.snapshot(SNAPSHOT_WITHIN).await;
+                let made = Box::pin(member.snapshot(SNAPSHOT_WITHIN)).await;
                 made.map_err(|error| KvErrorResponse::NoChange(error.to_string()))?;
                 Ok(KvResponse::Changed)
             }
@@ -269,9 +270,10 @@ impl StoreServer {
         let command = wire::write(&logged).map_err(KvRejection::Unreadable)?;
         let _place = self.reserve(caller.node(), command.len())?;
         let within = APPLY_WITHIN + transfer_time(command.len());
+        let proposing = pin!(member.propose(command));
         let proposed = tokio::select! {
             biased;
-            proposed = tokio::time::timeout(within, member.propose(command)) => proposed,
+            proposed = tokio::time::timeout(within, proposing) => proposed,
             // The command is applied once the disk has space, unless the member ends before.
             why = member.disk_filled() => return Err(KvErrorResponse::Unknown { why, leader: None }),
         };

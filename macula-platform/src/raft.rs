@@ -37,6 +37,7 @@ pub mod bootstrap;
 #[cfg(test)]
 pub(crate) mod bug;
 pub mod checksummed;
+mod commit_notice;
 mod compaction;
 mod config;
 mod election;

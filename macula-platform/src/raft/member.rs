@@ -412,17 +412,11 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     async fn ended(&self) -> String {
-        let mut metrics = self.raft.metrics();
-        loop {
-            // Cloned, so that openraft is not held up.
-            let state = metrics.borrow_and_update().running_state.clone();
-            if let Err(error) = state {
-                return error.to_string();
-            }
-            if metrics.changed().await.is_err() {
-                return "Raft has stopped".to_owned();
-            }
-        }
+        // openraft closes all channels of metrics when it ends. This one does not change with each entry.
+        let mut changes = self.raft.server_metrics();
+        while changes.changed().await.is_ok() {}
+        let state = self.raft.metrics().borrow().running_state.clone();
+        state.map_or_else(|error| error.to_string(), |()| "Raft has stopped".to_owned())
     }
 
     /// Ends the member, and waits until it writes nothing more.

@@ -26,6 +26,7 @@ use openraft::raft::{
 use openraft::{EmptyNode, RaftNetwork, RaftNetworkFactory, Snapshot, StorageIOError};
 use parking_lot::Mutex;
 
+use super::commit_notice::{CommitNotifier, FollowerProgress};
 use super::election::leader_lease::LeaderLease;
 use super::log::LogStore;
 use super::pace::{Pace, entries_len, transfer_time};
@@ -82,10 +83,11 @@ impl Drop for InFlightRaftRequest<'_> {
 }
 
 /// Client for requests to one member.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct RaftPeerClient {
     network: RaftPeerClientFactory,
     target: MemberId,
+    notifier: CommitNotifier,
 }
 
 /// Reason why a member has not responded.
@@ -118,7 +120,7 @@ impl RaftPeerClientFactory {
 
     /// Returns the client for a member.
     pub(super) fn to(&self, target: MemberId) -> RaftPeerClient {
-        RaftPeerClient { network: self.clone(), target }
+        RaftPeerClient { network: self.clone(), target, notifier: CommitNotifier::default() }
     }
 
     /// Checks that the log is still that of the leader with this vote. What was read from it before is that
@@ -225,6 +227,39 @@ impl RaftPeerClient {
         }
     }
 
+    /// Sends entries, and returns the response once they are on this member's disk too.
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<Types>,
+    ) -> RaftRpcResult<AppendEntriesResponse<MemberId>> {
+        let kind = |answer| match answer {
+            RaftResponse::Appended(appended) => Some(appended),
+            _ => None,
+        };
+        let (vote, len) = (request.vote, entries_len(&request.entries));
+        let commit = request.leader_commit.map(|commit| commit.index);
+        let last = FollowerProgress::after(&request).last();
+        let _in_flight = self.in_flight();
+        // No member may apply entries that are on too few disks, and the leader's own disk counts.
+        self.on_own_disk(commit).await?;
+        self.network.check_vote(&vote)?;
+        let (asked, within) =
+            (self.network.timer.now(), self.traffic(|traffic| traffic.pace.within(len)));
+        let began = timer::now();
+        let appended = self.rpc(RaftRequestBody::Append(request), within, kind).await;
+        self.traffic(|traffic| match &appended {
+            Ok(_) => traffic.pace.answered(len, timer::now() - began),
+            Err(RPCError::Network(_)) => traffic.pace.timed_out(len),
+            Err(_) => {}
+        });
+        let appended = appended?;
+        if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
+            self.network.acks.lock().acked(vote, self.target, asked);
+            self.on_own_disk(last.map(|last| last.index)).await?;
+        }
+        Ok(appended)
+    }
+
     /// Sends a snapshot, chunk by chunk. The member responds with the chunk that it needs next.
     async fn send(
         &self,
@@ -277,41 +312,22 @@ impl RaftNetwork<Types> for RaftPeerClient {
         mut request: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> RaftRpcResult<AppendEntriesResponse<MemberId>> {
-        let kind = |answer| match answer {
-            RaftResponse::Appended(appended) => Some(appended),
-            _ => None,
-        };
-        let vote = request.vote;
         let all = request.entries.len();
         request.entries.truncate(self.traffic(|traffic| traffic.pace.batch(&request.entries)));
-        let is_part = request.entries.len() < all;
-        let len = entries_len(&request.entries);
-        let commit = request.leader_commit.map(|commit| commit.index);
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let _in_flight = self.in_flight();
-        // No member may apply entries that are on too few disks, and the leader's own disk counts.
-        self.on_own_disk(commit).await?;
-        self.network.check_vote(&vote)?;
-        let (asked, within) =
-            (self.network.timer.now(), self.traffic(|traffic| traffic.pace.within(len)));
-        let began = timer::now();
-        let appended = self.rpc(RaftRequestBody::Append(request), within, kind).await;
-        self.traffic(|traffic| match &appended {
-            Ok(_) => traffic.pace.answered(len, timer::now() - began),
-            Err(RPCError::Network(_)) => traffic.pace.timed_out(len),
-            Err(_) => {}
-        });
-        let appended = appended?;
-        if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
-            self.network.acks.lock().acked(vote, self.target, asked);
-            self.on_own_disk(last.map(|last| last.index)).await?;
+        let (is_part, progress) = (request.entries.len() < all, FollowerProgress::after(&request));
+        if self.notifier.is_notice(&request) {
+            let client = self.network.to(self.target);
+            self.notifier.send(progress, async move { drop(client.append(request).await) });
+            // The member has acknowledged the same entries before. Only its responses count for the lease.
+            return Ok(AppendEntriesResponse::Success);
         }
-        Ok(match appended {
-            AppendEntriesResponse::Success if is_part => {
-                AppendEntriesResponse::PartialSuccess(last)
-            }
-            appended => appended,
-        })
+        self.notifier.cancel();
+        let appended = self.append(request).await?;
+        if appended != AppendEntriesResponse::Success {
+            return Ok(appended);
+        }
+        self.notifier.accepted(progress);
+        Ok(if is_part { AppendEntriesResponse::PartialSuccess(progress.last()) } else { appended })
     }
 
     async fn vote(

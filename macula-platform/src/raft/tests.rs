@@ -1,6 +1,7 @@
 //! The store and whole members of a group, on disks and networks that fail.
 
 mod admission;
+mod commit_notices;
 mod crashes;
 mod deposed;
 pub(crate) mod faulty;

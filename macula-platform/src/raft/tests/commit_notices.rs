@@ -1,0 +1,77 @@
+//! Commit notices delay no entries, reach each follower, and prove no leadership.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Sum;
+use super::harness::{Group, Lane, node};
+use crate::raft::{Config, timer};
+
+/// Returns a cluster of three voters whose links have this latency, and its leader.
+async fn cluster(latency: Duration) -> (Group<Sum>, u8) {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+        group.wires.slow_pair(one, other, latency, u64::MAX);
+    }
+    let leader = group.leader().await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    (group, leader)
+}
+
+async fn write(group: &Group<Sum>, leader: u8) -> u64 {
+    group.members[&leader].propose(Bytes::from_static(b"x")).await.unwrap().0
+}
+
+#[tokio::test(start_paused = true)]
+async fn sequential_writes_take_one_round_trip_each() {
+    let round_trip = Duration::from_millis(40);
+    let (group, leader) = cluster(round_trip / 2).await;
+    let began = timer::now();
+    for _ in 0..20 {
+        // The notice of the last write is under way.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        write(&group, leader).await;
+    }
+    let each = (timer::now() - began) / 20;
+    assert!((round_trip..round_trip * 3 / 2).contains(&each), "{each:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_apply_last_write_of_a_sequence_without_a_heartbeat() {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    let leader = group.leader().await;
+    for count in 1..=10 {
+        let mut last = 0;
+        for _ in 0..count {
+            last = write(&group, leader).await;
+        }
+        tokio::time::sleep(Config::default().elections.heartbeat / 10).await;
+        for member in group.members.values() {
+            assert_eq!(*member.applied().borrow(), last, "after {count} writes");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sequence_of_writes_needs_one_request_for_each() {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    let leader = group.leader().await;
+    let requests = || group.wires.asked(node(leader % 3 + 1), Lane::Raft);
+    let before = requests();
+    for _ in 0..100 {
+        write(&group, leader).await;
+    }
+    assert!((100..120).contains(&(requests() - before)), "{}", requests() - before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_notice_confirms_neither_read_nor_lease() {
+    let (group, leader) = cluster(Duration::from_millis(20)).await;
+    let (member, began) = (&group.members[&leader], timer::now());
+    write(&group, leader).await;
+    group.wires.isolated.lock().insert(node(leader));
+    member.read_index().await.unwrap_err();
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert!(!member.leads(timer::now() - began - Duration::from_millis(10)));
+}

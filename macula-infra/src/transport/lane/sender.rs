@@ -302,7 +302,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn writer_task_runs_after_tasks_that_were_ready() {
-        let (sender, mut order) = mpsc::unbounded_channel();
+        let (sender, mut order) = mpsc::channel(3);
         tokio::spawn(async move {
             let mut tasks = JoinSet::new();
             for name in ["first", "second", "writer"] {
@@ -311,7 +311,7 @@ mod tests {
                     if name == "writer" {
                         super::after_ready_tasks().await;
                     }
-                    sender.send(name).unwrap();
+                    sender.try_send(name).unwrap();
                 });
             }
             tasks.join_all().await;

@@ -246,7 +246,7 @@ impl VoterRouter {
         tokio::time::sleep(Duration::from_micros(wait).min(left)).await;
     }
 
-    /// Makes an attempt. One at a leader stops when a voter reports another leader. Only one of all waiting
+    /// Makes an attempt, which stops at a leader when a voter reports another one. Only one of all waiting
     /// requests asks the voters.
     async fn watched_attempt(
         &self,

@@ -2,21 +2,17 @@
 //!
 //! openraft sends a notice after each commit, and has one pending request to each member. So the next
 //! entries would wait for the response to the notice, which tells the leader nothing new. Here a notice
-//! is sent by a task of its own. While writes follow one another, it waits a moment for the next
-//! entries, whose request has the commit index too.
+//! is sent by a task of its own. If the last notice was overtaken by another request, the next one waits a
+//! moment for further entries, whose request has the commit index too.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
-use tokio::task::JoinSet;
+use tokio::task::JoinHandle;
 
-use super::timer;
 use super::types::{LogId, Types, Vote};
 
-/// Maximum time between two notices that counts as a sequence of writes.
-const SEQUENCE_WITHIN: Duration = Duration::from_millis(5);
-
-/// Time for which a notice waits for the next entries, in a sequence of writes.
+/// Time for which a notice waits for the next entries. Tokio adds up to a millisecond.
 const DELAY: Duration = Duration::from_millis(1);
 
 /// State of a member after a successful request.
@@ -40,19 +36,20 @@ impl FollowerProgress {
     }
 }
 
-/// Sends the notices of one replication. A pending notice ends with it.
+/// Sends the notices of one replication. The last notice is sent even if the replication ends before.
 #[derive(Debug, Default)]
 pub(super) struct CommitNotifier {
     /// State of the member, if the last request was successful.
     progress: Option<FollowerProgress>,
-    last_notice: Option<Instant>,
-    /// Task of the last notice.
-    task: JoinSet<()>,
+    /// Task of the notice since the last request.
+    task: Option<JoinHandle<()>>,
+    /// True if a request began before the last notice had its response. Then no client waits for notices before it writes.
+    was_overtaken: bool,
 }
 
 impl CommitNotifier {
     /// Returns true if only the commit index of a request is new to the member. A heartbeat is no notice,
-    /// nor is the first request of a client, by which openraft confirms its leadership for a read.
+    /// nor is the first request of a `RaftPeerClient`: openraft creates one to confirm each round of reads.
     pub(super) fn is_notice(&self, request: &AppendEntriesRequest<Types>) -> bool {
         self.progress.is_some_and(|FollowerProgress { vote, last, commit }| {
             request.entries.is_empty()
@@ -61,30 +58,32 @@ impl CommitNotifier {
         })
     }
 
-    /// Sends a notice in place of the last one. If it is lost, the next heartbeat has the commit index.
+    /// Sends a notice in place of the last one. If it is lost, the next request has the commit index.
     pub(super) fn send(
         &mut self,
         progress: FollowerProgress,
         sending: impl Future<Output = ()> + Send + 'static,
     ) {
-        let now = timer::now();
-        let is_sequence =
-            self.last_notice.replace(now).is_some_and(|at| now < at + SEQUENCE_WITHIN);
-        self.cancel();
-        self.progress = Some(progress);
-        self.task.spawn(async move {
-            if is_sequence {
+        let waits = self.was_overtaken;
+        let task = tokio::spawn(async move {
+            if waits {
                 tokio::time::sleep(DELAY).await;
             }
             sending.await;
         });
+        if let Some(last) = self.task.replace(task) {
+            last.abort();
+        }
+        self.progress = Some(progress);
     }
 
     /// Cancels the pending notice before another request, whose result is not known yet.
     pub(super) fn cancel(&mut self) {
         self.progress = None;
-        self.task.abort_all();
-        self.task.detach_all();
+        if let Some(task) = self.task.take() {
+            self.was_overtaken = !task.is_finished();
+            task.abort();
+        }
     }
 
     /// Records that the member has accepted a request.

@@ -412,7 +412,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     async fn ended(&self) -> String {
-        // openraft closes all channels of metrics when it ends. This one does not change with each entry.
+        // openraft closes all channels of metrics when it ends. The server metrics do not change with each entry.
         let mut changes = self.raft.server_metrics();
         while changes.changed().await.is_ok() {}
         let state = self.raft.metrics().borrow().running_state.clone();

@@ -259,7 +259,7 @@ impl Shared {
 
 /// Waits until the tasks that are ready now have run, and have added their frames. Tokio runs a new task before them.
 ///
-/// After `yield_now`, no other thread could take this task over while one of those tasks blocks.
+/// `yield_now` is not used: it defers the task on this thread, where a task that blocks would delay it.
 async fn after_ready_tasks() {
     let mut has_waited = false;
     poll_fn(|context| {

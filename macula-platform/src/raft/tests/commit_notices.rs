@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Sum;
-use super::harness::{Group, Lane, node};
+use super::harness::{Group, LATENCY, Lane, node};
 use crate::raft::{Config, timer};
 
 /// Returns a cluster of three voters whose links have this latency, and its leader.
@@ -63,6 +63,27 @@ async fn sequence_of_writes_needs_one_request_for_each() {
         write(&group, leader).await;
     }
     assert!((100..120).contains(&(requests() - before)), "{}", requests() - before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn notice_does_not_wait_for_client_that_waits_for_follower() {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    let leader = group.leader().await;
+    let mut applied = group.members[&(leader % 3 + 1)].applied();
+    for _ in 0..5 {
+        write(&group, leader).await;
+    }
+    let mut times = Vec::new();
+    for _ in 0..9 {
+        let index = write(&group, leader).await;
+        let began = timer::now();
+        applied.wait_for(|applied| *applied >= index).await.unwrap();
+        times.push(timer::now() - began);
+        // The event reaches the client, and its next write the leader.
+        tokio::time::sleep(2 * LATENCY).await;
+    }
+    times.sort();
+    assert_eq!(times[times.len() / 2], LATENCY, "{times:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,7 +26,7 @@ use crate::raft::{
 pub(crate) const SETTLED: Duration = Duration::from_secs(5);
 
 /// Latency of a message.
-const LATENCY: Duration = Duration::from_millis(1);
+pub(super) const LATENCY: Duration = Duration::from_millis(1);
 
 /// Longer messages have a stream of their own, and wait for one another.
 const FRAME_LEN_MAX: usize = 64 << 10;

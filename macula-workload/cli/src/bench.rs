@@ -76,19 +76,21 @@ the same disk:
 
   for i in 1 2 3; do etcd --name n$i --data-dir etcd-bench/n$i --log-level error \\
     --listen-client-urls http://127.0.0.1:2${i}79 --advertise-client-urls http://127.0.0.1:2${i}79 \\
-    --listen-peer-urls http://127.0.0.1:2${i}80 --initial-advertise-peer-urls http://127.0.0.1:2${i}80 \\
-    --initial-cluster n1=http://127.0.0.1:2180,n2=http://127.0.0.1:2280,n3=http://127.0.0.1:2380 & done
-  all=127.0.0.1:2179,127.0.0.1:2279,127.0.0.1:2379; export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=$all
-  etcdctl endpoint status -w table                      # who leads: its address stands for LEADER below
+    --listen-peer-urls http://127.0.0.1:2${i}80 \\
+    --initial-advertise-peer-urls http://127.0.0.1:2${i}80 \\
+    --initial-cluster n1=http://127.0.0.1:2180,n2=http://127.0.0.1:2280,n3=http://127.0.0.1:2380 &
+  done
+  export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=127.0.0.1:2179,127.0.0.1:2279,127.0.0.1:2379
+  etcdctl endpoint status -w table                            # shows the address for LEADER
   key=$(printf bench | base64); value=$(head -c 256 /dev/zero | base64 -w 0)
   printf '{\"key\":\"%s\",\"value\":\"%s\"}' $key $value > put.json
   printf '{\"key\":\"%s\"}' $key > get.json
   ab='ab -q -l -k -T application/json'
-  $ab -c 1 -n 2000 -p put.json http://LEADER/v3/kv/put            # put_sequential
-  $ab -c 64 -n 40000 -p put.json http://LEADER/v3/kv/put          # put_64
-  $ab -c 1024 -n 100000 -p put.json http://LEADER/v3/kv/put       # put_1024
-  $ab -c 64 -n 100000 -p get.json http://LEADER/v3/kv/range       # get_linearizable_64
-  etcdctl check perf --load=xl                                    # puts of 1,000 callers by gRPC
+  $ab -c 1 -n 2000 -p put.json http://LEADER/v3/kv/put        # put_sequential
+  $ab -c 64 -n 40000 -p put.json http://LEADER/v3/kv/put      # put_64
+  $ab -c 1024 -n 100000 -p put.json http://LEADER/v3/kv/put   # put_1024
+  $ab -c 64 -n 100000 -p get.json http://LEADER/v3/kv/range   # get_linearizable_64
+  etcdctl check perf --load=xl                                # puts of 1,000 callers by gRPC
   kill -9 PID_OF_THE_LEADER
   time sh -c 'until etcdctl --command-timeout=1s put a b; do :; done'   # failover, once
 

@@ -68,6 +68,7 @@ fn bench_dht_reports_all_figures_and_seed() {
     assert_eq!((&suite["suite"], &suite["seed"]), (&"dht".into(), &7.into()));
     let results = suite["results"].as_array().unwrap();
     for name in [
+        "get_changed",
         "exact_1k",
         "exact_10k",
         "exact_100k",

@@ -1,5 +1,6 @@
 //! Real nodes: how many operations a second, and what batching, memory and patience make of them.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -49,6 +50,7 @@ struct DhtSamples {
     get: OperationRates,
     find: OperationRates,
     lookup: OperationRates,
+    changed: Vec<f64>,
     cached: Vec<f64>,
     latency: Vec<f64>,
     fixed_latency: Vec<f64>,
@@ -117,6 +119,11 @@ async fn rounds(
         samples.put.plain.push(plain_put.ask(part(80_000, CALLERS)).await?);
         samples.put.both(pair, DhtOperation::Put { before }, CALLERS, each).await?;
         before += each as u64;
+        let changes = part(2_000, CALLERS) as u64;
+        samples.changed.push(get_changed(batched.dht(), before..before + changes).await?);
+        // Both clusters have the same sequence numbers.
+        ask(unbatched.dht(), DhtOperation::Put { before }, CALLERS, part(2_000, CALLERS)).await?;
+        before += changes;
         samples.get.plain.push(plain_get.ask(part(80_000, CALLERS)).await?);
         samples.get.both(pair, DhtOperation::Get, CALLERS, part(16_000, CALLERS)).await?;
         samples.find.plain.push(plain_find.ask(part(80_000, CALLERS)).await?);
@@ -131,6 +138,16 @@ async fn rounds(
         samples.fixed_latency.extend(micros(times.each));
     }
     Ok(samples)
+}
+
+/// Returns the rate of gets whose records have changed since the last get: by the puts after these sequence numbers.
+async fn get_changed(dht: &Dht, sequences: Range<u64>) -> anyhow::Result<f64> {
+    let mut rates = Vec::new();
+    for before in sequences {
+        ask(dht, DhtOperation::Put { before }, CALLERS, 1).await?;
+        rates.push(ask(dht, DhtOperation::Get, CALLERS, 1).await?.rate());
+    }
+    Ok(quantile(&mut rates, 0.5))
 }
 
 impl OperationRates {
@@ -227,6 +244,9 @@ fn report(mut samples: DhtSamples) -> Vec<Measure> {
             .get
             .beside_plain("get", question)
             .note("without the cache; each get queries three nodes at once; the records do not change, so their signatures are verified once"),
+        Measure::new("get_changed", "1/s", quantile(&mut samples.changed, 0.5))
+            .against("gets of unchanged records", quantile(&mut samples.get.batched, 0.5))
+            .note("each get verifies a signature"),
         samples.find.beside_plain("find_providers", question).note(
             "each call queries three nodes at once, and verifies the signatures of the five providers in the first response",
         ),

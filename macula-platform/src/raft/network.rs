@@ -5,6 +5,9 @@
 //! [heartbeats](RaftPeerClient::heartbeat) beside it: the follower retains contact with its leader, and the
 //! leader retains its lease.
 //!
+//! A new leader searches for the last entry of each member by bisection, and openraft sends thousands of entries at
+//! each step. Usually the member has them all. So a [probe](RaftPeerClient::probe) without entries is sent first.
+//!
 //! openraft does not end the replication of a leader that was deposed. The replication continues to
 //! read the log, which has entries of the next leader by then. So a request is
 //! [checked](RaftPeerClientFactory::check_vote) after its entries were read.
@@ -47,6 +50,9 @@ const CHUNK_TRIES: u32 = 5;
 /// they are sent again.
 const OWN_DISK_WITHIN: Duration = Duration::from_secs(5);
 
+/// Minimum number of committed entries in a request for which a probe is sent first.
+const PROBED_MIN: usize = 16;
+
 /// Maximum number of members whose traffic is stored. Members without a pending request are removed
 /// first.
 const TRAFFIC_MAX: usize = 128;
@@ -88,6 +94,8 @@ pub(super) struct RaftPeerClient {
     network: RaftPeerClientFactory,
     target: MemberId,
     notifier: CommitNotifier,
+    /// True once the member has rejected a probe. No further one is sent.
+    is_behind: bool,
 }
 
 /// Reason why a member has not responded.
@@ -120,7 +128,8 @@ impl RaftPeerClientFactory {
 
     /// Returns the client for a member.
     pub(super) fn to(&self, target: MemberId) -> RaftPeerClient {
-        RaftPeerClient { network: self.clone(), target, notifier: CommitNotifier::default() }
+        let notifier = CommitNotifier::default();
+        RaftPeerClient { network: self.clone(), target, notifier, is_behind: false }
     }
 
     /// Checks that the log is still that of the leader with this vote. What was read from it before is that
@@ -227,6 +236,18 @@ impl RaftPeerClient {
         }
     }
 
+    /// Returns a request without entries that asks whether the member has the last committed entry of another
+    /// request. Then it has all entries before that one, too.
+    fn probe(&self, request: &AppendEntriesRequest<Types>) -> Option<AppendEntriesRequest<Types>> {
+        let AppendEntriesRequest { vote, ref entries, leader_commit, .. } = *request;
+        let committed = entries.partition_point(|entry| Some(entry.log_id) <= leader_commit);
+        if self.is_behind || committed < PROBED_MIN {
+            return None;
+        }
+        let prev_log_id = Some(entries.get(committed - 1)?.log_id);
+        Some(AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit })
+    }
+
     /// Sends entries, and returns the response once they are on this member's disk too.
     async fn append(
         &self,
@@ -312,6 +333,17 @@ impl RaftNetwork<Types> for RaftPeerClient {
         mut request: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> RaftRpcResult<AppendEntriesResponse<MemberId>> {
+        if let Some(probe) = self.probe(&request) {
+            self.notifier.cancel();
+            let last = probe.prev_log_id;
+            match self.append(probe).await? {
+                AppendEntriesResponse::Success => {
+                    return Ok(AppendEntriesResponse::PartialSuccess(last));
+                }
+                AppendEntriesResponse::Conflict => self.is_behind = true,
+                other => return Ok(other),
+            }
+        }
         let all = request.entries.len();
         request.entries.truncate(self.traffic(|traffic| traffic.pace.batch(&request.entries)));
         let (is_part, progress) = (request.entries.len() < all, FollowerProgress::after(&request));

@@ -95,3 +95,20 @@ async fn new_leader_is_elected_quickly_when_leader_stops_during_long_request() {
     let took = timer::now() - began;
     assert!(took < Duration::from_millis(1_200), "{took:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_commits_without_sending_entries_that_followers_have() {
+    let mut group = group(RATE).await;
+    let leader = group.leader().await;
+    // Half of them take 4 s.
+    for _ in 0..10 {
+        propose_all(&group, leader, 1_000, 1_000).await;
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let began = timer::now();
+    group.kill(leader).await;
+    let next = group.leader().await;
+    propose_all(&group, next, 1, 100).await;
+    let took = timer::now() - began;
+    assert!(took < Duration::from_millis(1_200), "{took:?}");
+}

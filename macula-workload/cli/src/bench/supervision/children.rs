@@ -15,25 +15,25 @@ use crate::bench::report::{Measure, quantile, resident_bytes};
 const STARTERS: usize = 8;
 
 pub(super) async fn measure(children: usize) -> anyhow::Result<Vec<Measure>> {
-    let whole = cycle(children).await?;
-    let small = cycle(children / 10).await?;
+    // Later cycles reuse the memory of the first.
+    let bytes_per_child = cycle(children).await?.bytes_per_child;
     let (mut rates, mut raw_rates) = (Vec::new(), Vec::new());
+    let (mut stops, mut growths) = (Vec::new(), Vec::new());
     // The measurements alternate in each round, so that a slow phase of the machine affects both.
     for _ in 0..ROUNDS {
         raw_rates.push(raw_start(children).await?);
-        rates.push(cycle(children).await?.start_rate);
+        let (whole, small) = (cycle(children).await?, cycle(children / 10).await?);
+        rates.push(whole.start_rate);
+        stops.push(whole.stop.as_secs_f64());
+        growths.push(whole.stop_per_child / small.stop_per_child);
     }
     let raw_rate = quantile(&mut raw_rates, 0.5);
     Ok(vec![
         Measure::new("dynamic_start", "1/s", quantile(&mut rates, 0.5))
             .against("raw spawn_linked, one parent in sequence", raw_rate),
-        Measure::new("dynamic_memory", "B/child", whole.bytes_per_child),
-        Measure::new("dynamic_stop", "s", whole.stop.as_secs_f64()),
-        Measure::new(
-            "dynamic_stop_growth",
-            "x per child",
-            whole.stop_per_child / small.stop_per_child,
-        ),
+        Measure::new("dynamic_memory", "B/child", bytes_per_child),
+        Measure::new("dynamic_stop", "s", quantile(&mut stops, 0.5)),
+        Measure::new("dynamic_stop_growth", "x per child", quantile(&mut growths, 0.5)),
     ])
 }
 

@@ -65,7 +65,7 @@ pub use body::{
     to_body_within, write_body,
 };
 pub use decode::FrameDecoder;
-pub use error::{BodyError, EncodeError, MalformedFrame};
+pub use error::{BodyError, EncodeError, MalformedFrame, SerializeError};
 pub use frame::{FixedHeader, Frame, HEADER_LEN, HeaderFlags, MessageKind, VERSION};
 pub use limits::{COUNT_CAP, Limits};
 pub use scan::{count_allocations, validate};

@@ -7,7 +7,7 @@ use rmp_serde::Serializer;
 use serde::{Deserialize, Serialize};
 
 use super::deserializer::{BodyDeserializer, DecodeError};
-use super::error::{BodyError, EncodeError};
+use super::error::{BodyError, EncodeError, SerializeError};
 use super::frame::{FixedHeader, HEADER_LEN, HeaderFlags, MessageKind, VERSION};
 use super::limits::Limits;
 use super::scan::{DEPTH_CAP, validate, whole};
@@ -49,18 +49,18 @@ impl Write for BodySink<'_> {
 }
 
 /// Writes a value in MessagePack with named fields.
-fn append<T: Serialize + ?Sized>(sink: BodySink<'_>, value: &T) -> Result<(), EncodeError> {
+fn append<T: Serialize + ?Sized>(sink: BodySink<'_>, value: &T) -> Result<(), SerializeError> {
     value
         .serialize(&mut Serializer::new(sink).with_struct_map())
-        .map_err(|error| EncodeError::Body(error.to_string()))
+        .map_err(|error| SerializeError(error.to_string()))
 }
 
 /// Returns the length of a value in MessagePack with named fields, in bytes. No limit is checked.
 ///
 /// # Errors
 ///
-/// [`EncodeError::Body`] if the value has no form in MessagePack.
-pub fn body_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, EncodeError> {
+/// [`SerializeError`] if the value has no form in MessagePack.
+pub fn body_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, SerializeError> {
     let mut len = 0;
     append(BodySink::Count(&mut len), value)?;
     Ok(len)
@@ -205,10 +205,11 @@ pub fn write_body<T: Serialize + ?Sized>(
 /// # Errors
 ///
 /// As [`body_len`].
-pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, EncodeError> {
-    let mut out = BytesMut::with_capacity(body_len(value)?);
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, SerializeError> {
+    // The length is not counted first, because some values can be serialized only once.
+    let mut out = BytesMut::with_capacity(BODY_LEN_USUAL);
     append(BodySink::Buffer(&mut out), value)?;
-    Ok(out.freeze())
+    Ok(Vec::from(out).into_boxed_slice().into())
 }
 
 /// Decodes a body, after its [validation](validate).

@@ -31,6 +31,17 @@ pub enum EncodeError {
     Body(String),
 }
 
+/// Error of a value that has no form in MessagePack. The text is the serializer's reason.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SerializeError(pub(super) String);
+
+impl From<SerializeError> for EncodeError {
+    fn from(error: SerializeError) -> Self {
+        Self::Body(error.0)
+    }
+}
+
 /// Error in a stream of frames. Nothing more can be read from it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use macula_core::wire::decode;
+use macula_core::wire::{decode, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -17,7 +17,7 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     where
         T: Serialize,
     {
-        let bytes = rmp_serde::to_vec_named(value).map(Into::into);
+        let bytes = encode(value).map(|bytes| Arc::from(&*bytes));
         bytes.map_err(|error| Error::Encode { key: Arc::clone(&self.key), why: error.to_string() })
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
-use macula_core::wire::decode;
+use macula_core::wire::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 use super::error::Error;
@@ -61,7 +61,7 @@ impl ElectionRecord {
 
     /// As bytes. Nothing in it can fail to be written.
     pub(super) fn write(&self) -> Bytes {
-        rmp_serde::to_vec_named(self).map(Bytes::from).unwrap_or_default()
+        encode(self).unwrap_or_default()
     }
 }
 

@@ -109,3 +109,17 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
         Ok(self.kv.compare_and_set(key, holds, value).await?.ok())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::TypedStore;
+
+    #[test]
+    fn encode_error_states_the_reason_once() {
+        let before_epoch = SystemTime::UNIX_EPOCH - Duration::from_secs(1);
+        let error = TypedStore::encode(&before_epoch).unwrap_err().to_string();
+        assert_eq!(error, "the value cannot be encoded: SystemTime must be later than UNIX_EPOCH");
+    }
+}

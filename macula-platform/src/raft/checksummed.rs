@@ -3,7 +3,7 @@
 //! A row has a version, the first 16 bytes of a BLAKE3 hash over its key and its body, and its
 //! body. So a flipped bit, or a row under another key, is detected.
 
-use macula_core::wire::decode;
+use macula_core::wire::{self, decode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -88,8 +88,7 @@ pub(crate) fn open_bytes<'a>(what: &str, key: &[u8], row: &'a [u8]) -> Result<&'
 ///
 /// [`Damage::Meaning`] if it cannot be written.
 pub(crate) fn encode<T: Serialize>(what: &str, key: &[u8], value: &T) -> Result<Vec<u8>, Damage> {
-    let body = rmp_serde::to_vec_named(value);
-    let body = body.map_err(|error| meaning(what, &error))?;
+    let body = wire::encode(value).map_err(|error| meaning(what, &error))?;
     Ok(seal_bytes(key, &body))
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use macula_core::hlc::ReplicaTimestamp;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{ChildSpec, Handle};
-use macula_core::wire::decode;
+use macula_core::wire::{decode, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -107,9 +107,9 @@ impl Registers {
         value: &T,
     ) -> Result<ReplicaTimestamp, Error> {
         let key = key.into();
-        let bytes = rmp_serde::to_vec_named(value)
+        let bytes = encode(value)
             .map_err(|error| Error::Encode { key: Arc::clone(&key), why: error.to_string() })?;
-        self.write(key, bytes).await
+        self.write(key, &*bytes).await
     }
 
     /// Reads a value that [`put`](Self::put) wrote.

@@ -360,3 +360,17 @@ proptest! {
         prop_assert_eq!(read, New { colour: None, ..new });
     }
 }
+
+#[test]
+fn encode_keeps_elements_of_value_that_is_consumed() {
+    struct Consumed(std::cell::Cell<Vec<u8>>);
+
+    impl Serialize for Consumed {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            serializer.collect_seq(self.0.take())
+        }
+    }
+
+    let bytes = encode(&Consumed(vec![1, 2, 3].into())).unwrap();
+    assert_eq!(decode::<Vec<u8>>(&bytes).unwrap(), [1, 2, 3]);
+}

@@ -5,7 +5,7 @@
 
 use anyhow::anyhow;
 use data_encoding::HEXLOWER_PERMISSIVE;
-use macula_core::wire::{Limits, from_body};
+use macula_core::wire::{self, Limits, from_body};
 use macula_workload::admin::AnyValue;
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Value> {
 /// Encodes a JSON text as MessagePack, as typed maps store their values.
 pub(super) fn encode(json: &[u8]) -> anyhow::Result<Vec<u8>> {
     let value: Value = serde_json::from_slice(json)?;
-    Ok(rmp_serde::to_vec_named(&AnyValue(value))?)
+    Ok(wire::encode(&AnyValue(value))?.into())
 }
 
 /// Parses an argument that is JSON.

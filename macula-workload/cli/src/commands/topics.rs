@@ -89,6 +89,11 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
         None => piped(*retain)?,
     };
     let (at_least_once, retain, keep) = (*at_least_once, *retain, *keep);
+    let retained = match (retain, value.is_empty()) {
+        (false, _) => "",
+        (true, false) => ", and retained",
+        (true, true) => ", and the retained value deleted",
+    };
     let asked = Request::Publish { topic, value, at_least_once, retain, keep };
     let published = ask(whom, &asked)?;
     let subscribers = number(&published, "subscribers");
@@ -97,7 +102,8 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
             Some(delivered) => ("delivered", delivered),
             None => ("sent", subscribers),
         };
-        let verdict = format!("{done} to {}", count(reached, "subscriber", "subscribers"));
+        let verdict =
+            format!("{done} to {}{retained}", count(reached, "subscriber", "subscribers"));
         report(&verdict, &details(published, &["doubt"]), "")
     })?;
     if subscribers == 0 && has_slash {

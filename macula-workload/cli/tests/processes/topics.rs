@@ -49,6 +49,7 @@ fn retained_value_is_latest_of_all_nodes_and_any_node_can_delete_the_value() {
     for (at, value) in [("a", "20"), ("b", "21"), ("a", "22"), ("b", "23")] {
         let done = publish(&folders, at, &["room.1", value, "--retain"]);
         assert!(done.status.success(), "{}", text(&done.stderr));
+        assert!(text(&done.stdout).contains(", and retained"), "{}", text(&done.stdout));
     }
     assert_eq!(first_line(&folders, "c", &["--retained"]), "room.1 23");
     // The value outlives its publisher, because another node that published one stores it.

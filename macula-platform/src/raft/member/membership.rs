@@ -29,6 +29,14 @@ pub struct ClusterMembers {
     pub is_changing: bool,
 }
 
+impl ClusterMembers {
+    /// Returns true if a member is a voter or a learner.
+    #[must_use]
+    pub fn contains(&self, member: &MemberId) -> bool {
+        self.voters.contains(member) || self.learners.contains(member)
+    }
+}
+
 impl<R: ReplicatedState> ConsensusNode<R> {
     fn membership(&self) -> Arc<StoredMembership> {
         Arc::clone(&self.raft.server_metrics().borrow().membership_config)

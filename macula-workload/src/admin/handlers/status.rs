@@ -10,6 +10,13 @@ use super::super::context::NodeContext;
 /// The tiers without which a node does not do its work. A workload may fail alone.
 const NEEDED: [&str; 2] = ["infrastructure", "platform"];
 
+/// Reason why a voter is not ready.
+const NO_LEADER: &str = "this voter has no leader with a quorum";
+
+/// The same for a voter that was removed, or has not received the entry that added it.
+const NOT_LISTED: &str = "this voter has no leader, and its log does not list it as a member: \
+    if it was removed, stop the node or set `consensus.role` to `client`";
+
 /// The most findings of one answer.
 const FINDINGS_MAX: usize = 32;
 
@@ -59,8 +66,9 @@ pub(crate) fn findings_in(about: &NodeContext, tree: Option<&TreeNode>) -> Vec<R
         match voter.service.status() {
             None => findings.push(ReadinessProblem::new("raft", "this voter is not running")),
             Some(status) if status.group.is_some() && !status.is_in_touch => {
-                findings
-                    .push(ReadinessProblem::new("raft", "this voter has no leader with a quorum"));
+                let is_listed = status.members.contains(&status.member);
+                let reason = if is_listed { NO_LEADER } else { NOT_LISTED };
+                findings.push(ReadinessProblem::new("raft", reason));
             }
             Some(_) => {}
         }

@@ -157,7 +157,7 @@ impl VoterRouter {
             if question.group != voters.group() {
                 question = EncodedKvRequest::new(ask, voters.group())?;
             }
-            let tried = self.watched_attempt(voter, target, &question, within).await;
+            let tried = self.attempt_until_leader_changes(voter, target, &question, within).await;
             match self.checked(voter, tried, question.group).await {
                 KvAttemptResult::Answered(reply) => {
                     if target == KvRequestTarget::Leader {
@@ -248,7 +248,7 @@ impl VoterRouter {
 
     /// Makes an attempt, which stops at a leader when a voter reports another one. Only one of all waiting
     /// requests asks the voters.
-    async fn watched_attempt(
+    async fn attempt_until_leader_changes(
         &self,
         voter: NodeId,
         target: KvRequestTarget,

@@ -11,6 +11,7 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::task::JoinHandle;
 
 use super::types::{LogId, Types, Vote};
+use super::wire::last_entry;
 
 /// Time for which a notice waits for the next entries. Tokio adds up to a millisecond.
 const DELAY: Duration = Duration::from_millis(1);
@@ -27,12 +28,7 @@ pub(super) struct FollowerProgress {
 impl FollowerProgress {
     /// Returns the state of a member that accepts a request.
     pub(super) fn after(request: &AppendEntriesRequest<Types>) -> Self {
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        Self { vote: request.vote, last, commit: request.leader_commit }
-    }
-
-    pub(super) const fn last(&self) -> Option<LogId> {
-        self.last
+        Self { vote: request.vote, last: last_entry(request), commit: request.leader_commit }
     }
 }
 

@@ -50,8 +50,11 @@ const CHUNK_TRIES: u32 = 5;
 /// they are sent again.
 const OWN_DISK_WITHIN: Duration = Duration::from_secs(5);
 
-/// Minimum number of committed entries in a request for which a probe is sent first.
-const PROBED_MIN: usize = 16;
+/// Number of committed entries in a request from which on a probe is sent first.
+const PROBED_COUNT_MIN: usize = 16;
+
+/// Length of fewer committed entries from which on a probe is sent first, in bytes.
+const PROBED_LEN_MIN: usize = 16 << 10;
 
 /// Maximum number of members whose traffic is stored. Members without a pending request are removed
 /// first.
@@ -94,7 +97,8 @@ pub(super) struct RaftPeerClient {
     network: RaftPeerClientFactory,
     target: MemberId,
     notifier: CommitNotifier,
-    /// True once the member has rejected a probe. No further one is sent.
+    /// True once the member has rejected a probe. No further one is sent, because usually
+    /// only the start of a replication searches for the member's last entry.
     is_behind: bool,
 }
 
@@ -240,11 +244,12 @@ impl RaftPeerClient {
     /// request. Then it has all entries before that one, too.
     fn probe(&self, request: &AppendEntriesRequest<Types>) -> Option<AppendEntriesRequest<Types>> {
         let AppendEntriesRequest { vote, ref entries, leader_commit, .. } = *request;
-        let committed = entries.partition_point(|entry| Some(entry.log_id) <= leader_commit);
-        if self.is_behind || committed < PROBED_MIN {
+        let count = entries.partition_point(|entry| Some(entry.log_id) <= leader_commit);
+        let committed = entries.get(..count)?;
+        if self.is_behind || (count < PROBED_COUNT_MIN && entries_len(committed) < PROBED_LEN_MIN) {
             return None;
         }
-        let prev_log_id = Some(entries.get(committed - 1)?.log_id);
+        let prev_log_id = Some(committed.last()?.log_id);
         Some(AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit })
     }
 
@@ -259,7 +264,7 @@ impl RaftPeerClient {
         };
         let (vote, len) = (request.vote, entries_len(&request.entries));
         let commit = request.leader_commit.map(|commit| commit.index);
-        let last = FollowerProgress::after(&request).last();
+        let last = wire::last_entry(&request);
         let _in_flight = self.in_flight();
         // No member may apply entries that are on too few disks, and the leader's own disk counts.
         self.on_own_disk(commit).await?;
@@ -346,7 +351,8 @@ impl RaftNetwork<Types> for RaftPeerClient {
         }
         let all = request.entries.len();
         request.entries.truncate(self.traffic(|traffic| traffic.pace.batch(&request.entries)));
-        let (is_part, progress) = (request.entries.len() < all, FollowerProgress::after(&request));
+        let (is_part, last) = (request.entries.len() < all, wire::last_entry(&request));
+        let progress = FollowerProgress::after(&request);
         if self.notifier.is_notice(&request) {
             let client = self.network.to(self.target);
             self.notifier.send(progress, async move { drop(client.append(request).await) });
@@ -359,7 +365,7 @@ impl RaftNetwork<Types> for RaftPeerClient {
             return Ok(appended);
         }
         self.notifier.accepted(progress);
-        Ok(if is_part { AppendEntriesResponse::PartialSuccess(progress.last()) } else { appended })
+        Ok(if is_part { AppendEntriesResponse::PartialSuccess(last) } else { appended })
     }
 
     async fn vote(

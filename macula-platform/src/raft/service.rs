@@ -152,8 +152,7 @@ impl RaftServer {
         if request.vote >= self.raft.server_metrics().borrow().vote {
             self.driver.tell(election_timer::Input::Heard);
         }
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let last = last.map(|last| last.index);
+        let last = wire::last_entry(&request).map(|last| last.index);
         let appended = self.raft.append_entries(request).await.map_err(text)?;
         if !matches!(appended, Appended::HigherVote(_)) {
             // Acknowledged entries are on disk, whatever was reported to openraft.

@@ -89,6 +89,11 @@ pub(crate) fn write<T: Serialize>(message: &T) -> Result<Bytes, String> {
     encode(message).map_err(|error| error.to_string())
 }
 
+/// Returns the last entry that a member has in common with the leader, once the member accepts a request.
+pub(super) fn last_entry(request: &AppendEntriesRequest<Types>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+}
+
 /// Decodes a message from another node, within limits for its size, depth and number of elements.
 ///
 /// Requests come from a port, which has taken memory for them.

@@ -15,7 +15,7 @@ async fn cluster(latency: Duration) -> (Group<Sum>, u8) {
         group.wires.slow_pair(one, other, latency, u64::MAX);
     }
     let leader = group.leader().await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    group.all_applied(leader).await;
     (group, leader)
 }
 
@@ -61,6 +61,10 @@ async fn sequence_of_writes_needs_one_request_for_each() {
     let before = requests();
     for _ in 0..100 {
         write(&group, leader).await;
+        // The leader's tasks run before the next write arrives, so only its delay holds the notice back.
+        for _ in 0..10 {
+            tokio::task::yield_now().await;
+        }
     }
     assert!((100..120).contains(&(requests() - before)), "{}", requests() - before);
 }

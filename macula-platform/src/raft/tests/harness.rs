@@ -320,6 +320,18 @@ impl<R: ReplicatedState> Group<R> {
         group
     }
 
+    /// Waits until all members have applied what this one has.
+    pub(crate) async fn all_applied(&self, at: u8) {
+        let index = *self.members[&at].applied().borrow();
+        for member in self.members.values() {
+            let mut applied = member.applied();
+            let reached = applied.wait_for(|applied| *applied >= index);
+            drop(
+                tokio::time::timeout(SETTLED, reached).await.expect("a member is behind").unwrap(),
+            );
+        }
+    }
+
     /// Waits until one leads and knows it for certain.
     pub(crate) async fn leader(&self) -> u8 {
         let found = async {

@@ -98,17 +98,19 @@ async fn new_leader_is_elected_quickly_when_leader_stops_during_long_request() {
 
 #[tokio::test(start_paused = true)]
 async fn new_leader_commits_without_sending_entries_that_followers_have() {
-    let mut group = group(RATE).await;
-    let leader = group.leader().await;
-    // Half of them take 4 s.
-    for _ in 0..10 {
-        propose_all(&group, leader, 1_000, 1_000).await;
+    for (count, len) in [(1_000, 1_000), (10, 100_000), (1, 1_000_000)] {
+        let mut group = group(RATE).await;
+        let leader = group.leader().await;
+        // Half of them take 4 s.
+        for _ in 0..10 {
+            propose_all(&group, leader, count, len).await;
+        }
+        group.all_applied(leader).await;
+        let began = timer::now();
+        group.kill(leader).await;
+        let next = group.leader().await;
+        propose_all(&group, next, 1, 100).await;
+        let took = timer::now() - began;
+        assert!(took < Duration::from_millis(1_200), "{took:?} with values of {len} bytes");
     }
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let began = timer::now();
-    group.kill(leader).await;
-    let next = group.leader().await;
-    propose_all(&group, next, 1, 100).await;
-    let took = timer::now() - began;
-    assert!(took < Duration::from_millis(1_200), "{took:?}");
 }

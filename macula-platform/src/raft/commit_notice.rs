@@ -87,3 +87,26 @@ impl CommitNotifier {
         self.progress = Some(progress);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::sync::oneshot;
+
+    use super::{CommitNotifier, DELAY, FollowerProgress, Vote};
+    use crate::raft::timer;
+
+    #[tokio::test(start_paused = true)]
+    async fn notice_waits_only_after_last_one_was_overtaken() {
+        let progress = FollowerProgress { vote: Vote::default(), last: None, commit: None };
+        let mut notifier = CommitNotifier::default();
+        notifier.send(progress, pending());
+        for expected in [DELAY, std::time::Duration::ZERO] {
+            notifier.cancel();
+            let (began, (sender, sent)) = (timer::now(), oneshot::channel());
+            notifier.send(progress, async move { sender.send(timer::now()).unwrap() });
+            assert_eq!(sent.await.unwrap() - began, expected);
+        }
+    }
+}

@@ -61,10 +61,6 @@ async fn sequence_of_writes_needs_one_request_for_each() {
     let before = requests();
     for _ in 0..100 {
         write(&group, leader).await;
-        // The leader's tasks run before the next write arrives, so only its delay holds the notice back.
-        for _ in 0..10 {
-            tokio::task::yield_now().await;
-        }
     }
     assert!((100..120).contains(&(requests() - before)), "{}", requests() - before);
 }

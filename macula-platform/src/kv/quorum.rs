@@ -33,7 +33,7 @@ enum LoggedLeaderState {
     NoLeader,
     /// Less than a majority of the voters answers.
     NoMajority,
-    /// This voter has no leader, and is no member by its own log.
+    /// The voter has no leader, and is no member by its own log.
     NotListed,
 }
 

@@ -50,10 +50,10 @@ const CHUNK_TRIES: u32 = 5;
 /// they are sent again.
 const OWN_DISK_WITHIN: Duration = Duration::from_secs(5);
 
-/// Number of committed entries in a request from which on a probe is sent first.
+/// Minimum number of committed entries in a request for which a probe is sent first.
 const PROBED_COUNT_MIN: usize = 16;
 
-/// Length of fewer committed entries from which on a probe is sent first, in bytes.
+/// Minimum length of fewer committed entries for which a probe is sent too, in bytes.
 const PROBED_LEN_MIN: usize = 16 << 10;
 
 /// Maximum number of members whose traffic is stored. Members without a pending request are removed

@@ -13,7 +13,7 @@ const NEEDED: [&str; 2] = ["infrastructure", "platform"];
 /// Reason why a voter is not ready.
 const NO_LEADER: &str = "this voter has no leader with a quorum";
 
-/// The same for a voter that was removed, or has not received the entry that added it.
+/// Reason for a voter that was removed, or has not received the entry that added it.
 const NOT_LISTED: &str = "this voter has no leader, and its log does not list it as a member: \
     if it was removed, stop the node or set `consensus.role` to `client`";
 

@@ -10,6 +10,7 @@ mod client;
 mod context;
 mod handlers;
 pub(crate) mod http;
+mod limits;
 pub mod nodes;
 mod request;
 mod short;

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 
 use super::context::NodeContext;
 use super::handlers::{answer, deny};
+use super::limits::StreamPermit;
 use super::request::{LINE_LEN_MAX, Request, Response};
 use super::short::Short;
 use super::streams::EventStream;
@@ -269,7 +270,8 @@ async fn follow(
     about: &NodeContext,
     request: Request,
 ) -> std::io::Result<()> {
-    let (answer, mut events) = match EventStream::open(about, request).await {
+    let opened = async { EventStream::open(about, request, StreamPermit::acquire()?).await };
+    let (answer, mut events) = match opened.await {
         Ok(opened) => opened,
         Err(declined) => return say(&mut write, &declined.into()).await,
     };

@@ -5,6 +5,7 @@ mod dht;
 pub(super) mod election;
 pub(super) mod kv;
 mod naming;
+mod raft;
 mod rpc;
 pub(super) mod status;
 mod tree;
@@ -25,7 +26,7 @@ use super::request::{Request, RequestFailure, WITHIN_MAX, no_answer, waited, wit
 use super::topics;
 use crate::telemetry;
 use crdt::ReplicationLevel;
-use kv::ClusterOperation;
+use raft::ClusterOperation;
 
 /// Handles a request of the operator `by`. Nodes may be given by name.
 pub(super) async fn answer(
@@ -127,11 +128,11 @@ async fn answered(about: &NodeContext, request: Request) -> Result<Value, Reques
         Request::ElectionResign { name, within_ms } => {
             election::resign(elections, &name, waited(within_ms)?).await
         }
-        Request::RaftStatus { node } => kv::status(kv, node).await,
-        Request::RaftRebuild {} => kv::rebuild(agreement).await,
-        Request::RaftRecover { confirmed } => kv::recover(agreement, confirmed).await,
+        Request::RaftStatus { node } => raft::status(kv, node).await,
+        Request::RaftRebuild {} => raft::rebuild(agreement).await,
+        Request::RaftRecover { confirmed } => raft::recover(agreement, confirmed).await,
         request => match cluster_operation(request) {
-            Ok(operation) => kv::operate(agreement, operation).await,
+            Ok(operation) => raft::operate(agreement, operation).await,
             Err(request) => operate(about, *request).await,
         },
     }

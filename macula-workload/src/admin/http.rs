@@ -15,6 +15,7 @@ mod console;
 mod guard;
 mod openapi;
 mod routes;
+mod sse;
 mod token;
 
 use std::convert::Infallible;

@@ -7,23 +7,18 @@ use macula_infra::pubsub::{Replay, SubscribeOptions, Subscription};
 use macula_platform::election::observation::Observation;
 use macula_platform::kv::Watch;
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::context::NodeContext;
 use super::handlers::{crdt, election, kv};
+use super::limits::StreamPermit;
 use super::request::{Request, RequestFailure};
 use super::topics;
 use crate::telemetry::{EventLog, Numbered};
 
-/// Maximum number of concurrent event streams in one process. Further ones are refused.
-const FOLLOWERS_MAX: usize = 64;
-
-static FOLLOWERS: Semaphore = Semaphore::const_new(FOLLOWERS_MAX);
-
 /// A stream of events. What it follows ends when it is dropped.
 pub(super) struct EventStream {
     source: Source,
-    _permit: SemaphorePermit<'static>,
+    _permit: StreamPermit,
 }
 
 enum Source {
@@ -63,12 +58,8 @@ impl EventStream {
     pub(super) async fn open(
         about: &NodeContext,
         request: Request,
+        permit: StreamPermit,
     ) -> Result<(Value, Self), RequestFailure> {
-        let permit = FOLLOWERS.try_acquire().map_err(|_none| {
-            RequestFailure::Failed(format!(
-                "too many open streams (at most {FOLLOWERS_MAX}): close another one first"
-            ))
-        })?;
         let NodeContext { mesh, agreement, crdts, events, .. } = about;
         let (answer, source) = match request {
             Request::Subscribe { pattern, group, last, retained } => {

@@ -109,7 +109,7 @@ pub(super) async fn status(about: &NodeContext) -> Value {
         "listening": about.mesh.listening(),
         "votes": voter.is_some_and(|voter| voter.status().is_some()),
         "leader": leader.map(|leader| json!({ "node": leader.to_string() })),
-        "voters": super::kv::voters(&about.agreement.kv).await,
+        "voters": super::raft::voters(&about.agreement.kv).await,
         "endpoint": about.endpoint.url(),
         "clocks": about.mesh.dht().clock_warnings(),
     })

@@ -3,29 +3,28 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{Stream, StreamExt as _, once, poll_fn, unfold};
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited, StreamBody};
-use hyper::body::{Frame, Incoming};
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
 use macula_core::escape;
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
-use tokio::time::{interval, timeout};
+use tokio::time::timeout;
 
 use super::super::context::NodeContext;
 use super::super::handlers::{self, status};
+use super::super::limits::StreamPermit;
 use super::super::request::{RequestFailure, with};
 use super::super::streams::EventStream;
 use super::api::{AdminRoute, Method, ROUTES};
 use super::guard::{Guard, HttpDenyReason, RequestEffect};
-use super::{console, openapi};
+use super::{console, openapi, sse};
 
 /// Time limit for a client to send a request.
 pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(10);
@@ -35,9 +34,6 @@ const BODY_LEN_MAX: usize = 8 << 20;
 
 /// Maximum number of concurrent requests below `/api`. Further ones are refused.
 const ANSWERED_MAX: usize = 64;
-
-/// Interval of comments in a stream without events, so that no proxy closes the connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// The media type of the text format of Prometheus.
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -236,18 +232,14 @@ impl Router {
         let path = decoded(path)?;
         let query = request.uri().query().unwrap_or_default().as_bytes();
         let mut query: Vec<(String, String)> = form_urlencoded::parse(query).into_owned().collect();
-        // A browser's EventSource continues so after a lost connection.
-        let last_event = request.headers().get("last-event-id").and_then(|id| id.to_str().ok());
-        if let Some(last) = last_event.filter(|_last| route.command == "events") {
-            query.retain(|(name, _)| name != "after");
-            query.push(("after".to_owned(), last.to_owned()));
-        }
+        sse::resume(route, request.headers(), &mut query);
         let body = body(request.into_body()).await?;
         let request = route.request(&path, &query, body).map_err(RequestFailure::Wrong)?;
         let about = self.about()?;
         if route.is_stream {
-            let (first, events) = Box::pin(EventStream::open(about, request)).await?;
-            return Ok(stream(&first, events));
+            let permit = StreamPermit::acquire()?;
+            let (first, events) = Box::pin(EventStream::open(about, request, permit)).await?;
+            return Ok(sse::stream(&first, events));
         }
         let _turn = self.turns.try_acquire().map_err(|_none| {
             ApiFailure::Other(
@@ -314,54 +306,6 @@ async fn body(body: Incoming) -> Result<Map<String, Value>, ApiFailure> {
             RequestFailure::Wrong(format!("the body is not a JSON object: {error}")).into()
         }),
     }
-}
-
-/// Streams events until the client disconnects or the stream ends (server-sent events of the HTML
-/// standard). The first event describes the stream.
-fn stream(first: &Value, events: EventStream) -> Response<Body> {
-    let begin = event("begin", first);
-    let rest = unfold(Some(events), |events| async move {
-        let mut events = events?;
-        let next = events.next().await?;
-        match next {
-            Ok(value) => Some((event("message", &value), Some(events))),
-            Err(RequestFailure::Failed(why) | RequestFailure::Wrong(why)) => {
-                Some((event("failure", &json!({ "error": why })), None))
-            }
-        }
-    });
-    let events = kept_alive(once(async move { begin }).chain(rest));
-    let body =
-        StreamBody::new(events.map(|text| Ok::<_, Infallible>(Frame::data(Bytes::from(text)))));
-    let mut response = Response::new(body.boxed_unsync());
-    let headers = [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")];
-    response
-        .headers_mut()
-        .extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
-    response
-}
-
-/// Adds a comment whenever there was no event for [`KEEP_ALIVE`].
-fn kept_alive(
-    events: impl Stream<Item = String> + Send + 'static,
-) -> impl Stream<Item = String> + Send {
-    let (mut events, mut idle) = (Box::pin(events), interval(KEEP_ALIVE));
-    poll_fn(move |context| match events.as_mut().poll_next(context) {
-        Poll::Pending => idle.poll_tick(context).map(|_now| Some(":\n\n".to_owned())),
-        event @ Poll::Ready(_) => {
-            idle.reset();
-            event
-        }
-    })
-}
-
-/// Formats an event.
-fn event(name: &str, value: &Value) -> String {
-    // The text of JSON has no line breaks.
-    let data = escape::json(&value.to_string()).into_owned();
-    let id = value.get("sequence").and_then(Value::as_u64);
-    let id = id.map(|sequence| format!("id: {sequence}\n")).unwrap_or_default();
-    format!("event: {name}\ndata: {data}\n{id}\n")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! ├─ raft                        this node's member, if it can vote
 //! ├─ kv                          counts leases while that leads, and announces it
 //! ├─ election                    drives this node's candidacies
-//! └─ join                        adds this node as a voter, if it is configured to
+//! └─ join                        founds or joins a cluster, if this node can vote
 //! ```
 //!
 //! Every node has a [`Kv`] and [`Elections`]. Only nodes that can vote have `raft` and `kv`. Other
@@ -14,8 +14,11 @@
 
 mod config;
 mod joining;
+mod plan;
+mod problem;
 mod repair;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,8 +37,12 @@ use crate::raft::bootstrap::RaftCounters;
 use crate::raft::media::{FileStorage, Folder, Memory};
 use crate::raft::timer::Ticking;
 use crate::supervised_task;
+use joining::{JoinState, JoinTask};
+use plan::VoterPlan;
 
 pub use config::{ClusterRole, Config, InvalidClusterConfig};
+pub use plan::{ClusterFormation, MeshView};
+pub use problem::VoterProblem;
 pub use repair::{RebuildError, RecoverError, Recovery};
 
 /// Maximum number of restarts within [`PERIOD`].
@@ -51,6 +58,10 @@ pub struct RaftKvParts {
     pub node: NodeId,
     /// True if the node knows other nodes at its start.
     pub has_seeds: bool,
+    /// Other nodes, which may know of a cluster.
+    pub mesh: MeshView,
+    /// Settings by which several nodes form a cluster.
+    pub formation: ClusterFormation,
     /// Client for the Raft members of other nodes.
     pub raft: Arc<dyn RequestClient>,
     /// Client for the key-value services of other nodes.
@@ -101,6 +112,34 @@ impl Consensus {
             voter.service.report_to(audit, election::resignation);
         }
     }
+
+    /// Marks this node as about to stop. Its voter is chosen for no change of the cluster from then on.
+    pub fn begin_drain(&self) {
+        if let Some(voter) = &self.voter {
+            voter.service.set_draining(true);
+        }
+    }
+
+    /// Marks this node as about to stop, if the other voters have a quorum without it.
+    ///
+    /// # Errors
+    ///
+    /// [`kv::Error::NoChange`] with the reason. The node is not marked then.
+    pub async fn try_begin_drain(&self) -> Result<(), kv::Error> {
+        let Some(voter) = &self.voter else { return Ok(()) };
+        // The mark comes first, so that two voters that drain at once do not count on each other.
+        if voter.service.set_draining(true) {
+            return Ok(());
+        }
+        let (service, operator) = (voter.service.clone(), self.kv.operator());
+        // A task of its own removes the mark even if the caller stops waiting.
+        let checked = tokio::spawn(async move {
+            operator.check_stop().await.inspect_err(|_why| {
+                service.set_draining(false);
+            })
+        });
+        checked.await.unwrap_or_else(|panic| Err(panic.to_string())).map_err(kv::Error::NoChange)
+    }
 }
 
 /// Handles of a node that can vote.
@@ -116,6 +155,7 @@ pub struct VoterHandles {
     pub raft: Handle<RaftMsg>,
     /// Actor of the service.
     pub counting: Handle<supervised_task::TaskEnded>,
+    joining: Arc<JoinState>,
 }
 
 /// Error of building consensus on a node. Nothing was built.
@@ -130,56 +170,42 @@ pub enum Error {
     Id(#[from] InvalidId),
 }
 
+/// Returns true if a folder has the files of a voter.
+#[must_use]
+pub fn has_voter_files(folder: &Path) -> bool {
+    raft::has_log(folder)
+}
+
 /// Creates the supervisor `consensus`, and the handles of its children.
+///
+/// A node whose folder has the files of a voter runs that voter, whatever its configured role.
 ///
 /// # Errors
 ///
 /// [`Error`].
 pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Consensus), Error> {
-    config.check()?;
-    let RaftKvParts { node, has_seeds, raft: ask_raft, kv: ask_kv, change, directory, .. } = parts;
-    let RaftKvParts { new_life, counters, seed, .. } = parts;
+    let files = config.folder.as_deref().filter(|folder| has_voter_files(folder));
+    Config { folder: config.folder.clone().filter(|_| files.is_none()), ..config.clone() }
+        .check()?;
+    let plan = VoterPlan::new(config, parts.formation, parts.has_seeds);
+    if let (Some(folder), false) = (files, plan.is_configured) {
+        tracing::warn!(
+            folder = %folder.display(),
+            "this node is configured as a client, and has the files of a voter: the node stays a voter while its cluster needs it. Set `consensus.role = \"voter\"`, or run `macula raft remove-voter`"
+        );
+    }
     let mut supervisor =
         Supervisor::new("consensus")?.strategy(Strategy::RestForOne).intensity(INTENSITY, PERIOD);
     let mut voter = None;
-    if config.is_voter(has_seeds) {
-        let medium: Arc<dyn FileStorage> = match &config.folder {
-            Some(folder) => Arc::new(Folder(folder.clone())),
-            None => Arc::new(Memory::default()),
-        };
-        let member = raft::ConsensusNodeParts {
-            medium,
-            node,
-            new_life,
-            call: ask_raft,
-            seed,
-            config: config.member(),
-            timer: Arc::new(Ticking),
-        };
-        let (worker, group) =
-            actor::worker(member, config.founds(has_seeds), RaftCounters::new(counters, new_life))?;
-        let service = StoreServer::new(&config.kv, group.clone(), node, Arc::clone(&ask_kv));
-        let service = service.map_err(InvalidClusterConfig::Kv)?;
-        // The worker ends with the member.
-        let counting = kv::actor::worker(service.clone(), Arc::clone(&directory))?;
-        let counting = counting.backoff(actor::BACKOFF);
-        let ((worker, raft), (counting, counting_handle)) = (worker.split(), counting.split());
-        supervisor = supervisor.child(worker).child(counting);
-        let services = VoterServices {
-            raft: Arc::new(group.clone()),
-            kv: Arc::new(service.clone()),
-            change: Arc::new(service.changes()),
-        };
-        voter = Some(VoterHandles { services, group, service, raft, counting: counting_handle });
-    } else if let Some(folder) = config.folder.as_ref().filter(|folder| raft::has_log(folder)) {
-        tracing::warn!(
-            folder = %folder.display(),
-            "this node was a voter and is now a client, because seeds are configured: to keep the voter, set consensus.role to \"voter\""
-        );
+    if plan.is_configured || files.is_some() {
+        let (with_voter, handles) = add_voter(supervisor, config, &parts, plan)?;
+        (supervisor, voter) = (with_voter, Some(handles));
     }
+    let RaftKvParts { node, kv: call, change, directory, mesh, new_life, seed, .. } = parts;
     let seed = distinct(seed, new_life, node);
     let local = voter.as_ref().map(|voter| voter.service.clone());
-    let client = kv::StoreClientParts { node, call: ask_kv, change, directory, local, seed };
+    let client = kv::StoreClientParts { node, call, change, directory, local, seed };
+    let (call, directory) = (Arc::clone(&client.call), Arc::clone(&client.directory));
     let kv = Kv::with_founder(config.kv, client, config.group);
     let kv = kv.map_err(InvalidClusterConfig::Kv)?;
     let timer = Arc::new(Ticking);
@@ -188,10 +214,55 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     let elections = Elections::new(elections);
     let (worker, election) = election::actor::worker(elections.clone())?.split();
     supervisor = supervisor.child(worker);
-    if let Some(voter) = voter.as_ref().filter(|_voter| config.joins()) {
-        supervisor = supervisor.child(joining::worker(kv.clone(), voter.group.clone(), node)?);
+    if let Some(VoterHandles { group: slot, service, raft, joining: state, .. }) = voter.clone() {
+        let task =
+            JoinTask { node, state, slot, raft, service, kv: kv.clone(), call, directory, mesh };
+        supervisor = supervisor.child(task.worker()?);
     }
     Ok((supervisor, Consensus { node, kv, elections, election, voter }))
+}
+
+/// Adds the children `raft` and `kv` to the supervisor.
+fn add_voter(
+    supervisor: Supervisor,
+    config: &Config,
+    parts: &RaftKvParts,
+    plan: VoterPlan,
+) -> Result<(Supervisor, VoterHandles), Error> {
+    let RaftKvParts { node, new_life, seed, .. } = *parts;
+    let medium: Arc<dyn FileStorage> = match &config.folder {
+        Some(folder) => Arc::new(Folder(folder.clone())),
+        None => Arc::new(Memory::default()),
+    };
+    let member = raft::ConsensusNodeParts {
+        medium,
+        node,
+        new_life,
+        call: Arc::clone(&parts.raft),
+        seed,
+        config: config.member(),
+        timer: Arc::new(Ticking),
+    };
+    // A node that knows no other one has no need to ask first.
+    let founds_at_once =
+        plan.expected_voters == 1 && !parts.has_seeds && parts.mesh.contacts.is_empty();
+    let counters = RaftCounters::new(parts.counters.clone(), new_life);
+    let (worker, group) = actor::worker(member, founds_at_once, counters)?;
+    let service = StoreServer::new(&config.kv, group.clone(), node, Arc::clone(&parts.kv));
+    let service = service.map_err(InvalidClusterConfig::Kv)?;
+    service.expect_voters(plan.expected_voters);
+    // The worker ends with the member.
+    let counting = kv::actor::worker(service.clone(), Arc::clone(&parts.directory))?;
+    let ((worker, raft), (kv, counting)) =
+        (worker.split(), counting.backoff(actor::BACKOFF).split());
+    let services = VoterServices {
+        raft: Arc::new(group.clone()),
+        kv: Arc::new(service.clone()),
+        change: Arc::new(service.changes()),
+    };
+    let joining = Arc::new(JoinState::new(plan));
+    let handles = VoterHandles { services, group, service, raft, counting, joining };
+    Ok((supervisor.child(worker).child(kv), handles))
 }
 
 /// Returns a seed that no other process of the realm has, so that no two clients have the same session.

@@ -31,6 +31,7 @@
 
 pub mod actor;
 pub(crate) mod audit;
+mod availability;
 mod client;
 mod clusters;
 pub mod command;
@@ -50,6 +51,7 @@ mod quorum;
 mod rates;
 mod raw_node_id;
 mod reconfigure;
+pub(crate) mod report;
 mod router;
 mod service;
 mod session;

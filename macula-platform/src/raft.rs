@@ -18,7 +18,7 @@
 //! - Unreachable members are tried again after a delay. Snapshots are sent in
 //!   [chunks](snapshots::CHUNK_LEN_MAX), each with its own timeout.
 //!
-//! A member answers only members of its cluster. A voter whose files are a copy first asks the others
+//! A member answers only members of its cluster. A voter whose files were restored first asks the others
 //! what it may have promised.
 //!
 //! Log entries are bytes; a [`ReplicatedState`] state gives them their meaning. Members communicate
@@ -42,6 +42,8 @@ mod compaction;
 mod config;
 mod election;
 mod error;
+mod generations;
+mod lag;
 mod log;
 mod machine;
 pub mod media;

@@ -115,6 +115,8 @@ mod tests {
         consensus::RaftKvParts {
             node: node(1),
             has_seeds: false,
+            mesh: <_>::default(),
+            formation: <_>::default(),
             raft: way(Lane::Raft),
             kv: way(Lane::Kv),
             change: way(Lane::Change),
@@ -170,6 +172,7 @@ mod tests {
                 "platform/consensus/raft",
                 "platform/consensus/kv",
                 "platform/consensus/election",
+                "platform/consensus/join",
                 "platform/replicator",
                 "platform/replicator/registers",
                 "platform/replicator/crdt"

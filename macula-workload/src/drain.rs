@@ -7,7 +7,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, Path};
 use macula_core::supervision::Observer;
 use macula_infra::mesh::Mesh;
-use macula_platform::kv::Kv;
+use macula_platform::consensus::Consensus;
 
 /// The supervisor of the actor that looks after candidacies. The actor resigns when it is stopped in order.
 const CONSENSUS: &str = "platform/consensus";
@@ -38,26 +38,27 @@ impl Drained {
 /// Resigns elections and the leadership of the key-value store, withdraws names, and waits for open calls and messages.
 pub(crate) fn drain<'a>(
     mesh: &'a Mesh,
-    kv: &'a Kv,
+    consensus: &'a Consensus,
     tree: &'a Observer,
     within: Duration,
 ) -> BoxFuture<'a, Drained> {
     // Boxed, so that programs do not compile it again.
-    Box::pin(drained(mesh, kv, tree, within))
+    Box::pin(drained(mesh, consensus, tree, within))
 }
 
-async fn drained(mesh: &Mesh, kv: &Kv, tree: &Observer, within: Duration) -> Drained {
+async fn drained(mesh: &Mesh, consensus: &Consensus, tree: &Observer, within: Duration) -> Drained {
     let deadline = TokioClock.now() + within;
     mesh.drain();
+    consensus.begin_drain();
     if let (Ok(path), Ok(id)) = (Path::parse(CONSENSUS), ChildId::new(ELECTION))
-        && let Some(consensus) = tree.supervisor(&path)
+        && let Some(supervisor) = tree.supervisor(&path)
     {
         // A node that has no such actor leads nothing.
-        drop(tokio::time::timeout_at(deadline.into(), consensus.terminate_child(id)).await);
+        drop(tokio::time::timeout_at(deadline.into(), supervisor.terminate_child(id)).await);
     }
     // Elections are resigned by writes, so the store changes its leader after them. Without a transfer the other
     // voters elect a leader when the lease has run out.
-    let transfer = tokio::time::timeout_at(deadline.into(), kv.operator().resign()).await;
+    let transfer = tokio::time::timeout_at(deadline.into(), consensus.kv.operator().resign()).await;
     if let Ok(Err(error)) = transfer {
         tracing::info!(%error, "no other voter took over the leadership of the key-value store");
     }

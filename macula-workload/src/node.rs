@@ -6,7 +6,9 @@ mod presence;
 mod run;
 mod saved;
 mod tasks;
+mod voter;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -53,6 +55,7 @@ use crate::telemetry::EventLog;
 pub use crate::drain::Drained;
 pub use error::{Error, RunError, SingletonError, StopError};
 use saved::{CountersSaver, RoutingTableSaver};
+pub use voter::UnusedVoterFiles;
 
 /// Error message for workloads at a bootstrap node.
 const BOOTSTRAP: &str = "a bootstrap node runs no workloads";
@@ -189,7 +192,8 @@ impl Builder {
             Some(credentials) => (credentials, None),
             None => (config.tls.credentials()?, config.tls.lock()?),
         };
-        // After the lock: no other process uses the file.
+        // After the lock: no other process uses the files.
+        voter::check_files(&config)?;
         let stored = || config.counters_file().map_or_else(Counters::in_memory, Counters::open);
         let counters = counters.unwrap_or_else(stored);
         let (entropy, parts) = match simulation {
@@ -344,9 +348,10 @@ fn tree(
     }
     let mut dice = infrastructure.seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
     let (new_life, counters) = (infrastructure.incarnation, infrastructure.counters.clone());
+    let contacts = voter::contacts(config, &infrastructure.discovery.saved);
     let (infrastructure_spec, infrastructure) = macula_infra::stack::spec(infrastructure)?;
     let mesh = &infrastructure.mesh;
-    let parts = consensus_parts(config, mesh, (new_life, counters), dice.next_u64());
+    let parts = consensus_parts(config, mesh, contacts, new_life, counters, dice.next_u64());
     let (mut consensus, mut settings) = (config.consensus(), config.crdt());
     if is_bootstrap {
         // A bootstrap node is a client of the voters, and stores nothing.
@@ -388,11 +393,16 @@ fn tree(
 fn consensus_parts(
     config: &Config,
     mesh: &Mesh,
-    (new_life, counters): (u64, Counters),
+    contacts: BTreeSet<NodeId>,
+    new_life: u64,
+    counters: Counters,
     seed: u64,
 ) -> consensus::RaftKvParts {
+    let (members, is_known) = (mesh.membership().peers(), mesh.membership().is_known());
     consensus::RaftKvParts {
         node: mesh.node(),
+        mesh: consensus::MeshView { members, is_known, contacts },
+        formation: config.formation,
         has_seeds: !config.mesh.bootstrap.seeds.is_empty() || !config.peers.is_empty(),
         raft: Arc::new(mesh.asking(RAFT)),
         kv: Arc::new(mesh.asking(KV)),
@@ -777,7 +787,6 @@ impl Node {
     ///
     /// If the future is dropped, the node is drained all the same, without a wait for open calls.
     pub async fn drain(&self, within: Duration) -> Drained {
-        crate::drain::drain(&self.0.infrastructure.mesh, self.kv(), &self.0.root.observer(), within)
-            .await
+        crate::drain::drain(self.mesh(), self.consensus(), &self.0.root.observer(), within).await
     }
 }

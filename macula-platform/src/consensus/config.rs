@@ -16,8 +16,7 @@ pub enum ClusterRole {
     /// A node without seeds founds a cluster, with itself as the only voter. A node with seeds is a client.
     #[default]
     Auto,
-    /// A voter that founds a cluster although it has seeds, unless its files belong to one already. Only one node
-    /// of a realm may have this role.
+    /// A voter that founds a cluster although it has seeds, unless its files or a node of its mesh know of one.
     Founder,
     /// A node that can vote. Without seeds it founds a cluster, unless its files name one. With
     /// seeds it waits until it is added: by command, or by itself with [`Config::join`].
@@ -34,8 +33,9 @@ macula_core::settings! {
         /// Role of the node in the cluster. "auto": a voter if the node has no seeds and no peers, otherwise a
         /// client. "voter": stores the data and votes. Without seeds and peers it founds a cluster with itself as
         /// the only voter. With them it waits until `macula raft add-voter` adds it. "founder": a voter that founds
-        /// a cluster although it has seeds, unless its files belong to one already. Only one node of a realm may
-        /// have this role. "client": stores nothing, and sends its requests to the voters.
+        /// a cluster although it has seeds, once a seed has responded and no node knows of one. "client": stores
+        /// nothing, and sends its requests to the voters. A node with the files of a voter stays a voter with any
+        /// role, until its cluster has removed it.
         pub role: ClusterRole = ClusterRole::Auto;
         /// If true, a "voter" with seeds joins the voters at its first start, without `macula raft add-voter`. A voter
         /// that was removed later stays out.

@@ -1,71 +1,268 @@
-//! Joining: a node that is configured to join has itself added as a voter, once.
+//! Task that brings a voter into its cluster: it founds one, joins one, or replaces its earlier member.
 //!
-//! Its log shows whether it was added before: a voter that was removed stays out of the cluster.
+//! The log shows whether the voter was added before: a voter that was removed stays out of the cluster.
 
+mod decision;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::join_all;
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
+use macula_core::network::{NameStore, RequestClient};
 use macula_core::path::InvalidId;
-use macula_core::supervision::Worker;
+use macula_core::supervision::{Handle, Worker};
+use parking_lot::Mutex;
 
+use super::plan::{MeshView, VoterPlan};
+use crate::kv::report::{NoReport, report_of};
 use crate::kv::state::State;
-use crate::kv::{Error, Kv};
-use crate::raft::actor::RaftSlot;
+use crate::kv::{self, Kv, StoreServer};
+use crate::raft::ConsensusNode;
+use crate::raft::actor::{DiscardReason, RaftMsg, RaftSlot};
 use crate::supervised_task::{self, SupervisedTask};
+use decision::{ClusterSurvey, JoinStep, has_node};
 
-/// Delays between attempts: the first one, and the longest.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Name under which nodes announce that they wait for the expected voters.
+const WAITING: &str = "macula/consensus/waiting";
 
-/// Returns the worker that adds this node as a voter, with the id `join`.
-///
-/// # Errors
-///
-/// Never: the id is valid.
-pub(super) fn worker(
-    kv: Kv,
-    group: RaftSlot<State>,
-    node: NodeId,
-) -> Result<Worker<SupervisedTask>, InvalidId> {
-    supervised_task::worker("join", "the task that joins the cluster has ended", move || {
-        let (kv, group) = (kv.clone(), group.clone());
-        async move {
-            join(&kv, &group, node).await;
-            std::future::pending::<()>().await;
-        }
-    })
+/// Delays between two surveys with the same result: the first one, and the longest.
+const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+/// Interval at which a voter checks that it is still in its cluster.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Timeout of a node's report, and of a request to the directory.
+const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
+
+/// Maximum number of nodes of one kind that are asked: members, contacts, or announced ones.
+const ASKED_MAX: usize = 32;
+
+/// Number of surveys with the same obstacle after which it is logged. Most end sooner.
+const LOGGED_AFTER: u32 = 5;
+
+/// Result of the last survey.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) enum JoinProgress {
+    /// No obstacle is known.
+    #[default]
+    Proceeding,
+    /// The voter cannot join, for this reason.
+    Waiting(String),
+    /// The cluster has removed the voter.
+    Removed,
 }
 
-async fn join(kv: &Kv, group: &RaftSlot<State>, node: NodeId) {
-    let (mut failures, mut reported) = (0, String::new());
-    while !is_settled(group) {
-        match kv.operator().add_voter(node).await {
-            Ok(()) => {
-                tracing::info!("joined the cluster as a voter");
-                return;
-            }
-            // Nodes that join at the same time wait for each other.
-            Err(Error::Changing) => failures = 0,
-            Err(error) => {
-                let why = error.to_string();
-                if why != reported {
-                    tracing::warn!(
-                        %why, "failed to join the cluster as a voter, retrying; `macula raft status` lists the voters"
-                    );
-                    reported = why;
-                }
-            }
-        }
-        failures += 1;
-        let (first, max) = RETRY;
-        tokio::time::sleep(exponential_delay(first, max, failures)).await;
+/// State of the task that outlasts its restarts.
+#[derive(Debug)]
+pub(super) struct JoinState {
+    pub(super) plan: VoterPlan,
+    progress: Mutex<JoinProgress>,
+    /// True once the member has been a voter. An operator may make it a learner then.
+    has_voted: AtomicBool,
+}
+
+impl JoinState {
+    pub(super) fn new(plan: VoterPlan) -> Self {
+        Self { plan, progress: Mutex::default(), has_voted: AtomicBool::new(false) }
+    }
+
+    pub(super) fn progress(&self) -> JoinProgress {
+        self.progress.lock().clone()
+    }
+
+    /// Returns true if the member is on its way to become a voter.
+    pub(super) fn awaits_vote(&self, member: &ConsensusNode<State>) -> bool {
+        !member.is_full_voter()
+            && (self.current_plan().joins || has_node(&member.members().voters, member.id()))
+    }
+
+    fn current_plan(&self) -> VoterPlan {
+        VoterPlan { joins: self.plan.joins && !self.has_voted.load(Ordering::Relaxed), ..self.plan }
     }
 }
 
-/// Returns true if the member votes, or has voted and was removed.
-fn is_settled(group: &RaftSlot<State>) -> bool {
-    group.member().is_some_and(|member| {
-        let members = member.members();
-        !members.voters.is_empty() && !members.learners.contains(&member.id())
-    })
+/// Dependencies of the task.
+#[derive(Debug, Clone)]
+pub(super) struct JoinTask {
+    pub(super) node: NodeId,
+    pub(super) state: Arc<JoinState>,
+    pub(super) slot: RaftSlot<State>,
+    pub(super) raft: Handle<RaftMsg>,
+    pub(super) service: StoreServer,
+    pub(super) kv: Kv,
+    /// Client for the key-value services of other nodes.
+    pub(super) call: Arc<dyn RequestClient>,
+    pub(super) directory: Arc<dyn NameStore>,
+    pub(super) mesh: MeshView,
+}
+
+impl JoinTask {
+    /// Returns the worker of the task, with the id `join`. The worker restarts with the member.
+    ///
+    /// # Errors
+    ///
+    /// Never: the id is valid.
+    pub(super) fn worker(self) -> Result<Worker<SupervisedTask>, InvalidId> {
+        supervised_task::worker("join", "the task that joins the cluster has ended", move || {
+            let task = self.clone();
+            async move {
+                if let Some(member) = task.slot.member() {
+                    Box::pin(task.run(&member)).await;
+                }
+                std::future::pending::<()>().await;
+            }
+        })
+    }
+
+    /// Runs until the files of the member are to be set aside.
+    async fn run(&self, member: &ConsensusNode<State>) {
+        let (mut repeats, mut is_announced) = (0, false);
+        loop {
+            if self.is_needless(member) {
+                return self.discard(DiscardReason::Retired);
+            }
+            self.announce_waiting(member, &mut is_announced).await;
+            if self.is_settled(member) {
+                *self.state.progress.lock() = JoinProgress::Proceeding;
+                self.hand_over_if_draining(member).await;
+                tokio::time::sleep(CHECK_EVERY).await;
+                continue;
+            }
+            let step = self.survey(member).await.next_step(self.state.current_plan());
+            let Some(progress) = self.take(step, member).await else { return };
+            let before = std::mem::replace(&mut *self.state.progress.lock(), progress.clone());
+            repeats = if before == progress { u32::saturating_add(repeats, 1) } else { 1 };
+            match progress {
+                JoinProgress::Waiting(why) if repeats == LOGGED_AFTER && !member.is_in_group() => {
+                    tracing::warn!(why, "this voter is in no cluster yet, retrying");
+                }
+                JoinProgress::Removed if repeats == 1 => tracing::warn!(
+                    "this voter was removed from its cluster: stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
+                ),
+                _ => {}
+            }
+            tokio::time::sleep(exponential_delay(RETRY.0, RETRY.1, repeats)).await;
+        }
+    }
+
+    /// Returns true if the node is configured as a client, and its member has neither data nor a vote to keep.
+    fn is_needless(&self, member: &ConsensusNode<State>) -> bool {
+        let is_alone = member.members().voters.iter().eq([&member.id()]);
+        let is_empty = member.last_entry().is_none() || (is_alone && member.state().is_unused());
+        !self.state.plan.is_configured
+            && (is_empty || self.state.progress() == JoinProgress::Removed)
+    }
+
+    /// Returns true if the member has its place in a working cluster.
+    fn is_settled(&self, member: &ConsensusNode<State>) -> bool {
+        self.state.has_voted.fetch_or(member.is_full_voter(), Ordering::Relaxed);
+        member.is_in_group()
+            && member.leader_in_contact().is_some()
+            && !self.state.awaits_vote(member)
+            && self.service.awaited_voters(member).is_none()
+    }
+
+    /// Transfers the leadership of a drained node, which may have won an election since its drain.
+    async fn hand_over_if_draining(&self, member: &ConsensusNode<State>) {
+        if self.service.is_draining() && member.leader() == Some(member.id()) {
+            // The next check tries again.
+            drop(self.kv.operator().resign().await);
+        }
+    }
+
+    /// Announces a node that waits for the expected voters, so that they find it in a large mesh.
+    async fn announce_waiting(&self, member: &ConsensusNode<State>, is_announced: &mut bool) {
+        let waits = self.state.plan.expected_voters > 1
+            && !member.has_begun()
+            && *self.mesh.is_known.borrow();
+        if waits == *is_announced {
+            return;
+        }
+        let request = match waits {
+            true => self.directory.announce(WAITING, Bytes::new()),
+            false => self.directory.withdraw(WAITING),
+        };
+        let is_done = matches!(tokio::time::timeout(RESPONSE_WITHIN, request).await, Ok(Ok(())));
+        // An announcement that is not withdrawn does no harm.
+        *is_announced = waits && is_done;
+    }
+
+    /// Asks the nodes that may be in a cluster, or wait for one.
+    async fn survey(&self, member: &ConsensusNode<State>) -> ClusterSurvey {
+        let own = self.service.report(member);
+        let is_known = *self.mesh.is_known.borrow();
+        let announced = self.announced(kv::NAME).await;
+        let is_complete = is_known && announced.is_some();
+        let mut expected: BTreeSet<NodeId> = announced.into_iter().flatten().collect();
+        expected.extend(own.status.members.voters.iter().filter_map(|voter| voter.node().ok()));
+        let mut asked = BTreeSet::new();
+        if !member.is_in_group() || own.is_forming {
+            expected.extend(self.mesh.members.borrow().iter().take(ASKED_MAX));
+            asked.extend(self.mesh.contacts.iter().take(ASKED_MAX));
+        }
+        if self.state.plan.expected_voters > 1 && !member.has_begun() {
+            asked.extend(self.announced(WAITING).await.into_iter().flatten());
+        }
+        let asked = asked.union(&expected).copied().filter(|node| *node != self.node);
+        let ask = |node| async move { (node, report_of(&*self.call, node, RESPONSE_WITHIN).await) };
+        let (mut others, mut silent) = (Vec::new(), BTreeSet::new());
+        for (node, report) in join_all(asked.map(ask)).await {
+            match report {
+                Ok(report) => others.push(report),
+                Err(NoReport::Silent) if expected.contains(&node) => drop(silent.insert(node)),
+                Err(NoReport::Silent | NoReport::NoVoter) => {}
+            }
+        }
+        ClusterSurvey { own, others, silent, is_complete }
+    }
+
+    /// Returns the nodes that announce a name; `None` if the directory does not respond.
+    async fn announced(&self, name: &str) -> Option<Vec<NodeId>> {
+        let found = tokio::time::timeout(RESPONSE_WITHIN, self.directory.find(name, ASKED_MAX));
+        Some(found.await.ok()?.ok()?.into_iter().map(|provider| provider.node).collect())
+    }
+
+    /// Takes a step. Returns `None` if the member ends.
+    async fn take(&self, step: JoinStep, member: &ConsensusNode<State>) -> Option<JoinProgress> {
+        let (done, event) = match step {
+            JoinStep::Stay => return Some(JoinProgress::Proceeding),
+            JoinStep::Wait(why) => return Some(JoinProgress::Waiting(why)),
+            JoinStep::Removed => return Some(JoinProgress::Removed),
+            JoinStep::Yield => {
+                let counters = self.slot.counters().clone();
+                let life = tokio::task::spawn_blocking(move || counters.life()).await.ok()?;
+                self.discard(DiscardReason::Superseded { life });
+                return None;
+            }
+            JoinStep::Found => (
+                self.slot.found(member).await.map_err(|error| error.to_string()),
+                "founded a cluster",
+            ),
+            JoinStep::Join(leader) => {
+                (self.kv.operator().join(leader, false).await, "joined the cluster as a voter")
+            }
+            JoinStep::Replace(leader) => {
+                let event = "replaced the earlier voter of this node, whose files were lost";
+                (self.kv.operator().join(leader, true).await, event)
+            }
+        };
+        Some(done.map_or_else(JoinProgress::Waiting, |()| {
+            tracing::info!("{event}");
+            JoinProgress::Proceeding
+        }))
+    }
+
+    fn discard(&self, reason: DiscardReason) {
+        tracing::info!(
+            ?reason,
+            "setting the files of this voter aside, because no cluster needs them"
+        );
+        // If the actor has ended, this task restarts with it, and decides again.
+        drop(self.raft.cast(RaftMsg::Discard(reason)));
+    }
 }

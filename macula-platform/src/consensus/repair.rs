@@ -53,9 +53,9 @@ pub enum RebuildError {
     /// The member votes, and is still catching up.
     #[error("the voter was rebuilt, and is still catching up with the other voters")]
     Behind,
-    /// The member has restarted, and the cluster has not added it. Any node can request that.
+    /// The member has restarted, and the cluster has not added it. The node goes on trying.
     #[error(
-        "the voter restarted with an empty log, and is not in the cluster yet: run `macula raft replace` with this node as both nodes: {0}"
+        "the voter restarted with an empty log, and joins the cluster once the other voters accept it: {0}"
     )]
     Outside(kv::Error),
 }

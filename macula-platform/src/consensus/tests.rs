@@ -2,18 +2,27 @@
 
 mod anew;
 mod audited;
+mod changes;
 pub(crate) mod counted;
+mod formation;
+mod restore;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::counters::Counters;
+use macula_core::identity::NodeId;
 use macula_core::network::RequestClient;
 use macula_core::supervision::{RunningTree, Start, Supervisor, TreeOptions, Worker};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::sync::watch;
 
-use super::{ClusterRole, Config, Consensus, RaftKvParts, RebuildError, RecoverError, supervisor};
+use super::{
+    ClusterFormation, ClusterRole, Config, Consensus, MeshView, RaftKvParts, RebuildError,
+    RecoverError, supervisor,
+};
 use crate::election::{Event, FencingToken, LossReason, Options};
 use crate::kv::tests::world::{Board, soon};
 use crate::raft::tests::LOG;
@@ -26,6 +35,9 @@ struct Realm {
     board: Board,
     life: u64,
     counters: Counters,
+    formation: ClusterFormation,
+    /// Members of the mesh.
+    members: watch::Sender<BTreeSet<NodeId>>,
 }
 
 struct Node {
@@ -41,6 +53,8 @@ impl Realm {
         let parts = RaftKvParts {
             node: node(number),
             has_seeds,
+            mesh: MeshView { members: self.members.subscribe(), ..MeshView::default() },
+            formation: self.formation,
             raft: way(Lane::Raft),
             kv: way(Lane::Kv),
             change: way(Lane::Change),

@@ -38,6 +38,10 @@ impl AuditedRequest {
                 ("raft_replace", format!("{} by {}", id(*old), id(*new)))
             }
             ClusterChange::Transfer(node) => ("raft_transfer", id(*node)),
+            ClusterChange::Forced(change) => {
+                let Self { action, name } = Self::of(change);
+                (action, format!("{name}, forced"))
+            }
         };
         Self { action, name }
     }

@@ -29,7 +29,7 @@ pub(super) const fn word(ask: &KvRequest) -> &'static str {
         KvRequest::Range { .. } => "range",
         KvRequest::Events { .. } => "watch",
         KvRequest::KeepAlive(_) => "keep_alive",
-        KvRequest::Status => "status",
+        KvRequest::Status | KvRequest::Report => "status",
         KvRequest::Change(_) => "change",
         KvRequest::Snapshot => "snapshot",
     }

@@ -6,12 +6,17 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use macula_core::identity::NodeId;
 
+use super::availability::AvailabilityCheck;
 use super::client::Kv;
 use super::discovery::{KvRequestTarget, VoterDirectory};
 use super::error::{Error, expected};
 use super::reconfigure::{CHANGE_WITHIN, SNAPSHOT_WITHIN};
+use super::report::report_of;
+use super::service::StoreServer;
 use super::voters::{furthest, no_majority};
-use super::wire::{ClusterChange, ClusterMemberStatus, KvRequest, KvResponse, LostVoter};
+use super::wire::{
+    self, ClusterChange, ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse, LostVoter,
+};
 use crate::raft::types::MemberId;
 use crate::raft::{ClusterMembers, timer};
 
@@ -21,11 +26,20 @@ const HOPS_MAX: usize = 4;
 /// Timeout of a status request, after which the member counts as silent.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
+/// Time for which a leader that resigns waits for another change.
+const RESIGN_WITHIN: Duration = Duration::from_secs(5);
+
+/// Interval at which a change is requested while another one is in progress.
+const TURN_EVERY: Duration = Duration::from_millis(200);
+
 /// Interval at which the status is polled for a leader.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Administration client of the cluster: changes its members and its leader. Only one change is
 /// made at a time. A change without a response can be requested again, and then continues.
+///
+/// A change is refused if it would cost the quorum, or give a vote or the leadership to a drained node.
+/// [`force`](Self::force) overrides that.
 ///
 /// ```no_run
 /// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
@@ -35,7 +49,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// # }
 /// ```
 #[derive(Debug, Clone)]
-pub struct ClusterAdmin(Kv);
+pub struct ClusterAdmin {
+    kv: Kv,
+    is_forced: bool,
+}
 
 /// Voters of a cluster, and those of them that do not respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,13 +67,19 @@ impl Kv {
     /// Returns the client for cluster administration.
     #[must_use]
     pub fn operator(&self) -> ClusterAdmin {
-        ClusterAdmin(self.clone())
+        ClusterAdmin { kv: self.clone(), is_forced: false }
     }
 }
 
 impl ClusterAdmin {
+    /// Makes changes without a check of the state that they lead to. A change may stop the store then.
+    #[must_use]
+    pub fn force(self) -> Self {
+        Self { is_forced: true, ..self }
+    }
+
     fn voters(&self) -> &VoterDirectory {
-        &self.0.inner.router.voters
+        &self.kv.inner.router.voters
     }
 
     /// Returns the status of a node's member, or of the leader if `node` is `None`. If no leader
@@ -114,7 +137,7 @@ impl ClusterAdmin {
         if known.is_some() {
             return known;
         }
-        let find_within = Duration::from_millis(self.0.inner.config.attempt_ms);
+        let find_within = Duration::from_millis(self.kv.inner.config.attempt_ms);
         let announced = voters.announced(find_within, ANSWER_WITHIN).await;
         furthest(&announced).filter(|it| is_in_group(it)).cloned()
     }
@@ -151,12 +174,12 @@ impl ClusterAdmin {
         until: Instant,
         longer: Duration,
     ) -> Result<KvResponse, Error> {
-        let answered = self.0.inner.router.ask(&ask, target, until, longer, None).await;
+        let answered = self.kv.inner.router.ask(&ask, target, until, longer, None).await;
         answered.map(|answered| answered.reply)
     }
 
     async fn status_of(&self, target: KvRequestTarget) -> Result<ClusterMemberStatus, Error> {
-        let reply = self.ask(KvRequest::Status, target, self.0.until(), Duration::ZERO).await?;
+        let reply = self.ask(KvRequest::Status, target, self.kv.until(), Duration::ZERO).await?;
         expected!(reply, KvResponse::Status(status) => *status)
     }
 
@@ -211,7 +234,12 @@ impl ClusterAdmin {
             let why = "is a voter already, and cannot replace another one: remove the other voter instead";
             return Err(no_change(new, why));
         }
-        self.change(ClusterChange::Replace { old: old.into(), new: new.into() }).await
+        let change = ClusterChange::Replace { old: old.into(), new: new.into() };
+        if old != new {
+            return self.change(change).await;
+        }
+        // The node may be replacing its earlier member by itself.
+        self.change_in_turn(change, CHANGE_WITHIN).await
     }
 
     /// Transfers leadership to a node.
@@ -224,8 +252,8 @@ impl ClusterAdmin {
         self.change(ClusterChange::Transfer(node.into())).await
     }
 
-    /// Transfers leadership to the most advanced of the other voters that answer. Returns the new
-    /// leader, or `None` if this node does not lead or there is no other voter.
+    /// Transfers leadership to the most advanced of the other voters that respond and are not drained.
+    /// Returns the new leader, or `None` if this node does not lead or there is no such voter.
     ///
     /// # Errors
     ///
@@ -233,14 +261,44 @@ impl ClusterAdmin {
     pub async fn resign(&self) -> Result<Option<NodeId>, Error> {
         let own = self.voters().own_status();
         let Some(own) = own.filter(|own| own.leader == Some(own.member)) else { return Ok(None) };
-        let others =
-            self.status_all(&own.members).await.into_iter().filter_map(|(member, status)| {
-                let is_heir = member != own.member && own.members.voters.contains(&member);
-                is_heir.then_some((status?.applied, member.node().ok()?))
-            });
-        let Some((_, heir)) = others.max_by_key(|(applied, _)| *applied) else { return Ok(None) };
-        self.transfer(heir).await?;
+        let heir = self.availability(own.members.voters).successor(own.member).await;
+        let heir =
+            heir.filter(|heir| !heir.is_draining).and_then(|heir| heir.status.member.node().ok());
+        let Some(heir) = heir else { return Ok(None) };
+        self.change_in_turn(ClusterChange::Transfer(heir.into()), RESIGN_WITHIN).await?;
         Ok(Some(heir))
+    }
+
+    /// Checks that the other voters have a majority while this node is stopped. A single voter passes.
+    pub(crate) async fn check_stop(&self) -> Result<(), String> {
+        let own = self.voters().own_status().filter(|own| own.members.voters.contains(&own.member));
+        // Without a leader, the stop of this voter takes nothing away.
+        let Some(own) = own.filter(|own| own.is_in_touch) else { return Ok(()) };
+        self.availability(own.members.voters).stop(own.member).await
+    }
+
+    /// Asks a leader once to add this node's member, or to replace the earlier one by it.
+    pub(crate) async fn join(&self, leader: MemberId, replaces: bool) -> Result<(), String> {
+        let parts = &self.voters().parts;
+        let node = parts.node.into();
+        let change = match replaces {
+            true => ClusterChange::Replace { old: node, new: node },
+            false => ClusterChange::AddVoter(node),
+        };
+        let leader = leader.node().map_err(|error| error.to_string())?;
+        let question = wire::write(&KvRequest::Change(change))?;
+        let response = parts.change.call(leader, question, CHANGE_WITHIN).await;
+        match wire::read(&response.map_err(|error| error.to_string())?)? {
+            KvResponse::Changed => Ok(()),
+            KvResponse::Declined(KvErrorResponse::NoChange(why) | KvErrorResponse::Away(why)) => {
+                Err(why)
+            }
+            _ => Err("the leader is busy with another change".to_owned()),
+        }
+    }
+
+    fn availability(&self, voters: BTreeSet<MemberId>) -> AvailabilityCheck<'_> {
+        AvailabilityCheck { call: &*self.voters().parts.call, own: None, voters }
     }
 
     /// Requests a snapshot of a node's member, and waits for it. Without a node, that is this node's own member.
@@ -262,7 +320,7 @@ impl ClusterAdmin {
     /// Returns the members of the cluster, if enough voters answer for a change. Otherwise the change would be made
     /// later, at an unknown time.
     async fn changeable(&self) -> Result<ClusterMembers, Error> {
-        let until = self.0.until();
+        let until = self.kv.until();
         let mut status = self.status(None).await?;
         // A node that has just started may not have found the cluster yet.
         while !is_in_group(&status) && timer::now() < until {
@@ -281,7 +339,48 @@ impl ClusterAdmin {
         }
     }
 
+    /// Returns the request for a change. A leader of release 0.1.0 checks no change, so this node does it instead.
+    async fn checked(&self, change: ClusterChange) -> Result<ClusterChange, Error> {
+        // An addition never costs the quorum.
+        if matches!(change, ClusterChange::AddLearner(_) | ClusterChange::AddVoter(_))
+            && !self.is_forced
+        {
+            return Ok(change);
+        }
+        let parts = &self.voters().parts;
+        let leader = self.status(None).await?.leader.and_then(|leader| leader.node().ok());
+        let report = match leader.filter(|leader| *leader != parts.node) {
+            Some(leader) => report_of(&*parts.call, leader, ANSWER_WITHIN).await.ok(),
+            None => None,
+        };
+        match (report.filter(|leader| leader.is_legacy), self.is_forced) {
+            (None, true) => Ok(ClusterChange::Forced(Box::new(change))),
+            (Some(leader), false) => {
+                let own = parts.local.as_ref().and_then(StoreServer::own_report);
+                let check = self.availability(leader.status.members.voters);
+                let check = AvailabilityCheck { own: own.as_ref(), ..check };
+                check.change(&change).await.map_err(Error::NoChange)?;
+                Ok(change)
+            }
+            (None, false) | (Some(_), true) => Ok(change),
+        }
+    }
+
+    /// Makes a change, and waits for at most `within` until another one has ended.
+    async fn change_in_turn(&self, change: ClusterChange, within: Duration) -> Result<(), Error> {
+        let until = timer::now() + within;
+        loop {
+            match self.change(change.clone()).await {
+                Err(Error::Changing) if timer::now() < until => {
+                    tokio::time::sleep(TURN_EVERY).await
+                }
+                changed => return changed,
+            }
+        }
+    }
+
     async fn change(&self, change: ClusterChange) -> Result<(), Error> {
+        let change = Box::pin(self.checked(change)).await?;
         let until = timer::now() + CHANGE_WITHIN + CHANGE_WITHIN;
         let (ask, target) = (KvRequest::Change(change), KvRequestTarget::Leader);
         expected!(self.ask(ask, target, until, CHANGE_WITHIN).await?, KvResponse::Changed => ())?;

@@ -47,6 +47,7 @@ pub(super) fn check_keys(caller: &Caller, ask: &KvRequest) -> Result<(), KvError
         },
         KvRequest::KeepAlive(_)
         | KvRequest::Status
+        | KvRequest::Report
         | KvRequest::Change(_)
         | KvRequest::Snapshot => Ok(()),
     };

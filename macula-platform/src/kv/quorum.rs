@@ -33,8 +33,6 @@ enum LoggedLeaderState {
     NoLeader,
     /// Less than a majority of the voters answers.
     NoMajority,
-    /// The voter has no leader, and is no member by its own log.
-    NotListed,
 }
 
 /// Logs changes, for as long as it is polled.
@@ -65,7 +63,8 @@ pub(super) async fn watch(service: &StoreServer, member: &ConsensusNode<State>) 
                     LoggedLeaderState::NoMajority
                 }
                 None if member.members().contains(&member.id()) => LoggedLeaderState::NoLeader,
-                None => LoggedLeaderState::NotListed,
+                // The voter was removed, which the task `join` logs.
+                None => LoggedLeaderState::Nothing,
             }
         };
         if state != logged {
@@ -89,11 +88,6 @@ fn log_change(before: LoggedLeaderState, now: LoggedLeaderState) {
         (_, LoggedLeaderState::NoLeader) => {
             tracing::warn!(
                 "the voters have no leader: writes and linearizable reads wait for an election"
-            );
-        }
-        (_, LoggedLeaderState::NotListed) => {
-            tracing::warn!(
-                "this voter has no leader, and its log does not list it as a member; `macula raft status` lists the members"
             );
         }
         (_, LoggedLeaderState::Nothing | LoggedLeaderState::NoMajority) => {}

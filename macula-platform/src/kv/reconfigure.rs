@@ -6,9 +6,12 @@ use std::time::Duration;
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 
+use super::availability::AvailabilityCheck;
 use super::state::State;
 use super::voters::NO_MEMBER;
-use super::wire::{self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
+use super::wire::{
+    self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,
+};
 use crate::raft::types::MemberId;
 use crate::raft::{ConsensusNode, timer};
 
@@ -48,11 +51,12 @@ impl ClusterChanger {
     }
 
     /// Makes a change, and waits for its end. The change completes even if the caller stops
-    /// waiting.
+    /// waiting. `own` is the report of this member.
     pub(super) async fn change(
         &self,
         member: &LeadingMember,
         change: ClusterChange,
+        own: VoterReport,
     ) -> Result<KvResponse, KvErrorResponse> {
         let Ok(guard) = Arc::clone(&self.lock).try_lock_owned() else {
             return Err(KvErrorResponse::Changing);
@@ -63,7 +67,7 @@ impl ClusterChanger {
         let (changer, member) = (self.clone(), Arc::clone(member));
         let changed = tokio::spawn(async move {
             let _guard = guard;
-            tokio::time::timeout(CHANGE_WITHIN, changer.make(&member, change)).await
+            tokio::time::timeout(CHANGE_WITHIN, Box::pin(changer.make(&member, change, &own))).await
         });
         match changed.await {
             Ok(Ok(made)) => made.map(|()| KvResponse::Changed),
@@ -76,16 +80,30 @@ impl ClusterChanger {
     /// does it.
     pub(super) async fn resume(self, member: LeadingMember) {
         let _guard = self.lock.lock().await;
-        drop(finish(&member).await);
+        drop(self.finish(&member).await);
+    }
+
+    fn voters<'a>(
+        &'a self,
+        member: &LeadingMember,
+        own: Option<&'a VoterReport>,
+    ) -> AvailabilityCheck<'a> {
+        AvailabilityCheck { call: &*self.call, own, voters: member.members().voters }
     }
 
     async fn make(
         &self,
         member: &LeadingMember,
         change: ClusterChange,
+        own: &VoterReport,
     ) -> Result<(), KvErrorResponse> {
-        finish(member).await?;
-        match change {
+        self.finish(member).await?;
+        let check =
+            async || self.voters(member, Some(own)).change(&change).await.map_err(no_change);
+        check().await?;
+        let unforced =
+            if let ClusterChange::Forced(change) = &change { &**change } else { &change };
+        match *unforced {
             ClusterChange::AddLearner(node) => self.add_learner(member, node, None).await.map(drop),
             ClusterChange::AddVoter(node) => {
                 let id = self.add_learner(member, node, None).await?;
@@ -95,8 +113,14 @@ impl ClusterChanger {
                 }
                 Ok(())
             }
-            ClusterChange::Remove(node) => remove(member, node).await,
-            ClusterChange::Replace { old, new } => self.replace(member, old, new).await,
+            ClusterChange::Remove(node) => self.remove(member, node).await,
+            ClusterChange::Replace { old, new } => {
+                let id = self.add_learner(member, new, Some(old)).await?;
+                // The copy of the data may have taken long.
+                check().await?;
+                self.replace(member, old, id).await
+            }
+            ClusterChange::Forced(_) => Err(no_change("the change is forced twice")),
             ClusterChange::Transfer(node) => {
                 let voters = member.members().voters;
                 let to = voters.into_iter().find(|voter| RawNodeId::from(*voter) == node);
@@ -145,16 +169,15 @@ impl ClusterChanger {
         &self,
         member: &LeadingMember,
         old: RawNodeId,
-        new: RawNodeId,
+        id: MemberId,
     ) -> Result<(), KvErrorResponse> {
-        let id = self.add_learner(member, new, Some(old)).await?;
         let mut voters = member.members().voters;
         let leaves = |voter: &MemberId| RawNodeId::from(*voter) == old && *voter != id;
         if !voters.contains(&id) && !voters.iter().any(leaves) {
             return Err(no_change("the node to be replaced is not a voter"));
         }
         if voters.contains(&member.id()) && leaves(&member.id()) {
-            return Err(hand_over(member).await?);
+            return Err(self.hand_over(member).await?);
         }
         voters.retain(|voter| !leaves(voter));
         voters.insert(id);
@@ -204,44 +227,48 @@ impl ClusterChanger {
             Ok(other) => Err(failed(format!("unexpected response {other:?}"))),
         }
     }
-}
 
-/// Completes a change that an earlier leader has begun.
-async fn finish(member: &LeadingMember) -> Result<(), KvErrorResponse> {
-    let members = member.members();
-    if members.is_changing {
-        // openraft has a leader that is not a voter lead on until its next tick, which never comes.
-        if !members.voters.contains(&member.id()) {
-            return Err(hand_over(member).await?);
+    /// Completes a change that an earlier leader has begun.
+    async fn finish(&self, member: &LeadingMember) -> Result<(), KvErrorResponse> {
+        let members = member.members();
+        if members.is_changing {
+            // openraft has a leader that is not a voter lead on until its next tick, which never comes.
+            if !members.voters.contains(&member.id()) {
+                return Err(self.hand_over(member).await?);
+            }
+            member.set_voters(members.voters).await?;
         }
-        member.set_voters(members.voters).await?;
+        Ok(())
     }
-    Ok(())
-}
 
-async fn remove(member: &LeadingMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
-    let mut members = member.members();
-    let is_node = |other: &MemberId| RawNodeId::from(*other) == node;
-    for learner in members.learners.iter().filter(|learner| is_node(learner)) {
-        member.remove_learner(*learner).await?;
+    async fn remove(&self, member: &LeadingMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
+        let mut members = member.members();
+        let is_node = |other: &MemberId| RawNodeId::from(*other) == node;
+        for learner in members.learners.iter().filter(|learner| is_node(learner)) {
+            member.remove_learner(*learner).await?;
+        }
+        if !members.voters.iter().any(is_node) {
+            return Ok(());
+        }
+        members.voters.retain(|voter| !is_node(voter));
+        if members.voters.is_empty() {
+            return Err(no_change("the node is the last voter"));
+        }
+        if is_node(&member.id()) {
+            return Err(self.hand_over(member).await?);
+        }
+        Ok(member.set_voters(members.voters).await?)
     }
-    if !members.voters.iter().any(is_node) {
-        return Ok(());
-    }
-    if is_node(&member.id()) {
-        return Err(hand_over(member).await?);
-    }
-    members.voters.retain(|voter| !is_node(voter));
-    if members.voters.is_empty() {
-        return Err(no_change("the node is the last voter"));
-    }
-    Ok(member.set_voters(members.voters).await?)
-}
 
-/// Transfers leadership to another voter, which can then make the change. Returns the redirect for
-/// the client.
-async fn hand_over(member: &LeadingMember) -> Result<KvErrorResponse, KvErrorResponse> {
-    let heir = member.heir().ok_or_else(|| no_change("the node is the last voter"))?;
-    member.transfer(heir, TRANSFER_WITHIN).await?;
-    Ok(KvErrorResponse::NotLeader(Some(heir.into())))
+    /// Transfers leadership to another voter, which can then make the change. Returns the redirect for
+    /// the client.
+    async fn hand_over(&self, member: &LeadingMember) -> Result<KvErrorResponse, KvErrorResponse> {
+        let heir = self.voters(member, None).successor(member.id()).await;
+        let heir = heir
+            .ok_or_else(|| no_change("the node leads, and no other voter responds to take over"))?
+            .status
+            .member;
+        member.transfer(heir, TRANSFER_WITHIN).await?;
+        Ok(KvErrorResponse::NotLeader(Some(heir.into())))
+    }
 }

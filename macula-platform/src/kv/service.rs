@@ -1,5 +1,7 @@
 //! Answers requests of clients, at a voter.
 
+mod status;
+
 use std::fmt::Debug;
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,11 +29,11 @@ use super::state::{Events, State};
 use super::validate::{self, event_len, item_len};
 use super::wire::{
     self, ClusterMemberStatus, Consistency, ForeignVoter, KvErrorResponse, KvRequest, KvResponse,
-    LostVoter,
 };
 use crate::raft::actor::{RaftNodeStatus, RaftSlot};
 use crate::raft::types::MemberId;
 use crate::raft::{ConsensusNode, ProposeError, timer, transfer_time};
+use status::VoterIntent;
 
 /// Time without acknowledgements of a majority after which a leader accepts no more commands.
 const QUIET_MAX: Duration = Duration::from_secs(2);
@@ -67,6 +69,7 @@ pub(super) struct Inner {
     reporter: ChangeReporter,
     /// Known voters of other clusters.
     pub(super) foreign_voters: Mutex<Vec<ForeignVoter>>,
+    intent: VoterIntent,
 }
 
 impl Debug for StoreServer {
@@ -103,6 +106,7 @@ impl StoreServer {
             session_rates: Mutex::new(NodeRateLimiter::with_rate(OPENED)),
             reporter: ChangeReporter::default(),
             foreign_voters: Mutex::default(),
+            intent: VoterIntent::default(),
         })))
     }
 
@@ -190,6 +194,11 @@ impl StoreServer {
         {
             return Err(KvErrorResponse::OtherGroup(own));
         }
+        if ask.is_of_cluster()
+            && let Some(why) = self.awaited_voters(&member)
+        {
+            return Err(KvErrorResponse::Away(why));
+        }
         if let KvRequest::Events { prefix, after, max, wait_ms, .. } = ask {
             let place = self.0.watches.take(from, 1)?;
             let wait = Duration::from_millis(wait_ms).min(WATCH_MAX);
@@ -226,9 +235,10 @@ impl StoreServer {
                 Ok(KvResponse::Kept { ttl_ms, group: member.group() })
             }
             KvRequest::Status => Ok(KvResponse::Status(Box::new(self.status_of(member)))),
+            KvRequest::Report => Ok(KvResponse::Report(Box::new(self.report(member)))),
             KvRequest::Change(change) => {
                 permissions::check_change(member, caller, Some(&change))?;
-                Box::pin(self.0.changer.change(member, change)).await
+                Box::pin(self.0.changer.change(member, change, self.report(member))).await
             }
             KvRequest::Snapshot => {
                 permissions::check_change(member, caller, None)?;
@@ -287,30 +297,6 @@ impl StoreServer {
             Err(_elapsed) => ("the command was not committed in time".to_owned(), None),
         };
         Err(KvErrorResponse::Unknown { why, leader })
-    }
-
-    fn status_of(&self, member: &KvMember) -> ClusterMemberStatus {
-        let revision = member.state().revision();
-        let (last_index, last_term) = member.last_entry().unzip();
-        let lost = |(member, silent): (MemberId, Duration)| {
-            let silent_ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
-            LostVoter { member, silent_ms }
-        };
-        ClusterMemberStatus {
-            member: member.id(),
-            group: member.group(),
-            strangers: self.0.foreign_voters.lock().clone(),
-            leader: member.leader(),
-            term: member.term(),
-            members: member.members(),
-            last_term,
-            last_index,
-            applied: *member.applied().borrow(),
-            revision,
-            snapshot: member.snapshot_index(),
-            is_in_touch: member.is_healthy(),
-            lost_voters: member.lost_voters().map(|voters| voters.into_iter().map(lost).collect()),
-        }
     }
 
     /// Reserves capacity for `len` bytes to or from a node.
@@ -400,6 +386,7 @@ fn len_of(reply: &KvResponse) -> usize {
         KvResponse::Events(found) => found.events.iter().map(event_len).sum(),
         KvResponse::Kept { .. }
         | KvResponse::Status(_)
+        | KvResponse::Report(_)
         | KvResponse::Changed
         | KvResponse::Declined(_) => 0,
     }

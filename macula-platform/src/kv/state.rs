@@ -28,6 +28,9 @@ pub struct State {
     compacted: Revision,
     /// Revision at which the cluster was founded, if it was founded without data; 0 otherwise.
     origin: Revision,
+    /// Ranges that a single voter has skipped at its starts, without both ends. A revision in one of
+    /// them was issued after the backup from which the voter was restored.
+    skipped: Vector<(Revision, Revision)>,
     items: OrdMap<Bytes, KeyValue>,
     /// Size of all keys and values, in bytes.
     len: u64,
@@ -150,6 +153,15 @@ impl State {
         self.items.is_empty()
     }
 
+    /// Returns true if the cluster was founded without data, and has never had any.
+    pub(crate) fn is_unused(&self) -> bool {
+        let has_leases = self.leases.keys().any(|lease| *lease != self.unknown);
+        self.events.is_empty()
+            && self.items.is_empty()
+            && self.compacted == self.origin
+            && !has_leases
+    }
+
     /// Returns the value of a key.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
@@ -193,6 +205,13 @@ impl State {
         let revision = if revision == 0 && knows_all { self.origin } else { revision };
         if revision < self.compacted || revision > self.revision {
             let (oldest, newest) = (self.compacted, self.revision);
+            return Err(KvRejection::NoRevision { revision, oldest, newest });
+        }
+        let is_lost = |(from, to): &&(Revision, Revision)| *from < revision && revision < *to;
+        if let Some((_, oldest)) =
+            self.skipped.iter().rev().take_while(|(_, to)| revision < *to).find(is_lost)
+        {
+            let (oldest, newest) = (*oldest, self.revision);
             return Err(KvRejection::NoRevision { revision, oldest, newest });
         }
         // Events are in the order of their revisions.

@@ -59,6 +59,8 @@ pub(super) enum KvRequest {
     KeepAlive(LeaseId),
     /// Return the status of this member, whether or not it leads.
     Status,
+    /// Return the status of this member, with its fitness for a change of the cluster.
+    Report,
     /// Change who the members are, or who leads.
     Change(ClusterChange),
     /// Make a snapshot at this member, whether or not it leads.
@@ -106,13 +108,15 @@ impl KvRequest {
             | Self::Get { group, .. }
             | Self::Range { group, .. }
             | Self::Events { group, .. } => Some(group),
-            Self::KeepAlive(_) | Self::Status | Self::Change(_) | Self::Snapshot => None,
+            Self::KeepAlive(_) | Self::Status | Self::Report | Self::Change(_) | Self::Snapshot => {
+                None
+            }
         }
     }
 
     /// Returns whether the request concerns a cluster's data.
     pub(super) const fn is_of_cluster(&self) -> bool {
-        !matches!(self, Self::Status | Self::Change(_) | Self::Snapshot)
+        !matches!(self, Self::Status | Self::Report | Self::Change(_) | Self::Snapshot)
     }
 
     /// Returns whether the request is for cluster administration, which has its own service name.
@@ -128,8 +132,13 @@ pub(super) enum ClusterChange {
     AddLearner(RawNodeId),
     AddVoter(RawNodeId),
     Remove(RawNodeId),
-    Replace { old: RawNodeId, new: RawNodeId },
+    Replace {
+        old: RawNodeId,
+        new: RawNodeId,
+    },
     Transfer(RawNodeId),
+    /// The same change, without a check of the state that it leads to. Release 0.1.0 does not know this request.
+    Forced(Box<Self>),
 }
 
 /// Response of a voter.
@@ -150,6 +159,7 @@ pub(super) enum KvResponse {
         group: Option<MemberId>,
     },
     Status(Box<ClusterMemberStatus>),
+    Report(Box<VoterReport>),
     Changed,
     Declined(KvErrorResponse),
 }
@@ -190,6 +200,23 @@ pub struct ClusterMemberStatus {
     /// 546fc10.
     #[serde(default)]
     pub lost_voters: Option<Vec<LostVoter>>,
+}
+
+/// Status of a member, and its fitness for a change of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VoterReport {
+    pub(crate) status: ClusterMemberStatus,
+    /// True if the member is up to date, and can write.
+    pub(crate) is_current: bool,
+    /// True if the node prepares for its stop.
+    pub(crate) is_draining: bool,
+    /// Number of voters with which the node would form a cluster; 0 if it forms none.
+    pub(crate) expected_voters: usize,
+    /// True if the cluster has no data, and waits for further voters before it accepts any.
+    pub(crate) is_forming: bool,
+    /// True if the node runs release 0.1.0, which checks no change and reports only its status.
+    #[serde(skip)]
+    pub(crate) is_legacy: bool,
 }
 
 /// Voter that does not respond to the leader.

@@ -1,6 +1,7 @@
 //! Supervised actor that runs a member, and the slot in which others find it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::bootstrap::RaftCounters;
-use super::error::ConsensusStartError;
+use super::error::{ConsensusStartError, ProposeError};
 use super::machine::ReplicatedState;
 use super::media::{StoreError, set_aside};
 use super::member::{ConsensusNode, ConsensusNodeParts};
@@ -41,10 +42,25 @@ pub struct RaftSlot<R>(Arc<RaftSlotShared<R>>);
 #[derive(Debug)]
 struct RaftSlotShared<R> {
     status: ArcSwap<RaftNodeStatus<R>>,
-    /// Request to start the next incarnation of the actor as a new member, and not from the
-    /// existing files.
-    rebuild: Mutex<Option<Rebuild>>,
+    /// Request that the next incarnation of the actor sets the existing files aside.
+    discard: Mutex<Option<DiscardReason>>,
+    /// True once a member has run in this process.
+    has_started: AtomicBool,
     counters: RaftCounters,
+}
+
+/// Reason why the files of a member are set aside.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiscardReason {
+    /// The files are damaged, and the other voters have their content.
+    Damaged(Rebuild),
+    /// The cluster has no data, and another one is formed instead.
+    Superseded {
+        /// Incarnation of the new log.
+        life: u64,
+    },
+    /// No cluster needs the member, and its node is configured as a client. No other member starts.
+    Retired,
 }
 
 /// State of a member.
@@ -67,7 +83,8 @@ impl<R> Default for RaftSlot<R> {
 impl<R> RaftSlot<R> {
     fn new(counters: RaftCounters) -> Self {
         let status = ArcSwap::from_pointee(RaftNodeStatus::Away);
-        Self(Arc::new(RaftSlotShared { status, rebuild: Mutex::default(), counters }))
+        let (discard, has_started) = Default::default();
+        Self(Arc::new(RaftSlotShared { status, discard, has_started, counters }))
     }
 
     /// Returns the counters of the numbers that the node's clusters have issued.
@@ -94,6 +111,31 @@ impl<R> RaftSlot<R> {
             RaftNodeStatus::Here(member) => Some(Arc::clone(member)),
             RaftNodeStatus::Away | RaftNodeStatus::Damaged(_) => None,
         }
+    }
+
+    /// Returns true if the member was retired, and the node is a client.
+    pub(crate) fn is_retired(&self) -> bool {
+        *self.0.discard.lock() == Some(DiscardReason::Retired)
+    }
+
+    /// Founds a cluster of a member that has none, unless the node was stopped during a rebuild.
+    pub(crate) async fn found(&self, member: &ConsensusNode<R>) -> Result<(), ProposeError>
+    where
+        R: ReplicatedState,
+    {
+        let counters = self.counters().clone();
+        if counters.is_rebuilding() {
+            return Err(ProposeError::failed(
+                "this node was stopped during the rebuild of its voter, and founds no other cluster: start the other voters; if the cluster is lost for good, remove `raft_rebuilding` from `counters.json`",
+            ));
+        }
+        if counters.has_run() {
+            tracing::warn!(
+                "founding a new cluster, although this node has had a voter before: if its data should exist, stop the node, and check `consensus.folder` and its volume"
+            );
+        }
+        let at = tokio::task::spawn_blocking(move || counters.founding()).await;
+        member.found_at(at.map_err(ProposeError::failed)?).await
     }
 
     /// Stops the member, if it runs.
@@ -151,6 +193,8 @@ pub enum RaftMsg {
     /// Request to replace damaged files whose content the others have: start again, as a member
     /// that is new to them.
     Rebuild(Rebuild),
+    /// Request to set the files of a sound member aside.
+    Discard(DiscardReason),
 }
 
 /// A member whose files are set aside, because they are damaged.
@@ -179,26 +223,42 @@ async fn record_applied(applied: watch::Receiver<u64>, counters: RaftCounters) {
 }
 
 impl<R: ReplicatedState> RaftRunner<R> {
+    /// Sets the files of the member aside, and chooses the incarnation of its next log.
+    fn discard(
+        &self,
+        parts: &mut ConsensusNodeParts,
+        reason: DiscardReason,
+    ) -> std::io::Result<()> {
+        let (word, life) = match reason {
+            DiscardReason::Damaged(Rebuild { life, .. }) => {
+                self.slot.counters().rebuilds(true);
+                ("damaged", life)
+            }
+            DiscardReason::Superseded { life } => ("unused", life),
+            DiscardReason::Retired => ("retired", parts.new_life),
+        };
+        // A log without its snapshots is damaged still, if not all of this is done.
+        let logs = log::names(&*parts.medium)?;
+        let names = std::iter::once(snapshots::FILE).chain(logs.iter().map(String::as_str));
+        parts.new_life = life;
+        set_aside(&*parts.medium, names, &format!("{word}-{life:x}"))
+    }
+
     /// Returns the member to its cluster after a rebuild. Otherwise founds a cluster, if the member has none and
     /// is configured to.
     async fn join_cluster(
         &self,
         member: &ConsensusNode<R>,
-        rebuild: Option<Rebuild>,
+        discarded: Option<DiscardReason>,
     ) -> Result<(), ActorProcessingErr> {
-        let counters = self.slot.counters().clone();
-        if let Some(Rebuild { group, .. }) = rebuild {
+        if let Some(DiscardReason::Damaged(Rebuild { group, .. })) = discarded {
             member.set_cluster_id(group).await?;
         }
+        let counters = self.slot.counters();
         if member.has_begun() {
             counters.rebuilds(false);
-        } else if self.founds && counters.is_rebuilding() {
-            tracing::error!(
-                "this node was stopped during the rebuild of its voter, and founds no other cluster: run `macula raft replace` on a voter, with this node as both nodes; if the cluster is lost for good, remove `raft_rebuilding` from `counters.json`"
-            );
-        } else if self.founds {
-            let at = tokio::task::spawn_blocking(move || counters.founding()).await?;
-            member.found_at(at).await?;
+        } else if self.founds && !counters.is_rebuilding() {
+            self.slot.found(member).await?;
         }
         Ok(())
     }
@@ -217,17 +277,17 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
         // A killed actor could not stop its member, and two members would share the files.
         self.slot.stop().await;
         let mut tasks = JoinSet::new();
-        let rebuild = *self.slot.0.rebuild.lock();
-        if let Some(Rebuild { life, .. }) = rebuild {
-            let mark = format!("damaged-{life:x}");
-            self.slot.counters().rebuilds(true);
-            // A log without its snapshots is damaged still, if not all of this is done.
-            let logs = log::names(&*parts.medium)?;
-            let names = std::iter::once(snapshots::FILE).chain(logs.iter().map(String::as_str));
-            set_aside(&*parts.medium, names, &mark)?;
-            parts.new_life = life;
+        let discarded = *self.slot.0.discard.lock();
+        if let Some(reason) = discarded {
+            self.discard(&mut parts, reason)?;
         }
-        let member = match ConsensusNode::<R>::start(parts).await {
+        if self.slot.is_retired() {
+            return Ok(RaftRunnerState { _tasks: tasks });
+        }
+        // Files are restored only between two processes.
+        let is_first = !self.slot.0.has_started.load(Ordering::Relaxed);
+        let counters = is_first.then(|| self.slot.counters().clone());
+        let member = match ConsensusNode::<R>::start_after(parts, counters).await {
             Ok(member) => Arc::new(member),
             Err(ConsensusStartError::Store(error)) if error.is_damage() => {
                 tracing::error!(%error, "the voter of this node has damaged files, and does not run. No file was changed. If the other voters have a quorum, run `macula raft rebuild` on this node");
@@ -240,8 +300,9 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
             }
             Err(error) => return Err(error.into()),
         };
-        self.join_cluster(&member, rebuild).await?;
-        *self.slot.0.rebuild.lock() = None;
+        self.join_cluster(&member, discarded).await?;
+        *self.slot.0.discard.lock() = None;
+        self.slot.0.has_started.store(true, Ordering::Relaxed);
         let failing = Arc::clone(&member);
         tasks.spawn(async move {
             let why = failing.failed().await;
@@ -264,8 +325,12 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
             // A sound member is left as it is, whatever was assumed of it before.
             RaftMsg::Rebuild(_) if self.slot.member().is_some() => Ok(()),
             RaftMsg::Rebuild(rebuild) => {
-                *self.slot.0.rebuild.lock() = Some(rebuild);
+                *self.slot.0.discard.lock() = Some(DiscardReason::Damaged(rebuild));
                 Err("the files are damaged: the member restarts with an empty log".into())
+            }
+            RaftMsg::Discard(reason) => {
+                *self.slot.0.discard.lock() = Some(reason);
+                Err("no cluster needs the files of the member: they are set aside".into())
             }
         }
     }

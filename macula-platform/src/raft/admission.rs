@@ -76,7 +76,9 @@ fn claim(from: MemberId, ask: &RaftRequestBody) -> Option<ClaimedRole> {
         RaftRequestBody::Vote(request, _) => {
             is_own(&request.vote).then_some(ClaimedRole::Candidate)
         }
-        RaftRequestBody::WouldVote(_) | RaftRequestBody::Promises => Some(ClaimedRole::Candidate),
+        RaftRequestBody::WouldVote(_) | RaftRequestBody::Promises | RaftRequestBody::Generation => {
+            Some(ClaimedRole::Candidate)
+        }
         RaftRequestBody::HasMember(_) => Some(ClaimedRole::Member),
     }
 }

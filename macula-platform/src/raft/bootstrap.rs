@@ -4,6 +4,9 @@
 //! issue the tokens of its predecessor once more. So the first entry of a cluster follows a
 //! snapshot. The snapshot is empty if a node founds a cluster, or has the data of a survivor if
 //! most voters are lost. Voters join by that snapshot, as by any other.
+//!
+//! A single voter cannot know whether its files were restored from a backup. So it continues after such a
+//! snapshot at each start, at an index that follows from the wall clock.
 
 use macula_core::counters::{Counters, INCARNATION};
 
@@ -20,6 +23,9 @@ pub struct Beginning {
 /// Counter of indexes, in microseconds since the Unix epoch: no cluster writes entries faster than
 /// the clock advances. JavaScript can read them exactly up to the year 2255.
 const INDEX: &str = "raft_index";
+
+/// Counter of the microseconds by which the indexes of this node may be ahead of the wall clock.
+const LEAD: &str = "raft_index_lead";
 
 /// The counter of the longest lease, in milliseconds.
 const LEASE: &str = "lease_ttl_ms";
@@ -61,13 +67,45 @@ impl RaftCounters {
     /// its last known entry. Waits for the disk.
     #[must_use]
     pub fn recovering(&self, last: u64) -> Beginning {
-        let unknown_ttl_ms = Some(self.counters.last(LEASE).max(TTL_MS));
+        let unknown_ttl_ms = Some(self.longest_ttl_ms());
         Beginning { index: self.next(last.saturating_add(AHEAD)), unknown_ttl_ms }
     }
 
+    /// Returns the point at which a single voter continues, if `last` is the index of its last entry.
+    /// Waits for the disk.
+    ///
+    /// The index is the start time plus a lead that is stored. So a later start has a greater index, even
+    /// with the same files and counters.
+    pub(super) fn resuming(&self, last: u64, is_copy: bool) -> Beginning {
+        self.record_lead(last.saturating_add(1));
+        let index = self.started_us().saturating_add(self.counters.last(LEAD));
+        Beginning { index, unknown_ttl_ms: is_copy.then(|| self.longest_ttl_ms()) }
+    }
+
+    /// Returns true if a voter of this node has run before.
+    pub(super) fn has_run(&self) -> bool {
+        self.counters.last(INDEX) > 0
+    }
+
+    fn longest_ttl_ms(&self) -> u64 {
+        self.counters.last(LEASE).max(TTL_MS)
+    }
+
+    const fn started_us(&self) -> u64 {
+        self.new_life.saturating_mul(1_000)
+    }
+
+    fn record_lead(&self, index: u64) {
+        let lead = index.saturating_sub(self.started_us());
+        if lead > self.counters.last(LEAD) {
+            let _stored = self.counters.next(LEAD, lead);
+        }
+    }
+
     fn next(&self, at_least: u64) -> u64 {
-        let began = self.new_life.saturating_mul(1_000);
-        self.counters.next_reserving(INDEX, began.max(at_least), AHEAD)
+        let index = self.counters.next_reserving(INDEX, self.started_us().max(at_least), AHEAD);
+        self.record_lead(index);
+        index
     }
 
     /// Returns a number that no log of the node had. Waits for the disk.

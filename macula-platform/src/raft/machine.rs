@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use openraft::entry::RaftPayload as _;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError};
 use parking_lot::{RwLock, RwLockReadGuard};
@@ -29,6 +30,11 @@ pub trait ReplicatedState: Debug + Default + Clone + Send + Sync + 'static {
 
     /// Starts a cluster of its own, in which nothing is known of the time before.
     fn begin(&mut self, at: Beginning) {
+        self.skip_to(at.index);
+    }
+
+    /// Continues the same cluster at a later index. Entries up to that index may have been lost.
+    fn resume(&mut self, at: Beginning) {
         self.skip_to(at.index);
     }
 
@@ -144,6 +150,37 @@ impl<R: ReplicatedState> StateMachineStore<R> {
             drop(applied.apply(entry));
         }
         Ok(applied.state)
+    }
+
+    /// Applies all entries, and continues with a snapshot at a later index, if the member is the only
+    /// voter. `next` returns the new starting point for the last index. openraft must not run yet.
+    pub(super) async fn skip_if_alone(
+        &self,
+        log: &LogStore,
+        next: impl FnOnce(u64) -> Beginning + Send + 'static,
+    ) -> Result<(), StoreError> {
+        let mut applied = self.0.state.read().clone();
+        let entries = log.entries_from(applied.last.map_or(0, |last| last.index + 1)).await?;
+        let newest = entries.iter().rev().find_map(|entry| entry.get_membership());
+        let voters = newest.unwrap_or_else(|| applied.membership.membership()).voter_ids();
+        if !voters.eq([log.member()]) {
+            return Ok(());
+        }
+        let machine = self.clone();
+        let skipped = tokio::task::spawn_blocking(move || {
+            // Each entry on the disk of a single voter is committed.
+            entries.into_iter().for_each(|entry| drop(applied.apply(entry)));
+            let Some(last) = applied.last else { return Ok(()) };
+            let at = next(last.index);
+            applied.state.resume(at);
+            applied.last = Some(LogId::new(last.leader_id, at.index));
+            build(&applied, &machine.0.snapshots)?;
+            *machine.0.state.write() = applied;
+            machine.0.index.send_replace(at.index);
+            Ok(())
+        });
+        let failed = |why: String| StoreError::Io { file: snapshots::FILE, why };
+        skipped.await.map_err(|panic| failed(panic.to_string()))?
     }
 }
 

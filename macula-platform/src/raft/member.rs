@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::admission::RaftSenderFilter;
+use super::bootstrap::RaftCounters;
 use super::checksummed::Damage;
 use super::compaction;
 use super::config::{Config, openraft_config};
@@ -25,12 +26,13 @@ use super::election::election_timer::ElectionTimer;
 use super::election::leader_lease::minus_drift;
 use super::election::read_index::ReadIndexBatch;
 use super::error::{ConsensusStartError, ProposeError};
+use super::generations::Generations;
 use super::log::{self, LogStore};
 use super::machine::{ReplicatedState, StateMachineStore};
 use super::media::{FileStorage, StoreError};
 use super::metrics::{self, real};
 use super::network::RaftPeerClientFactory;
-use super::restored::RestoredVoter;
+use super::restored::{RestoredVoter, exchange};
 use super::service::RaftServer;
 use super::snapshots::Snapshots;
 use super::timer::{self, Timer};
@@ -86,12 +88,21 @@ impl<R> Debug for ConsensusNode<R> {
     }
 }
 
+/// Open files of a member.
+struct MemberFiles<R> {
+    log: LogStore,
+    machine: StateMachineStore<R>,
+    generations: Generations,
+    /// True if the member knows by itself that the files are a copy.
+    is_copy: bool,
+}
+
 /// Opens the files of a member.
 fn open<R: ReplicatedState>(
     medium: &dyn FileStorage,
     node: NodeId,
     new_life: u64,
-) -> Result<(LogStore, StateMachineStore<R>), StoreError> {
+) -> Result<MemberFiles<R>, StoreError> {
     let logs = log::names(medium).map_err(|error| StoreError::from(error).in_file(log::FILE))?;
     let snapshots = Snapshots::open(medium)?;
     if logs.is_empty() && snapshots.current().is_some() {
@@ -103,7 +114,9 @@ fn open<R: ReplicatedState>(
     let log = log::open(medium, node, new_life)?;
     log.attach_snapshots(&snapshots)?;
     let machine = StateMachineStore::open(snapshots, Some(log.clone()))?;
-    Ok((log, machine))
+    let generations = Generations::open(medium, log.member());
+    let is_copy = RestoredVoter::is_copy(&log, medium.copies().as_deref(), &generations);
+    Ok(MemberFiles { log, machine, generations, is_copy })
 }
 
 impl<R: ReplicatedState> ConsensusNode<R> {
@@ -113,26 +126,45 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     ///
     /// [`ConsensusStartError`].
     pub async fn start(parts: ConsensusNodeParts) -> Result<Self, ConsensusStartError> {
+        Self::start_after(parts, None).await
+    }
+
+    /// Starts the member. With the counters of its node, a single voter [skips](RaftCounters::resuming)
+    /// all numbers that it may have issued since its files were written.
+    pub(super) async fn start_after(
+        parts: ConsensusNodeParts,
+        counters: Option<RaftCounters>,
+    ) -> Result<Self, ConsensusStartError> {
         let ConsensusNodeParts { medium, node, new_life, call, seed, config, timer } = parts;
         let failed = |error: &dyn Display| ConsensusStartError::Raft(error.to_string());
         let copies = medium.copies();
         let opened = tokio::task::spawn_blocking(move || open(&*medium, node, new_life));
-        let (log, machine) = opened.await.map_err(|panic| failed(&panic))??;
+        let files = opened.await.map_err(|panic| failed(&panic))??;
+        let MemberFiles { log, machine, generations, is_copy } = files;
+        if let Some(counters) = counters {
+            machine.skip_if_alone(&log, move |last| counters.resuming(last, is_copy)).await?;
+        }
         let (own, elections) = (log.member(), config.elections);
-        let restored = RestoredVoter::new(log.clone(), copies).await;
-        let network =
-            RaftPeerClientFactory::new(log.clone(), call, Arc::clone(&timer), elections.lease);
+        let network = RaftPeerClientFactory::new(
+            log.clone(),
+            generations,
+            call,
+            Arc::clone(&timer),
+            elections.lease,
+        );
         let settings = Arc::new(openraft_config(&config));
         let raft = Raft::new(own, settings, network.clone(), log.clone(), machine.clone());
         let raft = raft.await.map_err(|error| failed(&error))?;
         // The metrics name no members before openraft has started. A failure is reported later.
         drop(raft.with_raft_state(|_| ()).await);
+        let membership = Arc::clone(&raft.server_metrics().borrow().membership_config);
+        let restored = RestoredVoter::new(&network, &membership, copies, is_copy);
         let elector = ElectionTimer::new(elections, own, SeededRng::from_seed(seed), timer.now());
         let driver = ElectionDriver::new(elector, timer);
         let server = RaftServer::new(
             raft.clone(),
             network.clone(),
-            machine.snapshots().clone(),
+            &machine,
             Arc::clone(&driver),
             RaftSenderFilter::new(raft.clone(), network.clone(), elections.ask_within),
             restored.clone(),
@@ -150,6 +182,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             elections.ask_within,
         ));
         tasks.spawn(restored.clone().resume(raft.clone(), network.clone(), elections.ask_within));
+        tasks.spawn(exchange::run(restored.clone(), raft.clone(), network.clone()));
         let read_index = ReadIndexBatch::new(raft.clone(), Arc::clone(&network.acks));
         let transfer_to = Mutex::default();
         Ok(Self {
@@ -204,17 +237,20 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     async fn write(&self, command: Bytes) -> Result<(u64, Bytes), ProposeError> {
-        self.check_transfer()?;
+        self.check_leadership()?;
         self.check_disk()?;
         let written = self.raft.client_write(Command(command)).await;
         let written = written.map_err(ProposeError::of_write)?;
         Ok((written.log_id.index, written.data))
     }
 
-    /// Checks that this member does not transfer its leadership.
-    fn check_transfer(&self) -> Result<(), ProposeError> {
+    /// Checks that this member does not transfer its leadership, and has not turned out to be a copy.
+    fn check_leadership(&self) -> Result<(), ProposeError> {
         let leader = *self.transfer_to.lock();
-        if leader.is_some() { Err(ProposeError::NotLeader { leader }) } else { Ok(()) }
+        if leader.is_some() || !self.restored.may_follow() {
+            return Err(ProposeError::NotLeader { leader });
+        }
+        Ok(())
     }
 
     /// Checks whether a proposal is possible now. This member must lead without a pending transfer,
@@ -225,7 +261,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// [`ProposeError::NotLeader`]; [`ProposeError::Failed`] if its disk is full.
     pub fn may_propose(&self, within: Duration) -> Result<(), ProposeError> {
         self.check_disk()?;
-        self.check_transfer()?;
+        self.check_leadership()?;
         let leader = self.leader();
         if leader != Some(self.id()) {
             return Err(ProposeError::NotLeader { leader });
@@ -251,7 +287,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// since the call, and during a transfer of leadership.
     pub async fn read_index(&self) -> Result<(), ProposeError> {
         // Voters with contact to this leader would not vote for the next one.
-        self.check_transfer()?;
+        self.check_leadership()?;
         if self.is_complete_alone() {
             return Ok(());
         }
@@ -311,7 +347,9 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// Returns the leader, as far as this member knows. That may be outdated.
     #[must_use]
     pub fn leader(&self) -> Option<MemberId> {
-        self.raft.server_metrics().borrow().current_leader
+        let leader = self.raft.server_metrics().borrow().current_leader;
+        // A leader whose files turn out to be a copy may lack committed entries.
+        leader.filter(|leader| *leader != self.id() || self.restored.may_follow())
     }
 
     /// Returns true if this member leads, and a majority has acknowledged requests that were sent
@@ -357,6 +395,17 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         has_contact.then_some(leader)
     }
 
+    /// Returns true if the files of this member are a copy, and it may lack what it has promised.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.restored.is_incomplete()
+    }
+
+    /// Returns true if this member has not caught up since its start, or has fallen behind since.
+    pub(crate) fn is_behind(&self) -> bool {
+        let lags = self.leader() != Some(self.id()) && self.server.is_behind();
+        lags || !self.restored.is_start_reported()
+    }
+
     /// Returns the number of quorum rounds that reads have caused.
     #[must_use]
     pub fn read_rounds(&self) -> u64 {
@@ -384,7 +433,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let (vote, membership) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow();
-            if metrics.current_leader != Some(self.id()) {
+            if metrics.current_leader != Some(self.id()) || !self.restored.may_follow() {
                 return None;
             }
             (metrics.vote, Arc::clone(&metrics.membership_config))
@@ -425,6 +474,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.network.log.give_up();
         // After a panic openraft has ended, too.
         drop(self.raft.shutdown().await);
+        self.network.generations.close().await;
         // Close the files even if other handles exist.
         let (log, snapshots) = (self.network.log.clone(), self.machine.snapshots().clone());
         let closed = tokio::task::spawn_blocking(move || {

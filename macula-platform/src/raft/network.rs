@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 
 use super::commit_notice::{CommitNotifier, FollowerProgress};
 use super::election::leader_lease::LeaderLease;
+use super::generations::Generations;
 use super::log::LogStore;
 use super::pace::{Pace, entries_len, transfer_time};
 use super::timer::{self, Timer};
@@ -65,6 +66,7 @@ const TRAFFIC_MAX: usize = 128;
 pub(super) struct RaftPeerClientFactory {
     pub(super) own: MemberId,
     pub(super) log: LogStore,
+    pub(super) generations: Generations,
     call: Arc<dyn RequestClient>,
     pub(super) timer: Arc<dyn Timer>,
     /// Members that have acknowledged this one as the leader.
@@ -122,12 +124,13 @@ pub(super) enum RaftPeerError {
 impl RaftPeerClientFactory {
     pub(super) fn new(
         log: LogStore,
+        generations: Generations,
         call: Arc<dyn RequestClient>,
         timer: Arc<dyn Timer>,
         lease: Duration,
     ) -> Self {
         let (acks, offered, traffic) = Default::default();
-        Self { own: log.member(), log, call, timer, acks, offered, lease, traffic }
+        Self { own: log.member(), log, generations, call, timer, acks, offered, lease, traffic }
     }
 
     /// Returns the client for a member.
@@ -171,12 +174,13 @@ impl RaftPeerClient {
         ask: RaftRequestBody,
         within: Duration,
     ) -> Result<RaftResponse, RaftPeerError> {
-        let RaftPeerClientFactory { own, call, log, .. } = &self.network;
+        let RaftPeerClientFactory { own, call, log, generations, .. } = &self.network;
         if self.target == *own {
             return Err(RaftPeerError::Oneself);
         }
         let node = self.target.node().map_err(|_none| RaftPeerError::NotThere)?;
-        let request = RaftRequest { from: *own, to: self.target, group: log.group(), ask };
+        let (group, generations) = (log.group(), Some(generations.with(self.target)));
+        let request = RaftRequest { from: *own, to: self.target, group, generations, ask };
         let question = wire::write(&request).map_err(RaftPeerError::Unreadable)?;
         let answer = call.call(node, question, within).await?;
         match wire::read(&answer).map_err(RaftPeerError::Unreadable)? {

@@ -1,5 +1,8 @@
 //! Voters whose files are a copy, such as a restored backup.
 //!
+//! The other voters detect a copy by its [generation](super::generations). On some file systems the
+//! voter also [detects](CopyDetector) it by itself.
+//!
 //! Raft assumes that a voter remembers its votes, and the entries that it has acknowledged. A copy
 //! may lack the latest of these promises. So a voter with copied files takes part in nothing until
 //! each other voter has [reported](PromiseReport) its own vote and its last entry: the lost promises
@@ -10,9 +13,12 @@
 //! The voters may have changed since the copy was made. A majority of the voters of each
 //! configuration knows the next one. So the reports name the voters whose reports count.
 
+pub(super) mod exchange;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use openraft::Raft;
@@ -20,9 +26,11 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::generations::Generations;
 use super::log::LogStore;
 use super::media::CopyDetector;
 use super::network::RaftPeerClientFactory;
+use super::timer;
 use super::types::{LogId, MemberId, StoredMembership, Types, Vote};
 use super::wire::{PromiseReport, RaftRequestBody, RaftResponse};
 
@@ -31,6 +39,10 @@ const ASK_AGAIN: Duration = Duration::from_millis(250);
 
 /// Time for which a copy with a single voter waits for a leader: the cluster may have grown since.
 const ALONE_WAIT: Duration = Duration::from_secs(5);
+
+/// Time after its start in which a single voter believes an unknown member that its files are a copy.
+/// The limit prevents that any node of the realm can stop the voter at any time.
+const UNKNOWN_WITHIN: Duration = Duration::from_secs(60);
 
 impl PromiseReport {
     pub(super) fn new(log: &LogStore, membership: &StoredMembership) -> Self {
@@ -59,21 +71,78 @@ enum RestoreStage {
 pub(super) struct RestoredVoter {
     log: LogStore,
     copies: Option<Arc<dyn CopyDetector>>,
+    generations: Generations,
     stage: Arc<watch::Sender<RestoreStage>>,
+    started_at: Instant,
+    /// True once the other voters know of this start, or had the time for it.
+    is_start_reported: Arc<AtomicBool>,
+    /// True if the member was the only voter at its start.
+    was_alone: bool,
     /// Member of the cluster that the copy does not name.
     unknown: Arc<Mutex<Option<MemberId>>>,
 }
 
 impl RestoredVoter {
-    /// Checks whether the files of a log are a copy.
-    pub(super) async fn new(log: LogStore, copies: Option<Arc<dyn CopyDetector>>) -> Self {
+    /// Returns true if a member knows by itself that its files are a copy. Waits for the disk.
+    pub(super) fn is_copy(
+        log: &LogStore,
+        copies: Option<&dyn CopyDetector>,
+        generations: &Generations,
+    ) -> bool {
         let has_promised = log.vote().is_some() || log.last().is_some();
-        let detector = copies.clone().filter(|_| has_promised);
-        let is_copy = tokio::task::spawn_blocking(move || detector.is_some_and(|it| it.is_copy()));
-        // After a panic, nothing is known about the files.
-        let is_copy = is_copy.await.unwrap_or(true);
+        has_promised && (generations.is_restored() || copies.is_some_and(CopyDetector::is_copy))
+    }
+
+    pub(super) fn new(
+        network: &RaftPeerClientFactory,
+        membership: &StoredMembership,
+        copies: Option<Arc<dyn CopyDetector>>,
+        is_copy: bool,
+    ) -> Self {
         let stage = if is_copy { RestoreStage::Asking } else { RestoreStage::Complete };
-        Self { log, copies, stage: Arc::new(watch::Sender::new(stage)), unknown: Arc::default() }
+        Self {
+            log: network.log.clone(),
+            copies,
+            generations: network.generations.clone(),
+            stage: Arc::new(watch::Sender::new(stage)),
+            started_at: timer::now(),
+            is_start_reported: Arc::default(),
+            was_alone: membership.membership().voter_ids().eq([network.own]),
+            unknown: Arc::default(),
+        }
+    }
+
+    /// Compares the generation of this member's files with the one that another voter has seen.
+    pub(super) async fn compare(&self, peer: MemberId, seen: u64) {
+        if seen <= self.generations.with(peer).own {
+            return;
+        }
+        if self.advance(RestoreStage::Complete, RestoreStage::Asking) {
+            tracing::warn!(%peer, "the files of this voter are a copy: another voter has seen a later state of them");
+        }
+        // After an error, the next request of the other voter shows the copy again.
+        drop(self.generations.begin_restore(peer, seen).await);
+    }
+
+    /// Changes the stage if it is `from`, and returns whether it was.
+    fn advance(&self, from: RestoreStage, to: RestoreStage) -> bool {
+        self.stage.send_if_modified(|stage| {
+            let is_from = *stage == from;
+            if is_from {
+                *stage = to;
+            }
+            is_from
+        })
+    }
+
+    /// Returns true if the files are a copy, and the member may lack what it has promised.
+    pub(super) fn is_incomplete(&self) -> bool {
+        *self.stage.borrow() != RestoreStage::Complete
+    }
+
+    /// Returns true once the other voters know of this start, or had the time for it.
+    pub(super) fn is_start_reported(&self) -> bool {
+        self.is_start_reported.load(Ordering::Relaxed)
     }
 
     /// Returns true if the member may accept entries from a leader.
@@ -98,9 +167,12 @@ impl RestoredVoter {
         self.may_vote_for(self.log.last())
     }
 
-    /// Records a member of the same cluster that this one does not know.
-    pub(super) fn note_unknown(&self, member: MemberId) {
+    /// Records a member of the same cluster that this one does not know, and the generation that it has seen.
+    pub(super) async fn note_unknown(&self, member: MemberId, seen: u64) {
         *self.unknown.lock() = Some(member);
+        if self.was_alone && timer::now() < self.started_at + UNKNOWN_WITHIN {
+            self.compare(member, seen).await;
+        }
     }
 
     /// Ends all restrictions, because the member has begun a cluster of its own.
@@ -108,8 +180,8 @@ impl RestoredVoter {
         self.stage.send_replace(RestoreStage::Complete);
     }
 
-    /// Finds out what the member has promised, waits until its log has that, and accepts the files.
-    /// Does nothing but the latter if they are no copy.
+    /// Finds out what the member has promised, and waits until its log has that, whenever the files
+    /// turn out to be a copy. Ends with openraft.
     pub(super) async fn resume(
         self,
         raft: Raft<Types>,
@@ -117,20 +189,33 @@ impl RestoredVoter {
         ask_within: Duration,
     ) {
         let mut stage = self.stage.subscribe();
-        let completed = async {
-            drop(stage.wait_for(|stage| *stage == RestoreStage::Complete).await);
-        };
-        tokio::select! {
-            biased;
-            () = completed => {}
-            has_all = self.catch_up(&raft, &network, ask_within) => match has_all {
-                Some(()) => tracing::info!("this voter has all again that it lacked after its files were restored"),
-                None => return,
+        loop {
+            let completed = async {
+                drop(stage.wait_for(|stage| *stage == RestoreStage::Complete).await);
+            };
+            tokio::select! {
+                biased;
+                () = completed => {}
+                has_all = self.catch_up(&raft, &network, ask_within) => match has_all {
+                    Some(()) => {
+                        self.complete();
+                        tracing::info!("this voter has all again that it lacked after its files were restored");
+                    }
+                    None => return,
+                }
             }
+            self.accept_files().await;
+            drop(stage.wait_for(|stage| *stage != RestoreStage::Complete).await);
         }
-        self.complete();
-        if let (Ok(()), Some(copies)) = (self.log.flushed().await, self.copies) {
-            // A panic leaves the files as they are: they are checked again at the next start.
+    }
+
+    /// Records that the files are no copy any more. After a failure, the next start checks them again.
+    async fn accept_files(&self) {
+        if self.log.flushed().await.is_err() || self.is_incomplete() {
+            return;
+        }
+        drop(self.generations.end_restore().await);
+        if let Some(copies) = self.copies.clone() {
             drop(tokio::task::spawn_blocking(move || copies.accept()).await);
         }
     }
@@ -153,13 +238,7 @@ impl RestoredVoter {
         for vote in reports.iter().filter_map(|report| report.vote) {
             self.adopt(raft, vote, last).await?;
         }
-        self.stage.send_if_modified(|stage| {
-            let is_asking = *stage == RestoreStage::Asking;
-            if is_asking {
-                *stage = RestoreStage::Behind(last);
-            }
-            is_asking
-        });
+        self.advance(RestoreStage::Asking, RestoreStage::Behind(last));
         let mut changes = raft.data_metrics();
         while self.log.last() < last {
             changes.changed().await.ok()?;
@@ -173,7 +252,7 @@ impl RestoredVoter {
         tokio::time::sleep(ALONE_WAIT).await;
         let unknown = *self.unknown.lock();
         if let Some(member) = unknown {
-            tracing::error!(%member, "the files of this voter are a copy from before other voters were added, and the voter does not take part: stop the node, remove its `consensus` folder, start it with seeds, and run `macula raft replace` with this node as both nodes");
+            tracing::error!(%member, "the files of this voter are a copy from before other voters were added, and the voter does not take part: stop the node, move its `consensus` folder away, and start it with `mesh.seeds` and `consensus.role = \"voter\"`");
             std::future::pending::<()>().await;
         }
     }

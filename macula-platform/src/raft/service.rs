@@ -10,10 +10,14 @@ use macula_core::network::{BoxedFuture, RequestHandler};
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft::{Raft, Snapshot};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::admission::RaftSenderFilter;
 use super::election::election_driver::ElectionDriver;
 use super::election::election_timer::{self, ElectionTimer};
+use super::generations::GenerationPair;
+use super::lag::FollowerLag;
+use super::machine::{ReplicatedState, StateMachineStore};
 use super::network::RaftPeerClientFactory;
 use super::restored::RestoredVoter;
 use super::snapshots::{SnapshotWriter, Snapshots};
@@ -30,6 +34,8 @@ pub(super) struct RaftServer {
     admission: RaftSenderFilter,
     restored: RestoredVoter,
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
+    applied: watch::Receiver<u64>,
+    lag: Arc<Mutex<FollowerLag>>,
 }
 
 impl Debug for RaftServer {
@@ -54,15 +60,59 @@ struct IncomingSnapshot {
 }
 
 impl RaftServer {
-    pub(super) fn new(
+    pub(super) fn new<R: ReplicatedState>(
         raft: Raft<Types>,
         network: RaftPeerClientFactory,
-        snapshots: Snapshots,
+        machine: &StateMachineStore<R>,
         driver: Arc<ElectionDriver>,
         admission: RaftSenderFilter,
         restored: RestoredVoter,
     ) -> Self {
-        Self { raft, network, snapshots, driver, admission, restored, incoming: Arc::default() }
+        let (snapshots, applied) = (machine.snapshots().clone(), machine.applied());
+        let (incoming, lag) = Default::default();
+        Self { raft, network, snapshots, driver, admission, restored, incoming, applied, lag }
+    }
+
+    /// Returns true if the member lacks entries that its leader has committed some time ago.
+    pub(super) fn is_behind(&self) -> bool {
+        let applied = *self.applied.borrow();
+        self.lag.lock().is_behind(self.driver.now(), applied)
+    }
+
+    /// Records an entry that the current leader has committed.
+    fn record_committed(&self, committed: Option<LogId>) {
+        if let Some(committed) = committed {
+            let applied = *self.applied.borrow();
+            self.lag.lock().record(self.driver.now(), committed.index, applied);
+        }
+    }
+
+    /// Checks that neither the files of this member nor those of the sender forbid a request.
+    async fn check_files(
+        &self,
+        from: MemberId,
+        generations: Option<GenerationPair>,
+        ask: &RaftRequestBody,
+    ) -> Result<(), String> {
+        if let Some(GenerationPair { seen, .. }) = generations {
+            self.restored.compare(from, seen).await;
+        }
+        let is_restored =
+            |pair: GenerationPair| pair.own < self.network.generations.with(from).seen;
+        match ask {
+            RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)
+                if !self.restored.may_follow() =>
+            {
+                let own = self.network.own;
+                Err(format!("the files of {own} are a copy, and it waits for the other voters"))
+            }
+            RaftRequestBody::WouldVote(_) | RaftRequestBody::Vote(..)
+                if generations.is_some_and(is_restored) =>
+            {
+                Err(format!("the files of {from} are older than they were"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Responds to a request of a node.
@@ -72,7 +122,7 @@ impl RaftServer {
     /// A description, if the request is invalid or the member has failed.
     async fn answer(&self, node: NodeId, question: &[u8]) -> Result<RaftResponse, String> {
         let log = &self.network.log;
-        let RaftRequest { from, to, group, ask } =
+        let RaftRequest { from, to, group, generations, ask } =
             wire::read(question).map_err(|why| format!("invalid Raft message: {why}"))?;
         if from.node() != Ok(node) {
             return Err(format!("{from} is not a member id of the sending node"));
@@ -89,7 +139,7 @@ impl RaftServer {
         }
         if !self.admission.accepts(from, &ask).await {
             if group.is_some() {
-                self.restored.note_unknown(from);
+                self.restored.note_unknown(from, generations.map_or(0, |pair| pair.seen)).await;
             }
             return Err(format!("{from} is not a member of the cluster that {to} knows"));
         }
@@ -98,11 +148,7 @@ impl RaftServer {
         {
             log.set_group(theirs).await.map_err(text)?;
         }
-        if matches!(ask, RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_))
-            && !self.restored.may_follow()
-        {
-            return Err(format!("the files of {to} are a copy, and it waits for the other voters"));
-        }
+        self.check_files(from, generations, &ask).await?;
         match ask {
             RaftRequestBody::Append(request) => self.append(request).await,
             RaftRequestBody::Vote(request, offered) => self.vote(request, offered).await,
@@ -128,6 +174,13 @@ impl RaftServer {
                 let membership = Arc::clone(&self.raft.server_metrics().borrow().membership_config);
                 Ok(RaftResponse::Promises(PromiseReport::new(log, &membership)))
             }
+            RaftRequestBody::Generation => {
+                let (stored, reported) =
+                    (&self.network.generations, generations.unwrap_or_default());
+                // A voter whose disk is full still has to report what it has seen.
+                drop(stored.record(from, reported.own).await);
+                Ok(RaftResponse::Generation(stored.with(from).seen))
+            }
         }
     }
 
@@ -150,6 +203,7 @@ impl RaftServer {
         // A sender with an older vote than this member's is a deposed leader. Contact counts before
         // the entries are on disk, too: the response is a promise from now on.
         if request.vote >= self.raft.server_metrics().borrow().vote {
+            self.record_committed(request.leader_commit);
             self.driver.tell(election_timer::Input::Heard);
         }
         let last = wire::last_entry(&request).map(|last| last.index);
@@ -210,6 +264,7 @@ impl RaftServer {
         self.check_leader(&chunk.vote, chunk.meta.last_log_id)?;
         // A sender with an older vote than this member's is a deposed leader.
         if chunk.vote >= self.raft.metrics().borrow().vote {
+            self.record_committed(chunk.meta.last_log_id);
             self.driver.tell(election_timer::Input::Heard);
         }
         let (snapshots, incoming) = (self.snapshots.clone(), Arc::clone(&self.incoming));

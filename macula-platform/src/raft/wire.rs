@@ -10,6 +10,7 @@ use openraft::raft::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::generations::GenerationPair;
 use super::types::{LogId, MemberId, SnapshotMeta, Types, Vote};
 
 /// Limits of messages from other nodes. A message of a member or client has at most some 100,000
@@ -24,6 +25,9 @@ pub(super) struct RaftRequest {
     /// Cluster of the sender, named by the member that founded it.
     #[serde(default)]
     pub(super) group: Option<MemberId>,
+    /// Generations of the sender and the receiver, as the sender knows them. Release 0.1.0 sends none.
+    #[serde(default)]
+    pub(super) generations: Option<GenerationPair>,
     pub(super) ask: RaftRequestBody,
 }
 
@@ -44,6 +48,8 @@ pub(super) enum RaftRequestBody {
     HasMember(MemberId),
     /// Query of a voter whose files are a copy.
     Promises,
+    /// Request to store the generation of the sender.
+    Generation,
 }
 
 /// Chunk of a snapshot, which is installed once it is complete.
@@ -82,6 +88,8 @@ pub(super) enum RaftResponse {
     NotMe,
     HasMember(bool),
     Promises(PromiseReport),
+    /// Latest generation of the sender that is stored.
+    Generation(u64),
 }
 
 /// Encodes a message in MessagePack, with the names of its fields.

@@ -14,7 +14,8 @@
 
 #[doc(inline)]
 pub use macula_platform::consensus::{
-    ClusterRole, Config, Error, InvalidClusterConfig, RebuildError, RecoverError, Recovery,
+    ClusterFormation, ClusterRole, Config, Error, InvalidClusterConfig, RebuildError, RecoverError,
+    Recovery,
 };
 
 // Internals, which programs could reach in release 546fc10.

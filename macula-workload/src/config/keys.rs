@@ -86,7 +86,7 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
             |config| &mut config.pubsub,
             Table::<pubsub::Config>::declared().settings(|pubsub| &mut pubsub.kept),
         )
-        .table("consensus", |config| &mut config.consensus, consensus())
+        .table("consensus", |config| config, consensus())
         .table("crdt", |config| &mut config.crdt, crdt())
         .table("admin", |config| &mut config.admin, admin())
         .table("supervision", |config| config, supervision)
@@ -190,7 +190,7 @@ fn relay() -> Table<relay::Config> {
         .schema(duration_schema("none|"))
 }
 
-fn consensus() -> Table<ConsensusSection> {
+fn consensus() -> Table<Config> {
     let group = Table::<consensus::Config>::new()
         .word("role", "auto", CLUSTER_ROLES, |group, word| group.role = word)
         .key("group", NONE, |group, entry| {
@@ -202,11 +202,12 @@ fn consensus() -> Table<ConsensusSection> {
         })
         .settings(|group| group)
         .table("kv", |group| &mut group.kv, Table::declared());
-    Table::<ConsensusSection>::new().part(|consensus| &mut consensus.group, group).key(
-        "folder",
-        AUTO,
-        |consensus, entry| set(&mut consensus.folder, data_path(entry)),
-    )
+    let section = Table::<ConsensusSection>::new()
+        .part(|consensus| &mut consensus.group, group)
+        .key("folder", AUTO, |consensus, entry| set(&mut consensus.folder, data_path(entry)));
+    Table::<Config>::new()
+        .settings(|config| &mut config.formation)
+        .part(|config| &mut config.consensus, section)
 }
 
 fn crdt() -> Table<CrdtSection> {

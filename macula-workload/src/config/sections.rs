@@ -86,6 +86,8 @@ macula_core::settings! {
         /// the requests of clients as calls of `macula.kv`. Rules can also name single keys, with dots in place
         /// of slashes: `macula.kv.shop.**`.
         pub consensus: ConsensusSection = ConsensusSection::default();
+        /// Formation of that cluster by nodes with the same configuration. The keys are in the table `consensus`.
+        pub formation: consensus::ClusterFormation = consensus::ClusterFormation::default();
         /// Replicated data types (CRDTs): state that every node can write at any time, and that converges.
         /// A key has the form `bucket/rest`, and a node holds the buckets that it uses. Access rules see the
         /// messages between replicas as calls of `macula.crdt`, and of `macula.crdt.carts` for the bucket
@@ -314,10 +316,15 @@ impl Config {
     #[must_use]
     pub fn consensus(&self) -> consensus::Config {
         let ConsensusSection { folder, group } = &self.consensus;
-        // A client stores nothing.
-        let is_voter = group.role != consensus::ClusterRole::Client;
-        let folder = is_voter.then(|| self.at(folder, CONSENSUS)).flatten();
-        consensus::Config { folder, ..group.clone() }
+        // A client stores nothing, unless it has the files of a voter.
+        let is_client = group.role == consensus::ClusterRole::Client;
+        let is_used = |folder: &PathBuf| !is_client || consensus::has_voter_files(folder);
+        consensus::Config { folder: self.at(folder, CONSENSUS).filter(is_used), ..group.clone() }
+    }
+
+    /// Returns the folder that a voter has with `consensus.folder = "auto"`.
+    pub(crate) fn usual_consensus_folder(&self) -> Option<PathBuf> {
+        self.at(&DataPath::Auto, CONSENSUS)
     }
 
     /// Returns the CRDT settings, with the folder of the file if any state is durable.

@@ -32,6 +32,9 @@ pub enum Error {
     /// The rules of access do not let the node vote, for instance. Nothing was started.
     #[error("consensus: {0}")]
     Serve(#[from] ServeError),
+    /// The node has the files of a voter, and would not run that voter. Nothing was started.
+    #[error(transparent)]
+    VoterFiles(#[from] super::UnusedVoterFiles),
     /// The node's credentials cannot be used. Nothing was started.
     #[error("identity: {0}")]
     Identity(#[from] crate::identity::Error),

@@ -179,7 +179,7 @@ impl State {
         }
     }
 
-    fn forget_events_to(&mut self, revision: u64) {
+    pub(super) fn forget_events_to(&mut self, revision: u64) {
         while let Some(event) = self.events.front().filter(|event| event.revision <= revision) {
             self.events_len = self.events_len.saturating_sub(size(event_len(event)));
             self.events.pop_front();

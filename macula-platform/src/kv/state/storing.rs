@@ -20,6 +20,9 @@ const CHUNK_LEN: usize = 64 << 10;
 /// Approximate overhead of a session or a lease, in bytes, beside its results or keys.
 const BESIDE_LEN: usize = 64;
 
+/// Maximum number of skipped ranges. The events before an older one are deleted.
+const SKIPPED_MAX: usize = 1_024;
+
 /// A chunk of a state. The first is a `Head`.
 #[derive(Serialize, Deserialize)]
 enum KvSnapshotChunk {
@@ -33,6 +36,8 @@ enum KvSnapshotChunk {
         unknown: LeaseId,
         #[serde(default)]
         leaders: u64,
+        #[serde(default, skip_serializing_if = "Vector::is_empty")]
+        skipped: Vector<(Revision, Revision)>,
     },
     Sessions(Vec<(u128, ReplicatedSession)>),
     Leases(Vec<(LeaseId, Lease)>),
@@ -54,6 +59,16 @@ fn grouped<T>(
         }
         (!group.is_empty()).then_some(group)
     })
+}
+
+impl State {
+    /// Adds the lease that represents those that this state may lack.
+    fn add_unknown_lease(&mut self, at: Beginning) {
+        if let Some(ttl_ms) = at.unknown_ttl_ms {
+            self.unknown = at.index;
+            self.leases.insert(at.index, Lease::new(ttl_ms, OrdSet::new(), None));
+        }
+    }
 }
 
 impl ReplicatedState for State {
@@ -84,16 +99,26 @@ impl ReplicatedState for State {
         (self.events, self.events_len) = (Vector::new(), 0);
         // The checkpoint of a lease may be older than its last acknowledged keep-alive.
         self.leaders += 1;
-        self.unknown = 0;
-        if let Some(ttl_ms) = at.unknown_ttl_ms {
-            self.unknown = at.index;
-            self.leases.insert(at.index, Lease::new(ttl_ms, OrdSet::new(), None));
+        (self.unknown, self.skipped) = (0, Vector::new());
+        self.add_unknown_lease(at);
+    }
+
+    fn resume(&mut self, at: Beginning) {
+        self.skipped.push_back((self.index, at.index));
+        (self.index, self.revision) = (at.index, at.index);
+        if self.skipped.len() > SKIPPED_MAX
+            && let Some((_, end)) = self.skipped.pop_front()
+        {
+            self.forget_events_to(end);
         }
+        self.add_unknown_lease(at);
     }
 
     fn chunks(&self) -> Box<dyn Iterator<Item = Bytes> + Send + '_> {
         let Self { index, revision, compacted, origin, unknown, leaders, .. } = *self;
-        let head = KvSnapshotChunk::Head { index, revision, compacted, origin, unknown, leaders };
+        let skipped = self.skipped.clone();
+        let head =
+            KvSnapshotChunk::Head { index, revision, compacted, origin, unknown, leaders, skipped };
         let sessions = grouped(self.sessions.iter(), |(_, session)| {
             usize::try_from(session.len()).unwrap_or(usize::MAX).saturating_add(BESIDE_LEN)
         });
@@ -117,8 +142,25 @@ impl ReplicatedState for State {
         for chunk in chunks {
             let chunk = decode(&chunk).map_err(|error| error.to_string())?;
             match chunk {
-                KvSnapshotChunk::Head { index, revision, compacted, origin, unknown, leaders } => {
-                    state = Self { index, revision, compacted, origin, unknown, leaders, ..state };
+                KvSnapshotChunk::Head {
+                    index,
+                    revision,
+                    compacted,
+                    origin,
+                    unknown,
+                    leaders,
+                    skipped,
+                } => {
+                    state = Self {
+                        index,
+                        revision,
+                        compacted,
+                        origin,
+                        unknown,
+                        leaders,
+                        skipped,
+                        ..state
+                    };
                 }
                 KvSnapshotChunk::Sessions(sessions) => {
                     sessions.into_iter().for_each(|(id, one)| state.sessions.put(id, one));

@@ -65,9 +65,12 @@ impl Timer for Skewed {
     }
 }
 
+/// Announcements of one name.
+type Providers = BTreeMap<NodeId, Bytes>;
+
 /// A directory that all have.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Board(Arc<Mutex<BTreeMap<NodeId, Bytes>>>, Arc<Mutex<Duration>>);
+pub(crate) struct Board(Arc<Mutex<BTreeMap<String, Providers>>>, Arc<Mutex<Duration>>);
 
 impl Board {
     pub(crate) fn at(&self, node: NodeId) -> Arc<dyn NameStore> {
@@ -80,7 +83,11 @@ impl Board {
     }
 
     pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
-        self.0.lock().keys().copied().collect()
+        self.providers(crate::kv::NAME).into_keys().collect()
+    }
+
+    fn providers(&self, name: &str) -> Providers {
+        self.0.lock().get(name).cloned().unwrap_or_default()
     }
 }
 
@@ -106,24 +113,24 @@ impl NameStore for At {
 
     fn announce<'a>(
         &'a self,
-        _: &'a str,
+        name: &'a str,
         said: Bytes,
     ) -> BoxedFuture<'a, Result<(), NameStoreError>> {
-        self.0.0.lock().insert(self.1, said);
+        self.0.0.lock().entry(name.to_owned()).or_default().insert(self.1, said);
         Box::pin(async { Ok(()) })
     }
 
-    fn withdraw<'a>(&'a self, _: &'a str) -> BoxedFuture<'a, Result<(), NameStoreError>> {
-        self.0.0.lock().remove(&self.1);
+    fn withdraw<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<(), NameStoreError>> {
+        self.0.0.lock().entry(name.to_owned()).or_default().remove(&self.1);
         Box::pin(async { Ok(()) })
     }
 
     fn find<'a>(
         &'a self,
-        _: &'a str,
+        name: &'a str,
         max: usize,
     ) -> BoxedFuture<'a, Result<Vec<AnnouncedProvider>, NameStoreError>> {
-        let all = self.0.0.lock().clone();
+        let all = self.0.providers(name);
         let provider = |(node, metadata)| AnnouncedProvider { node, metadata };
         let took = if max > 1 { *self.0.1.lock() } else { Duration::ZERO };
         Box::pin(async move {

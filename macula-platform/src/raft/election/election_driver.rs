@@ -102,7 +102,9 @@ pub(crate) async fn drive(
             let membership = now.membership_config.membership();
             let (voters, groups) =
                 (membership.voter_ids().collect(), membership.get_joint_config().clone());
-            RoleAndConfig { voters, groups, leads: now.state == ServerState::Leader }
+            // A leader whose files turn out to be a copy sends no heartbeats, so that another one is elected.
+            let leads = now.state == ServerState::Leader && restored.may_stand();
+            RoleAndConfig { voters, groups, leads }
         };
         // A notification would wake this loop again and again.
         driving.elector().handle(driving.now(), Input::Stands(standing));

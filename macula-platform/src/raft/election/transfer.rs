@@ -154,20 +154,4 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let count = |log: Option<LogId>| log.map_or(0, |log| log.index + 1);
         count(metrics.last_log).saturating_sub(count(theirs.flatten()))
     }
-
-    /// Returns the voter that has most of this leader's entries, preferably one that responds; none
-    /// if there is no other.
-    #[must_use]
-    pub fn heir(&self) -> Option<MemberId> {
-        let (voters, vote, now) = (self.members().voters, self.vote(), self.now());
-        let answers = |member: MemberId| {
-            let asked = self.network.acks.lock().asked_of(vote, member);
-            asked.is_some_and(|asked| now < asked + self.network.lease)
-        };
-        let metrics = self.raft.data_metrics();
-        let metrics = metrics.borrow();
-        let others = metrics.replication.iter().flatten();
-        let others = others.filter(|(member, _)| **member != self.id() && voters.contains(member));
-        others.max_by_key(|(member, log)| (answers(**member), **log)).map(|(member, _)| *member)
-    }
 }

@@ -102,10 +102,12 @@ impl LogFiles {
         let newest = numbers.last().copied().unwrap_or_default();
         let (files, facts, places) = Default::default();
         let mut open = OpenLogFiles { files, end: (newest, 0), facts, places };
+        // Files without their last record, with their ends. None is changed before all are checked.
+        let (mut unfinished, mut is_continued) = (Vec::new(), true);
         for (number, expected) in numbers.iter().zip(numbers.first().copied().unwrap_or_default()..)
         {
             if *number != expected {
-                return Err(missing(expected));
+                return Err(if is_continued { missing(expected) } else { discontinuous(*number) });
             }
             let file = LogSegment::open(medium, *number)?;
             let (mut at, mut last, mut has_next) = (0, None, false);
@@ -116,6 +118,12 @@ impl LogFiles {
                 {
                     let why = format!("the file has {} bytes instead of {len}", file.len());
                     return Err(damaged(Damage::Meaning { what: segment::name(*number), why }));
+                }
+                if let Some(LogRecord::Begin(facts, _)) = records.first()
+                    && !open.files.is_empty()
+                    && (facts.last, facts.vote) != (open.facts.last, open.facts.vote)
+                {
+                    return Err(discontinuous(*number));
                 }
                 records.iter().for_each(&mut replay);
                 has_next = records.iter().any(|record| matches!(record, LogRecord::End));
@@ -133,12 +141,16 @@ impl LogFiles {
                 if has_next {
                     return Err(missing(newest + 1));
                 }
+                unfinished.iter().try_for_each(|(number, at)| {
+                    open.files.get(number).map_or(Ok(()), |file| end_file(file, *at))
+                })?;
                 // The sync of the last batch may have failed. Programs still read its data then, though it is
                 // not on disk, and no further sync would write it.
                 open.end = (newest, file.write(began, batch.body())?);
             } else if !has_next {
-                end_file(&file, at)?;
+                unfinished.push((*number, at));
             }
+            is_continued = has_next;
             open.files.insert(*number, file);
         }
         Ok(Self::new(medium, open))
@@ -294,6 +306,12 @@ fn create_file(
 
 fn missing(number: u64) -> StoreError {
     damaged(Damage::Missing { what: segment::name(number) })
+}
+
+/// Returns the error of a file that does not begin where the previous one ends.
+fn discontinuous(number: u64) -> StoreError {
+    let why = "the file does not continue the previous one. If a backup was copied over this folder, remove the folder, and restore the backup again";
+    damaged(Damage::Meaning { what: segment::name(number), why: why.to_owned() })
 }
 
 pub(super) fn damaged(damage: Damage) -> StoreError {

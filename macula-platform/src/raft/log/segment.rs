@@ -227,6 +227,12 @@ impl LogSegment {
                 next += sector.len() as u64;
             }
         }
+        if !written.is_empty() {
+            tracing::warn!(
+                at = self.what(at),
+                "dropped an incomplete last batch of the Raft log. After a power failure, the batch was never acknowledged. Otherwise check the disk"
+            );
+        }
         for at in written {
             self.file.write(at, &[0; SECTOR_LEN]).map_err(io)?;
         }

@@ -1,4 +1,7 @@
-//! Mark of a folder, which copies of the folder do not have.
+//! Mark of a folder, which new copies of the folder do not have.
+//!
+//! The mark needs no other voter, but misses files that were overwritten or reset, and needs creation
+//! times. [Generations](crate::raft::generations) detect the other copies.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -65,7 +68,7 @@ impl CopyDetector for FolderMark {
             for name in [FILE, NEW_FILE] {
                 drop(std::fs::remove_file(self.0.join(name)));
             }
-            tracing::warn!(%error, folder = %self.0.display(), "failed to mark the folder of this voter, so copies of it are not detected: restore a backup of this voter without the folder");
+            tracing::debug!(%error, folder = %self.0.display(), "failed to mark the folder of this voter, so only other voters detect a copy of it");
         }
     }
 }

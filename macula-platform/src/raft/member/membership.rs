@@ -77,6 +77,13 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.membership().nodes().any(|(member, _)| *member == self.id())
     }
 
+    /// Returns true if this member is a voter both before and after a pending change.
+    pub(crate) fn is_full_voter(&self) -> bool {
+        let stored = self.membership();
+        let groups = stored.membership().get_joint_config();
+        !groups.is_empty() && groups.iter().all(|voters| voters.contains(&self.id()))
+    }
+
     /// Adds a learner, and waits until it is nearly up to date and knows the voters.
     ///
     /// A member answers only members that it knows. A new voter that knew this leader alone could not take part in the

@@ -37,7 +37,8 @@ async fn answered(
 ) -> Vec<Bytes> {
     let mut answered = Vec::new();
     for member in group.members.values().filter(|member| member.id() != from) {
-        let question = RaftRequest { from, to: member.id(), group: None, ask: ask() };
+        let question =
+            RaftRequest { from, to: member.id(), group: None, generations: None, ask: ask() };
         let question = wire::write(&question).unwrap();
         answered.extend(member.serve().serve(from.node().unwrap(), question).await);
     }

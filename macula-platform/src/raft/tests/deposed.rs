@@ -95,7 +95,8 @@ async fn follower_rejects_entries_and_snapshots_newer_than_leader_vote() {
         RaftRequestBody::Chunk(chunk),
     ];
     for ask in refused {
-        let question = wire::write(&RaftRequest { from, to, group: None, ask }).unwrap();
+        let question =
+            wire::write(&RaftRequest { from, to, group: None, generations: None, ask }).unwrap();
         let answer = follower.serve().serve(node(leader), question).await.unwrap_err();
         assert!(answer.contains("later leader"), "{answer}");
     }
@@ -103,6 +104,7 @@ async fn follower_rejects_entries_and_snapshots_newer_than_leader_vote() {
     // The check is what refuses them.
     follower.plant(RaftDefect::SendsUnderOldVote);
     let ask = append(Some(log_id), Vec::new());
-    let question = wire::write(&RaftRequest { from, to, group: None, ask }).unwrap();
+    let question =
+        wire::write(&RaftRequest { from, to, group: None, generations: None, ask }).unwrap();
     assert!(follower.serve().serve(node(leader), question).await.is_ok());
 }

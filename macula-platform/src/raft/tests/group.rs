@@ -156,6 +156,7 @@ async fn voter_denies_votes_during_lease_unless_leader_transfers_leadership() {
         let request = VoteRequest::new(Vote::new(100, candidate.id()), last);
         let (from, to) = (candidate.id(), voter.id());
         let question = wire::write(&RaftRequest {
+            generations: None,
             from,
             to,
             group: None,

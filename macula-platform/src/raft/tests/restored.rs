@@ -28,8 +28,28 @@ async fn fill(group: &Group<Sum>, member: u8, count: u64) -> u64 {
 }
 
 async fn restore(group: &mut Group<Sum>, member: u8, backup: &BTreeMap<String, Vec<u8>>) {
+    restore_by(RestoreTool::NewFolder, group, member, backup).await;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RestoreTool {
+    /// The voter notices the copy by itself.
+    NewFolder,
+    /// Only the other voters know that the files are old.
+    FileSystemSnapshot,
+}
+
+async fn restore_by(
+    tool: RestoreTool,
+    group: &mut Group<Sum>,
+    member: u8,
+    backup: &BTreeMap<String, Vec<u8>>,
+) {
     group.kill(member).await;
     group.disks[&member].restore(backup);
+    if tool == RestoreTool::FileSystemSnapshot {
+        group.disks[&member].accept();
+    }
     group.start(member).await;
 }
 
@@ -79,18 +99,24 @@ async fn restored_leader_follows_next_leader_and_leads_in_no_earlier_term() {
 
 /// Restores a voter that had acknowledged an entry, and connects it only to a voter without that
 /// entry. Returns the sum of all entries that these two have, if they elect a leader.
-async fn elected_without_entry(bug: Option<RaftDefect>) -> (Group<Sum>, Option<u64>) {
+async fn elected_without_entry(
+    tool: RestoreTool,
+    bug: Option<RaftDefect>,
+) -> (Group<Sum>, Option<u64>) {
     let mut group = Group::<Sum>::of(3, Config::default()).await;
     let (leader, victim, behind) = roles(&group).await;
     fill(&group, victim, 1).await;
     fill(&group, behind, 1).await;
     let backup = group.disks[&victim].backup();
+    // The third voter sees a later state of the victim's files, but not the last one.
+    fill(&group, behind, 1).await;
+    tokio::time::sleep(SETTLED).await;
     group.wires.isolated.lock().insert(node(behind));
-    assert_eq!(group.propose(10).await, 12);
+    assert_eq!(group.propose(10).await, 13);
     group.wires.isolated.lock().insert(node(leader));
     group.wires.isolated.lock().remove(&node(behind));
     group.bug = bug;
-    restore(&mut group, victim, &backup).await;
+    restore_by(tool, &mut group, victim, &backup).await;
     tokio::time::sleep(SETTLED).await;
     let mut elected = None;
     for number in [victim, behind] {
@@ -103,13 +129,45 @@ async fn elected_without_entry(bug: Option<RaftDefect>) -> (Group<Sum>, Option<u
 
 #[tokio::test(start_paused = true)]
 async fn restored_voter_elects_no_leader_without_entry_that_it_acknowledged() {
-    let (group, elected) = elected_without_entry(None).await;
-    assert_eq!(elected, None);
-    group.wires.isolated.lock().clear();
-    assert_eq!(group.propose(100).await, 112);
-    // The check is what prevents it.
-    let (_group, elected) = elected_without_entry(Some(RaftDefect::TrustsCopies)).await;
-    assert_eq!(elected, Some(2));
+    for tool in [RestoreTool::NewFolder, RestoreTool::FileSystemSnapshot] {
+        let (group, elected) = elected_without_entry(tool, None).await;
+        assert_eq!(elected, None, "{tool:?}");
+        group.wires.isolated.lock().clear();
+        assert_eq!(group.propose(100).await, 113);
+        // The check is what prevents it.
+        let (_group, elected) = elected_without_entry(tool, Some(RaftDefect::TrustsCopies)).await;
+        assert_eq!(elected, Some(3), "{tool:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_start_reveals_restore_across_restarts_of_all_voters() {
+    let mut group = Group::<Sum>::of(3, Config::default()).await;
+    let (leader, victim, witness) = roles(&group).await;
+    tokio::time::sleep(SETTLED).await;
+    let backup = group.disks[&victim].backup();
+    group.kill(victim).await;
+    group.start(victim).await;
+    soon(|| !group.members[&victim].is_behind()).await;
+    assert!(!group.members[&victim].is_restoring(), "a restart counts as a restore");
+    group.kill_all(&[leader, witness]).await;
+    restore_by(RestoreTool::FileSystemSnapshot, &mut group, victim, &backup).await;
+    // Starts without a witness do not hide the restore.
+    for _ in 0..3 {
+        tokio::time::sleep(SETTLED).await;
+        group.kill(victim).await;
+        group.start(victim).await;
+    }
+    group.start(witness).await;
+    soon(|| group.members[&victim].is_restoring()).await;
+    tokio::time::sleep(SETTLED).await;
+    group.kill_all(&[victim, witness]).await;
+    group.start(victim).await;
+    assert!(group.members[&victim].is_restoring(), "a restart forgets the restore");
+    group.start(leader).await;
+    group.start(witness).await;
+    soon(|| !group.members[&victim].is_restoring()).await;
+    assert_eq!(group.propose(1).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,15 +190,19 @@ async fn cluster_whose_voters_are_all_restored_continues_from_latest_backup() {
 
 #[tokio::test(start_paused = true)]
 async fn single_restored_voter_continues_unless_cluster_has_grown() {
+    for tool in [RestoreTool::NewFolder, RestoreTool::FileSystemSnapshot] {
+        restore_single_voter(tool).await;
+    }
+}
+
+async fn restore_single_voter(tool: RestoreTool) {
     let mut group = Group::<Sum>::new(Config::default());
     let first = group.start(1).await;
     group.members[&1].found().await.unwrap();
     assert_eq!(group.propose(1).await, 1);
     let backup = group.disks[&1].backup();
     assert_eq!(group.propose(1).await, 2);
-    group.kill(1).await;
-    group.disks[&1].restore(&backup);
-    group.start(1).await;
+    restore_by(tool, &mut group, 1, &backup).await;
     tokio::time::sleep(SETTLED).await;
     assert_eq!(group.propose(1).await, 2);
 
@@ -153,7 +215,8 @@ async fn single_restored_voter_continues_unless_cluster_has_grown() {
     }
     group.members[&1].set_voters(voters).await.unwrap();
     assert_eq!(group.propose(1).await, 3);
-    restore(&mut group, 1, &backup).await;
+    tokio::time::sleep(SETTLED).await;
+    restore_by(tool, &mut group, 1, &backup).await;
     tokio::time::sleep(SETTLED * 4).await;
     assert!(group.members[&1].read_index().await.is_err(), "two leaders serve one cluster");
     assert_ne!(group.leader().await, 1);

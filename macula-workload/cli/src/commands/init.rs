@@ -117,6 +117,7 @@ struct NewNodeSettings<'a> {
     name: &'a str,
     listen: SocketAddr,
     peer: Option<&'a ExistingNode>,
+    founds: bool,
     joins_voters: bool,
 }
 
@@ -240,6 +241,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         name: &name,
         listen,
         peer: peer.as_ref(),
+        founds: args.join.is_none(),
         joins_voters,
     });
     let seeds = peer.map(|peer| peer.addresses).unwrap_or_default();
@@ -333,11 +335,16 @@ fn short(id: &str) -> String {
 }
 
 fn configuration(settings: &NewNodeSettings<'_>) -> String {
-    let NewNodeSettings { node, name, listen, peer, joins_voters } = settings;
+    let NewNodeSettings { node, name, listen, peer, founds, joins_voters } = settings;
     let mut text = format!(
         "# Configuration of the node {node}.\n# Missing keys have their defaults: `macula config defaults` explains every key.\n\n[node]\n# Name of the node in commands and logs, unique in its mesh.\nname = \"{name}\"\n\n[transport]\n# Addresses to listen on. Port 0 selects a free port.\nlisten = [\"{listen}\"]\n\n[tls]\n# Folder of {NODE_KEY}, {NODE_CERTIFICATE} and {REALM_CERTIFICATES}, relative to this file.\ndirectory = \".\"\n\n[mesh]\n# Seeds: addresses of nodes through which this node joins the mesh, such as [\"192.0.2.7:7000\"].\nseeds = [{}]\n",
         quoted(peer.map_or(&[], |peer| &peer.addresses))
     );
+    if *founds {
+        text.push_str(
+            "\n[consensus]\n# The node is a voter. It founds the Raft cluster, unless a node of its mesh knows of one.\nrole = \"founder\"\n",
+        );
+    }
     if *joins_voters {
         text.push_str(
             "\n[consensus]\n# The node is a voter, and joins the Raft cluster at its first start.\nrole = \"voter\"\njoin = true\n",

@@ -88,7 +88,7 @@ pub(super) async fn restart(about: &NodeContext, path: &str) -> Result<Value, Re
 pub(super) async fn drain(about: &NodeContext, within_ms: u64) -> Result<Value, RequestFailure> {
     let within = waited(Some(within_ms))?.unwrap_or_default();
     let tree = about.tree.get().ok_or_else(|| RequestFailure::failed("the node is starting"))?;
-    let left = drain::drain(&about.mesh, &about.agreement.kv, tree, within).await;
+    let left = drain::drain(&about.mesh, &about.agreement, tree, within).await;
     Ok(json!({ "complete": left.is_complete(), "calls": left.calls, "messages": left.messages }))
 }
 

@@ -335,7 +335,9 @@ impl TestDouble {
         let config = consensus::Config { role: ClusterRole::Founder, ..Default::default() };
         let parts = RaftKvParts {
             node: node.id(),
-            has_seeds: true,
+            has_seeds: false,
+            mesh: <_>::default(),
+            formation: <_>::default(),
             raft: client("macula/raft"),
             kv: client("macula/kv"),
             change: client("macula/raft/change"),

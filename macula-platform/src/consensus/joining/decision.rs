@@ -1,0 +1,161 @@
+//! Next step of a voter towards its cluster, from the reports of other nodes.
+//!
+//! Of the nodes that wait for a cluster, the one with the lowest id founds it, and the others join.
+//! Nodes with different views may found a cluster each. But a cluster accepts no data before it has the
+//! expected voters, and until then it yields to any other. So two clusters with data need twice the
+//! expected number of nodes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use macula_core::identity::NodeId;
+
+use super::super::plan::VoterPlan;
+use crate::kv::report::VoterReport;
+use crate::raft::types::MemberId;
+
+/// Reports of this node and of those that may be in a cluster.
+#[derive(Debug)]
+pub(super) struct ClusterSurvey {
+    /// Report of this node, from before the others were asked.
+    pub(super) own: VoterReport,
+    pub(super) others: Vec<VoterReport>,
+    /// Members of the mesh and announced voters that have sent no report.
+    pub(super) silent: BTreeSet<NodeId>,
+    /// True if this node knows its mesh, and the directory has responded.
+    pub(super) is_complete: bool,
+}
+
+/// Action of a voter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum JoinStep {
+    /// The cluster lists the member as it should.
+    Stay,
+    /// Nothing can be done, for this reason.
+    Wait(String),
+    /// Found a cluster.
+    Found,
+    /// Ask this leader to add the member.
+    Join(MemberId),
+    /// Ask this leader to replace the earlier member of this node.
+    Replace(MemberId),
+    /// Leave a cluster without data for another one.
+    Yield,
+    /// The cluster has removed the member.
+    Removed,
+}
+
+impl ClusterSurvey {
+    /// Returns the next step.
+    pub(super) fn next_step(&self, plan: VoterPlan) -> JoinStep {
+        let own = &self.own.status;
+        if self.is_superseded() {
+            return JoinStep::Yield;
+        }
+        if let Some(leader) = self.leader(plan) {
+            return self.step_towards(leader, plan);
+        }
+        if own.group.is_some() || self.others.iter().any(|other| other.status.group.is_some()) {
+            return wait("the voters of the cluster have no leader with a quorum");
+        }
+        self.founding_step(plan)
+    }
+
+    /// Returns true if this member's cluster has no data, and cannot or must not be completed.
+    fn is_superseded(&self) -> bool {
+        let own = &self.own.status;
+        let is_formed = |other: &VoterReport| other.status.group == own.group && !other.is_forming;
+        let is_preferred = |other: &VoterReport| {
+            let has_voters = !other.status.members.voters.is_empty();
+            has_voters
+                && other.status.group != own.group
+                && (!other.is_forming || other.status.group < own.group)
+        };
+        let has_lost_files = |other: &VoterReport| {
+            let voters = &own.members.voters;
+            !voters.contains(&other.status.member) && has_node(voters, other.status.member)
+        };
+        self.own.is_forming
+            && !self.others.iter().any(is_formed)
+            && self.others.iter().any(|other| is_preferred(other) || has_lost_files(other))
+    }
+
+    /// Returns the leader of this member's cluster, or of the best one for a member without a cluster.
+    fn leader(&self, plan: VoterPlan) -> Option<&VoterReport> {
+        let own = &self.own.status;
+        let is_allowed = |report: &&VoterReport| match (own.group, plan.founder) {
+            (Some(group), _) => report.status.group == Some(group),
+            (None, Some(founder)) => {
+                report.status.group.is_some_and(|group| group.node() == Ok(founder))
+            }
+            (None, None) => true,
+        };
+        let leaders = self.others.iter().chain([&self.own]).filter(|report| report.leads());
+        leaders.filter(is_allowed).max_by_key(|leader| {
+            let voters = &leader.status.members.voters;
+            (
+                !leader.is_forming,
+                has_node(voters, own.member),
+                voters.len(),
+                Reverse(leader.status.group),
+            )
+        })
+    }
+
+    fn step_towards(&self, leader: &VoterReport, plan: VoterPlan) -> JoinStep {
+        let (own, leader) = (&self.own.status, &leader.status);
+        let is_learner = leader.members.learners.contains(&own.member);
+        if leader.members.voters.contains(&own.member) {
+            JoinStep::Stay
+        } else if has_node(&leader.members.voters, own.member)
+            && (is_learner || own.last_index.is_none())
+        {
+            JoinStep::Replace(leader.member)
+        } else if is_learner || own.last_index.is_none() {
+            match (plan.joins, is_learner) {
+                (true, _) => JoinStep::Join(leader.member),
+                (false, true) => JoinStep::Stay,
+                (false, false) => {
+                    wait("the cluster does not list this node: run `macula raft add-voter`")
+                }
+            }
+        } else if leader.applied >= own.applied && !leader.members.is_changing {
+            JoinStep::Removed
+        } else {
+            JoinStep::Stay
+        }
+    }
+
+    fn founding_step(&self, plan: VoterPlan) -> JoinStep {
+        let expected = plan.expected_voters;
+        let waiting = self.others.iter().filter(|other| other.expected_voters == expected);
+        let first = waiting.clone().map(|other| other.status.member).min();
+        let count = waiting.count() + 1;
+        if !self.is_complete {
+            wait("no seed has responded yet")
+        } else if expected == 0 {
+            wait(
+                "no node of the mesh knows of a cluster, and this one is not configured to found one",
+            )
+        } else if let Some(silent) = self.silent.first() {
+            wait(format!("{} does not respond, and may be a voter of a cluster", silent.short()))
+        } else if count < expected {
+            wait(format!(
+                "{count} of {expected} nodes with `consensus.expected_voters = {expected}` respond"
+            ))
+        } else if let Some(first) = first.filter(|first| *first < self.own.status.member) {
+            wait(format!("{first} founds the cluster"))
+        } else {
+            JoinStep::Found
+        }
+    }
+}
+
+/// Returns true if one of the voters is a member of the same node as `member`.
+pub(super) fn has_node(voters: &BTreeSet<MemberId>, member: MemberId) -> bool {
+    voters.iter().any(|voter| voter.node_bytes() == member.node_bytes())
+}
+
+fn wait(why: impl Into<String>) -> JoinStep {
+    JoinStep::Wait(why.into())
+}

@@ -1,0 +1,98 @@
+//! Conditions in which a voter does not do its work.
+
+use super::VoterHandles;
+use super::joining::JoinProgress;
+use crate::kv::state::State;
+use crate::raft::ConsensusNode;
+use crate::raft::actor::RaftNodeStatus;
+
+/// Reason why a voter does not count for the majority of its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VoterProblem {
+    /// The member is being started.
+    #[error("this voter is not running")]
+    NotRunning,
+    /// The files of the member are damaged.
+    #[error("this voter is not running: {0}")]
+    Damaged(String),
+    /// The member is in no cluster, or in one that waits for its voters.
+    #[error("this voter is in no cluster yet: {0}")]
+    WithoutCluster(String),
+    /// The cluster has removed the member.
+    #[error("this voter was removed from its cluster")]
+    Removed,
+    /// The files of the member were restored, and it waits for the other voters.
+    #[error("the files of this voter were restored from a backup, and it has not caught up yet")]
+    Restored,
+    /// The member has no contact with a leader.
+    #[error("this voter has no leader with a quorum")]
+    NoLeader,
+    /// The member lacks entries that were committed some time ago.
+    #[error("this voter is still catching up with its leader")]
+    Behind,
+    /// The member cannot write its log.
+    #[error("this voter cannot write its log: {0}")]
+    DiskFull(String),
+}
+
+impl VoterProblem {
+    /// Returns the next step for an operator.
+    #[must_use]
+    pub const fn remedy(&self) -> &'static str {
+        match self {
+            Self::NotRunning => "run `macula events --failures` for the reason",
+            Self::Damaged(_) => "run `macula raft rebuild` on this node",
+            Self::WithoutCluster(_) => {
+                "start the other voters, and check `mesh.seeds` and `[consensus]`"
+            }
+            Self::Removed => {
+                "stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
+            }
+            Self::Restored => "start all other voters, and read the log of this node",
+            Self::NoLeader => "start the voters that `macula raft status` lists as silent",
+            Self::Behind => "wait; if the lag lasts, check the disk and the network of this node",
+            Self::DiskFull(_) => "free space on the disk of `consensus.folder`",
+        }
+    }
+}
+
+impl VoterHandles {
+    /// Returns the reason why this voter does not do its work. Waits for neither disk nor network.
+    #[must_use]
+    pub fn problem(&self) -> Option<VoterProblem> {
+        match &*self.group.standing() {
+            RaftNodeStatus::Here(member) => self.problem_of(member),
+            RaftNodeStatus::Away => (!self.group.is_retired()).then_some(VoterProblem::NotRunning),
+            RaftNodeStatus::Damaged(error) => Some(VoterProblem::Damaged(error.to_string())),
+        }
+    }
+
+    /// Returns true if the node is configured as a client, and runs this voter only because it has its files.
+    #[must_use]
+    pub fn contradicts_configuration(&self) -> bool {
+        !self.joining.plan.is_configured && !self.group.is_retired()
+    }
+
+    fn problem_of(&self, member: &ConsensusNode<State>) -> Option<VoterProblem> {
+        if let Some(why) = member.disk_full() {
+            return Some(VoterProblem::DiskFull(why));
+        }
+        if member.is_restoring() {
+            return Some(VoterProblem::Restored);
+        }
+        if let Some(why) = self.service.awaited_voters(member) {
+            return Some(VoterProblem::WithoutCluster(why));
+        }
+        if member.leader_in_contact().is_none() || !member.is_in_group() {
+            return Some(match self.joining.progress() {
+                JoinProgress::Removed => VoterProblem::Removed,
+                _ if member.is_in_group() => VoterProblem::NoLeader,
+                JoinProgress::Waiting(why) => VoterProblem::WithoutCluster(why),
+                JoinProgress::Proceeding => {
+                    VoterProblem::WithoutCluster("the node is joining".to_owned())
+                }
+            });
+        }
+        (member.is_behind() || self.joining.awaits_vote(member)).then_some(VoterProblem::Behind)
+    }
+}

@@ -1,0 +1,197 @@
+//! Clusters that form and heal by themselves, and roles that follow from the files of a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use macula_core::counters::Counters;
+use macula_core::random::SeededRng;
+
+use super::{Node, Realm, soon};
+use crate::consensus::{ClusterRole, Config, VoterProblem, has_voter_files};
+use crate::raft::tests::harness::{Files, SETTLED, node};
+use crate::raft::types::MemberId;
+
+pub(super) fn problem(node: &Node) -> Option<VoterProblem> {
+    node.consensus.voter.as_ref().unwrap().problem()
+}
+
+fn voters(node: &Node) -> BTreeSet<MemberId> {
+    let status = node.consensus.voter.as_ref().unwrap().service.status();
+    status.map(|status| status.members.voters).unwrap_or_default()
+}
+
+/// Waits until all nodes are ready, and are the voters of one cluster.
+pub(super) async fn formed(nodes: &BTreeMap<u8, Node>) {
+    let is_formed = || {
+        let lists: BTreeSet<_> = nodes.values().map(voters).collect();
+        let has_all = lists.len() == 1 && lists.iter().all(|voters| voters.len() == nodes.len());
+        has_all && nodes.values().all(|node| problem(node).is_none())
+    };
+    for _ in 0..6_000 {
+        if is_formed() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let states: Vec<_> = nodes.values().map(|node| (problem(node), voters(node))).collect();
+    panic!("the nodes form no cluster: {states:?}");
+}
+
+impl Realm {
+    pub(super) fn expecting(count: usize) -> Self {
+        let mut realm = Self::default();
+        realm.formation.expected_voters = count;
+        realm
+    }
+
+    /// Starts a node with seeds, and with an empty disk unless the configuration has a folder.
+    pub(super) async fn start_empty(&mut self, number: u8, config: &Config) -> Node {
+        (self.life, self.counters) = (self.life + 1, Counters::in_memory());
+        self.members.send_modify(|members| members.extend([node(number)]));
+        self.start(number, config, true).await
+    }
+
+    /// Forms a cluster of the expected voters.
+    pub(super) async fn form(&mut self) -> BTreeMap<u8, Node> {
+        let mut nodes = BTreeMap::new();
+        for number in (1..).take(self.formation.expected_voters) {
+            nodes.insert(number, self.start_empty(number, &Config::default()).await);
+        }
+        formed(&nodes).await;
+        nodes
+    }
+}
+
+pub(super) async fn stop(nodes: BTreeMap<u8, Node>) {
+    for node in nodes.into_values() {
+        node.root.stop().await;
+    }
+}
+
+async fn is_written(node: &Node, key: &'static str) -> bool {
+    node.consensus.kv.with_timeout(SETTLED).put(key, "x").await.is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn expected_voters_form_one_cluster_and_accept_no_data_before() {
+    let mut realm = Realm::expecting(3);
+    let mut nodes = BTreeMap::new();
+    for number in [2, 1] {
+        nodes.insert(number, realm.start_empty(number, &Config::default()).await);
+    }
+    assert!(!is_written(&nodes[&1], "early").await);
+    let waits = problem(&nodes[&2]).unwrap().to_string();
+    assert!(waits.contains("2 of 3 nodes"), "{waits}");
+    nodes.insert(3, realm.start_empty(3, &Config::default()).await);
+    formed(&nodes).await;
+    assert!(is_written(&nodes[&1], "late").await);
+    stop(nodes).await;
+}
+
+/// Five nodes start while links are cut and disks are lost, so that several of them found a cluster.
+#[tokio::test(start_paused = true)]
+async fn expected_voters_form_one_cluster_with_all_writes_under_faults() {
+    let seeds = std::env::var("MACULA_RAFT_SEEDS").map_or(10, |seeds| seeds.parse().unwrap());
+    let mut seeds_with_rivals = 0;
+    for seed in 0..seeds {
+        let (mut realm, mut random) = (Realm::expecting(3), SeededRng::from_seed(seed));
+        // The nodes find each other only in the directory, where a silent node is no obstacle.
+        let mut pick = || u8::try_from(random.gen_range(5)).unwrap() + 1;
+        (0..5).for_each(|_| realm.wires.cut_pair(pick(), pick(), true));
+        realm.wires.parted.lock().extend((1..=5).map(node));
+        let mut nodes = BTreeMap::new();
+        for number in 1..=5 {
+            nodes.insert(number, realm.start_empty(number, &Config::default()).await);
+            realm.members.send_modify(BTreeSet::clear);
+        }
+        tokio::time::sleep(SETTLED).await;
+        let founders = nodes.values().filter(|node| !voters(node).is_empty()).count();
+        seeds_with_rivals += u64::from(founders > 1);
+        let lost = pick();
+        nodes.remove(&lost).unwrap().root.stop().await;
+        nodes.insert(lost, realm.start_empty(lost, &Config::default()).await);
+        realm.wires.parted.lock().clear();
+        let mut written = Vec::new();
+        for (number, key) in (1..).zip(["a", "b", "c", "d", "e"]) {
+            written.extend(is_written(&nodes[&number], key).await.then_some(key));
+        }
+        realm.wires.mend();
+        formed(&nodes).await;
+        for key in written {
+            let read = nodes[&lost].consensus.kv.for_new_user().get(key).await.unwrap();
+            assert!(read.is_some(), "seed {seed}: the write of {key} is lost");
+        }
+        stop(nodes).await;
+    }
+    assert!(seeds_with_rivals > 0, "no seed has led to two founders");
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_with_empty_disk_replaces_its_earlier_member_only_with_quorum() {
+    let mut realm = Realm::expecting(3);
+    let mut nodes = realm.form().await;
+    assert!(is_written(&nodes[&1], "kept").await);
+    for number in 1..=3 {
+        nodes.remove(&number).unwrap().root.stop().await;
+        nodes.insert(number, realm.start_empty(number, &Config::default()).await);
+        assert!(problem(&nodes[&number]).is_some(), "a voter without data is ready");
+        formed(&nodes).await;
+        assert!(nodes[&number].consensus.kv.get("kept").await.unwrap().is_some());
+    }
+    // Two empty voters and a new node are as many as expected, but one voter knows the cluster.
+    for number in [1, 2] {
+        nodes.remove(&number).unwrap().root.stop().await;
+    }
+    for number in [1, 2, 4] {
+        nodes.insert(number, realm.start_empty(number, &Config::default()).await);
+    }
+    tokio::time::sleep(SETTLED * 4).await;
+    for number in [1, 2, 4] {
+        assert_eq!(voters(&nodes[&number]), BTreeSet::new(), "a second cluster was founded");
+        assert!(matches!(problem(&nodes[&number]), Some(VoterProblem::WithoutCluster(_))));
+    }
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn founder_with_empty_disk_founds_no_cluster_beside_existing_one() {
+    let founder = Config { role: ClusterRole::Founder, ..Config::default() };
+    let joins = Config { role: ClusterRole::Voter, join: true, ..Config::default() };
+    let (mut realm, mut nodes) = (Realm::default(), BTreeMap::new());
+    for (number, config) in [(1, &founder), (2, &joins), (3, &joins)] {
+        nodes.insert(number, realm.start_empty(number, config).await);
+    }
+    formed(&nodes).await;
+    assert!(is_written(&nodes[&1], "kept").await);
+    nodes.remove(&1).unwrap().root.stop().await;
+    // The other voters are members of the mesh, and do not respond at first.
+    realm.wires.isolated.lock().insert(node(1));
+    nodes.insert(1, realm.start_empty(1, &founder).await);
+    assert!(!is_written(&nodes[&1], "split").await);
+    realm.wires.mend();
+    formed(&nodes).await;
+    assert!(nodes[&1].consensus.kv.get("kept").await.unwrap().is_some());
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn voter_with_files_stays_voter_as_client_until_it_is_removed() {
+    let files = Files::new("role");
+    let mut realm = Realm::default();
+    let founder = realm.start(1, &Config::default(), false).await;
+    let stored = Config { folder: Some(files.0.clone()), ..Config::default() };
+    let joins = Config { role: ClusterRole::Voter, join: true, ..stored.clone() };
+    let mut nodes = BTreeMap::from([(1, founder), (2, realm.start_empty(2, &joins).await)]);
+    formed(&nodes).await;
+    for role in [ClusterRole::Auto, ClusterRole::Client] {
+        nodes.remove(&2).unwrap().root.stop().await;
+        nodes.insert(2, realm.start_empty(2, &Config { role, ..stored.clone() }).await);
+        formed(&nodes).await;
+        assert!(is_written(&nodes[&1], "both").await);
+        assert!(nodes[&2].consensus.voter.as_ref().unwrap().contradicts_configuration());
+    }
+    nodes[&1].consensus.kv.operator().remove(node(2)).await.unwrap();
+    soon(|| !has_voter_files(&files.0) && problem(&nodes[&2]).is_none()).await;
+    assert!(is_written(&nodes[&2], "client").await);
+    stop(nodes).await;
+}

@@ -1,0 +1,95 @@
+//! Exchange of [generations](crate::raft::generations) with the other voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::Raft;
+
+use super::RestoredVoter;
+use crate::raft::generations::PEERS_MAX;
+use crate::raft::network::RaftPeerClientFactory;
+use crate::raft::timer;
+use crate::raft::types::{LogId, MemberId, Types, Vote};
+use crate::raft::wire::{RaftRequestBody, RaftResponse};
+
+/// Interval at which the generation is raised while the log changes, and timeout of a request.
+const RAISE_EVERY: Duration = Duration::from_secs(1);
+
+/// Time after its start in which a voter waits until all others know of the start.
+const START_WITHIN: Duration = Duration::from_secs(2);
+
+/// Interval of requests during that time.
+const START_EVERY: Duration = Duration::from_millis(50);
+
+/// State of the exchange with one other voter, since the start of this one.
+#[derive(Debug, Default)]
+struct PeerExchange {
+    /// Generation that the other voter has confirmed.
+    confirmed: Option<u64>,
+    /// Vote and last entry of this voter when it last raised the generation.
+    raised_at: Option<(Option<Vote>, Option<LogId>)>,
+}
+
+/// Reports the start of a member and the changes of its log to the other voters, for as long as it is polled.
+pub(in crate::raft) async fn run(
+    voter: RestoredVoter,
+    raft: Raft<Types>,
+    network: RaftPeerClientFactory,
+) {
+    let mut peers = BTreeMap::<MemberId, PeerExchange>::new();
+    let generations = &network.generations;
+    let is_confirmed =
+        |peer: MemberId, state: &PeerExchange| state.confirmed == Some(generations.with(peer).own);
+    loop {
+        let others = other_voters(&raft, network.own);
+        peers.retain(|peer, _| others.contains(peer));
+        for peer in others {
+            peers.entry(peer).or_default();
+        }
+        let position = Some((network.log.vote(), network.log.last()));
+        let due = peers
+            .iter()
+            .filter(|(peer, state)| is_confirmed(**peer, state) && state.raised_at != position);
+        let due: BTreeSet<MemberId> = due.map(|(peer, _)| *peer).collect();
+        // After an error, the next round tries again.
+        if generations.raise(&due).await.is_ok() {
+            let raised = peers.iter_mut().filter(|(peer, _)| due.contains(peer));
+            raised.for_each(|(_, state)| state.raised_at = position);
+        }
+        let unconfirmed = peers.iter_mut().filter(|(peer, state)| !is_confirmed(**peer, state));
+        let reports = unconfirmed.map(|(peer, state)| report(&voter, &network, *peer, state));
+        join_all(reports).await;
+        let is_starting = timer::now() < voter.started_at + START_WITHIN
+            && peers
+                .iter()
+                .any(|(peer, state)| state.raised_at.is_none() || !is_confirmed(*peer, state));
+        if !is_starting {
+            voter.is_start_reported.store(true, Ordering::Relaxed);
+        }
+        tokio::time::sleep(if is_starting { START_EVERY } else { RAISE_EVERY }).await;
+    }
+}
+
+/// Returns the other voters, if this member votes.
+fn other_voters(raft: &Raft<Types>, own: MemberId) -> BTreeSet<MemberId> {
+    let metrics = raft.server_metrics();
+    let voters: Vec<_> = metrics.borrow().membership_config.membership().voter_ids().collect();
+    let others = voters.iter().filter(|voter| **voter != own && voters.contains(&own));
+    others.copied().take(PEERS_MAX).collect()
+}
+
+/// Sends the current generation to another voter, and compares it with the one that the voter has seen.
+async fn report(
+    voter: &RestoredVoter,
+    network: &RaftPeerClientFactory,
+    peer: MemberId,
+    state: &mut PeerExchange,
+) {
+    let response = network.to(peer).ask(RaftRequestBody::Generation, RAISE_EVERY).await;
+    if let Ok(RaftResponse::Generation(seen)) = response {
+        voter.compare(peer, seen).await;
+        state.confirmed = Some(seen);
+    }
+}

@@ -76,7 +76,7 @@ pub mod tree;
 mod typed;
 pub mod types;
 
-pub use client::{ChangeEvent, Crdts, KeySubscription, ReplicatedKey};
+pub use client::{ChangeEvent, Crdts, KeySubscription, KeySubscriptionUpdate, ReplicatedKey};
 pub use config::ReplicationConfig;
 pub use error::Error;
 pub use model::traits::Crdt;

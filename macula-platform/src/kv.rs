@@ -11,10 +11,10 @@
 //! section 6.3).
 //!
 //! [`Kv`] is the interface for all other code: `get`, `get_at`, `range`, `prefix`, `put`, `put_with_lease`,
-//! `delete`, `compare_and_set`, `txn`, `grant`, `keep_alive`, `revoke`, `compact`, `watch`,
-//! `typed`, and `operator` for the cluster itself. [`Map`] has the keys with a prefix as values of one type, and
-//! [`Presence`] the nodes that take part in something. Requests go to the leader's [`StoreServer`], or to
-//! any voter's where that suffices. Guarantees:
+//! `put_with_ttl`, `delete`, `delete_prefix`, `compare_and_set`, `txn`, `grant`, `keep_alive`, `revoke`, `leases`,
+//! `compact`, `watch`, `backup`, `restore`, `typed`, and `operator` for the cluster itself. [`Map`] has the keys with
+//! a prefix as values of one type, and [`Presence`] the nodes that take part in something. Requests go to the leader's
+//! [`StoreServer`], or to any voter's where that suffices. Guarantees:
 //!
 //! - An [`Error`] [reports](Error::may_be_done) whether the request may have been applied all the
 //!   same.
@@ -31,12 +31,15 @@
 
 pub mod actor;
 pub(crate) mod audit;
+mod backup;
 mod client;
 mod clusters;
 pub mod command;
 mod config;
+mod deletion;
 mod discovery;
 mod error;
+mod lease_list;
 pub mod lease_timers;
 mod leases;
 pub mod limits;
@@ -55,23 +58,27 @@ mod service;
 mod session;
 mod shares;
 pub mod state;
+mod ttl;
 mod typed;
 mod validate;
 mod voters;
 mod watch;
 mod wire;
 
+pub use backup::{Backup, InvalidBackup, Restore, RestoreReport};
 pub use client::{Kv, LeaseGrant, Pages, TxnResponse};
 pub use config::{Config, InvalidStoreConfig};
 pub use discovery::StoreClientParts;
 pub use error::{Error, WatchError};
+pub use lease_list::{LeasePage, LeaseStatus};
 pub use map::{Entries, Entry, LiveMap, Map};
 pub use operator::{ClusterAdmin, VoterHealth};
 pub use presence::Presence;
 pub use service::StoreServer;
+pub use ttl::TtlPutResponse;
 pub use typed::TypedStore;
 pub use voters::NAME;
-pub use watch::Watch;
+pub use watch::{Watch, WatchUpdate};
 pub use wire::{ClusterMemberStatus, Consistency, ForeignVoter, LostVoter};
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::broadcast::error::RecvError;
+
 use super::bucket::KeyDelta;
 use super::bucket_store::{BucketStore, ChangeReceiver, OpenBucket, check_name};
 use super::error::Error;
@@ -451,24 +453,57 @@ pub struct ChangeEvent {
     pub lost: u64,
 }
 
+/// Change of a key, or a notice of lost changes.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum KeySubscriptionUpdate {
+    /// A key has changed.
+    Change(ChangeEvent),
+    /// The subscriber was slow, and has lost this number of changes of the bucket. Read the states again.
+    Gap(u64),
+}
+
 impl KeySubscription {
+    /// As [`next`](Self::next), and also reports lost changes if no further change of a subscribed key follows them.
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`next`](Self::next).
+    pub async fn next_update(&mut self) -> Option<KeySubscriptionUpdate> {
+        loop {
+            if self.lost > 0 && self.changes.is_empty() {
+                return Some(KeySubscriptionUpdate::Gap(std::mem::take(&mut self.lost)));
+            }
+            if let Some(change) = self.step().await.ok()? {
+                return Some(KeySubscriptionUpdate::Change(change));
+            }
+        }
+    }
+
     /// The next change; none when the bucket is not served any more.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, no change and no count of lost ones is lost with it.
     pub async fn next(&mut self) -> Option<ChangeEvent> {
-        use tokio::sync::broadcast::error::RecvError;
         loop {
-            match self.changes.recv().await {
-                Ok((change, is_local)) if change.key.starts_with(&*self.prefix) => {
-                    let lost = std::mem::take(&mut self.lost);
-                    return Some(ChangeEvent { change, is_local, lost });
-                }
-                Ok(_) => {}
-                Err(RecvError::Lagged(lost)) => self.lost += lost,
-                Err(RecvError::Closed) => return None,
+            if let Some(change) = self.step().await.ok()? {
+                return Some(change);
             }
         }
+    }
+
+    /// Receives one change of the bucket, and returns it if its key has the prefix.
+    async fn step(&mut self) -> Result<Option<ChangeEvent>, RecvError> {
+        match self.changes.recv().await {
+            Ok((change, is_local)) if change.key.starts_with(&*self.prefix) => {
+                let lost = std::mem::take(&mut self.lost);
+                return Ok(Some(ChangeEvent { change, is_local, lost }));
+            }
+            Ok(_) => {}
+            Err(RecvError::Lagged(lost)) => self.lost += lost,
+            Err(closed @ RecvError::Closed) => return Err(closed),
+        }
+        Ok(None)
     }
 }

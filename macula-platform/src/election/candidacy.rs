@@ -1,5 +1,6 @@
 //! Candidacy: the handle of a candidate, and the state that it shares with its driver.
 
+use std::mem::discriminant;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -8,6 +9,7 @@ use super::config::Options;
 use super::leadership::{ElectedLeaderState, FencingToken, LeaderDeposed, Leadership, LossReason};
 use super::metrics;
 use super::proto::Config;
+use crate::kv;
 
 /// Event of a candidacy. The two alternate, and the first is [`Elected`](Self::Elected).
 #[derive(Debug, Clone)]
@@ -102,6 +104,13 @@ impl Candidacy {
         self.state.check().and_then(Result::ok)
     }
 
+    /// Returns a receiver of the error that keeps this candidate from being elected, such as a refused lease. The value
+    /// is `None` while the candidate leads, or waits for another leader's end. The candidate tries again by itself.
+    #[must_use]
+    pub fn obstacle(&self) -> watch::Receiver<Option<kv::Error>> {
+        self.state.obstacle.subscribe()
+    }
+
     /// Ends the leadership, and leaves the next turn to others: this candidate claims nothing for one TTL.
     ///
     /// Nothing happens if the candidate does not lead. Others can be elected once all clones of the [`Leadership`]
@@ -142,6 +151,7 @@ pub(super) struct CandidacyState {
     pub(super) options: Options,
     pub(super) status: watch::Sender<CandidacyStatus>,
     pub(super) intent: watch::Sender<CandidacyIntent>,
+    obstacle: watch::Sender<Option<kv::Error>>,
 }
 
 /// Status of the candidacy, set by the driver.
@@ -163,7 +173,29 @@ pub(super) struct CandidacyIntent {
 
 impl CandidacyState {
     pub(super) fn new(name: Arc<str>, options: Options) -> Self {
-        Self { name, options, status: watch::Sender::default(), intent: watch::Sender::default() }
+        let (status, intent, obstacle) = Default::default();
+        Self { name, options, status, intent, obstacle }
+    }
+
+    /// Reports that a request has failed, unless the previous one has failed in the same way. `step` names the request.
+    pub(super) fn block(&self, step: &str, error: &kv::Error) {
+        self.obstacle.send_if_modified(|obstacle| {
+            if obstacle.as_ref().map(discriminant) == Some(discriminant(error)) {
+                return false;
+            }
+            tracing::warn!(election = &*self.name, %error, "the candidate cannot {step}, so it is not elected; retrying");
+            if obstacle.replace(error.clone()).is_none() {
+                ::metrics::gauge!(metrics::BLOCKED).increment(1.0);
+            }
+            true
+        });
+    }
+
+    /// Reports that no error keeps the candidate from being elected.
+    pub(super) fn unblock(&self) {
+        if self.obstacle.send_if_modified(|obstacle| obstacle.take().is_some()) {
+            ::metrics::gauge!(metrics::BLOCKED).decrement(1.0);
+        }
     }
 
     /// Publishes a new leadership.

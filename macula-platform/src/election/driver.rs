@@ -135,6 +135,7 @@ impl CandidacyTask {
             ElectionResponse::Seen(seen) => {
                 let (watcher, seen) = *seen;
                 self.watch_key(watcher);
+                self.candidacy.unblock();
                 Some(match seen {
                     Ok(KeySnapshot { revision, item, .. }) => {
                         Input::Seen(revision, item.as_ref().map(name::holder))
@@ -152,8 +153,11 @@ impl CandidacyTask {
 
     /// Waits for the next change of the key.
     fn watch_key(&self, watcher: KeyWatcher) {
-        let retry = self.retry;
-        self.request(async move { ElectionResponse::Seen(Box::new(watcher.insist(retry).await)) });
+        let (retry, candidacy) = (self.retry, Arc::clone(&self.candidacy));
+        let unread = move |error: &Error| candidacy.block("read the election", error);
+        self.request(async move {
+            ElectionResponse::Seen(Box::new(watcher.insist(retry, unread).await))
+        });
     }
 
     fn carry_out(&mut self) {
@@ -199,8 +203,11 @@ impl CandidacyTask {
 
     fn grant(&self, serial: u64) {
         let (kv, ttl) = (self.context.kv.clone(), self.candidacy.options.ttl());
+        let candidacy = Arc::clone(&self.candidacy);
         let granted = async move {
-            let lease = kv.grant(ttl).await.ok().map(|held| held.lease);
+            let held =
+                kv.grant(ttl).await.inspect_err(|error| candidacy.block("get a lease", error));
+            let lease = held.ok().map(|held| held.lease);
             tracing::debug!(lease = lease.is_some(), "requested a lease");
             ElectionResponse::Input(Input::Granted { serial, lease })
         };
@@ -209,12 +216,17 @@ impl CandidacyTask {
 
     fn claim(&self, serial: u64, lease: LeaseId) {
         let (kv, key) = (self.context.kv.clone(), name::key(&self.candidacy.name));
-        let value = self.context.record.write();
+        let (value, candidacy) = (self.context.record.write(), Arc::clone(&self.candidacy));
         let claimed = async move {
             let put = TxnOp::Put { key: key.clone(), value, lease: Some(lease) };
             let conditions = vec![TxnCondition { key: key.clone(), holds: Compare::Absent }];
             let txn = Txn { conditions, then: vec![put], otherwise: vec![TxnOp::Get(key)] };
-            let outcome = match kv.txn(txn).await {
+            let done = kv.txn(txn).await;
+            match &done {
+                Ok(_) => candidacy.unblock(),
+                Err(error) => candidacy.block("claim the leadership", error),
+            }
+            let outcome = match done {
                 Ok(done) if done.held => ClaimOutcome::Won(FencingToken(done.revision)),
                 Ok(done) => match done.found.into_iter().next().flatten() {
                     // An earlier try has done it.
@@ -257,6 +269,7 @@ impl CandidacyTask {
 impl Drop for CandidacyTask {
     fn drop(&mut self) {
         self.candidacy.depose(LossReason::Interrupted);
+        self.candidacy.unblock();
     }
 }
 

@@ -8,7 +8,7 @@ use super::error::Error;
 use super::leadership::Replaced;
 use super::name;
 use crate::kv::command::{Event, KeyValue, Revision};
-use crate::kv::{Consistency, Kv, Watch, WatchError};
+use crate::kv::{Consistency, Kv, Watch, WatchError, WatchUpdate};
 
 pub use super::name::Leader;
 
@@ -33,6 +33,16 @@ pub struct Observed {
     pub has_gap: bool,
 }
 
+/// State of an election, or a notice of an observation's progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LeaderUpdate {
+    /// The current state, or a change.
+    State(Observed),
+    /// All changes up to this revision were returned. Another observation can [continue](Observation::after) from it.
+    Progress(Revision),
+}
+
 /// Leader of an election: first the current one, and then each change, in order.
 ///
 /// An observation may be outdated. Only the leader itself knows for certain that it leads, and only
@@ -43,6 +53,16 @@ pub struct Observation(KeyWatcher);
 impl Observation {
     pub(super) const fn new(kv: Kv, key: Bytes) -> Self {
         Self(KeyWatcher::new(kv, key))
+    }
+
+    /// Continues an earlier observation: returns the changes after its last revision, and not the current state first.
+    ///
+    /// If these changes are no longer stored, the observation returns the current state, with [`Observed::has_gap`].
+    #[must_use]
+    pub fn after(mut self, revision: Revision) -> Self {
+        self.0.watch = Some(self.0.kv.watch_after(self.0.key.clone(), revision));
+        self.0.has_reported = true;
+        self
     }
 
     /// Returns the current state, and at later calls waits for the next change.
@@ -58,8 +78,23 @@ impl Observation {
     ///
     /// If the future is dropped, nothing is lost.
     pub async fn next(&mut self) -> Result<Observed, Error> {
-        let KeySnapshot { revision, item, has_gap } = self.0.next().await?;
-        Ok(Observed { revision, leader: item.as_ref().and_then(name::leader), has_gap })
+        Ok(self.0.next().await?.observed())
+    }
+
+    /// As [`next`](Self::next), and also returns a notice each second while only other keys of the store change.
+    ///
+    /// # Errors
+    ///
+    /// As [`next`](Self::next).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, nothing is lost.
+    pub async fn next_update(&mut self) -> Result<LeaderUpdate, Error> {
+        Ok(match self.0.step(true).await? {
+            KeyUpdate::Seen(snapshot) => LeaderUpdate::State(snapshot.observed()),
+            KeyUpdate::Progress(revision) => LeaderUpdate::Progress(revision),
+        })
     }
 }
 
@@ -80,6 +115,18 @@ pub(super) struct KeySnapshot {
     pub(super) has_gap: bool,
 }
 
+impl KeySnapshot {
+    fn observed(&self) -> Observed {
+        let leader = self.item.as_ref().and_then(name::leader);
+        Observed { revision: self.revision, leader, has_gap: self.has_gap }
+    }
+}
+
+enum KeyUpdate {
+    Seen(KeySnapshot),
+    Progress(Revision),
+}
+
 impl KeyWatcher {
     pub(super) const fn new(kv: Kv, key: Bytes) -> Self {
         Self { kv, key, watch: None, has_reported: false }
@@ -88,16 +135,32 @@ impl KeyWatcher {
     /// Waits for the next change. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<KeySnapshot, crate::kv::Error> {
         loop {
+            if let KeyUpdate::Seen(snapshot) = self.step(false).await? {
+                return Ok(snapshot);
+            }
+        }
+    }
+
+    async fn step(&mut self, wants_progress: bool) -> Result<KeyUpdate, crate::kv::Error> {
+        loop {
             let Some(watch) = &mut self.watch else {
-                return self.look().await;
+                return self.look().await.map(KeyUpdate::Seen);
             };
-            match watch.next().await {
+            let update = match wants_progress {
+                true => watch.next_update().await,
+                false => watch.next().await.map(WatchUpdate::Event),
+            };
+            match update {
+                Ok(WatchUpdate::Progress(revision)) => return Ok(KeyUpdate::Progress(revision)),
                 // The prefix has longer keys, too.
-                Ok(event) if event.key != self.key => {}
-                Ok(Event { revision, item, .. }) => {
-                    return Ok(KeySnapshot { revision, item, has_gap: false });
+                Ok(WatchUpdate::Event(event)) if event.key != self.key => {}
+                Ok(WatchUpdate::Event(Event { revision, item, .. })) => {
+                    return Ok(KeyUpdate::Seen(KeySnapshot { revision, item, has_gap: false }));
                 }
-                Err(WatchError::NoAnswer(why)) => return Err(crate::kv::Error::NotDone(why)),
+                Err(WatchError::NoAnswer(why)) => {
+                    use crate::kv::Error::{Forbidden, NotDone};
+                    return Err(watch.denial().map_or(NotDone(why), Forbidden));
+                }
                 Err(WatchError::ClusterReplaced { used, found, .. }) => {
                     self.watch = None;
                     let may_be_done = false;
@@ -121,18 +184,28 @@ impl KeyWatcher {
         Ok(KeySnapshot { revision: page.revision, item, has_gap })
     }
 
-    /// Calls [`next`](Self::next) until it succeeds, with a pause after each failure.
+    /// Calls [`next`](Self::next) until it succeeds, with a pause after each failure. `unread` gets the errors
+    /// while the state of the key is unknown.
     ///
     /// # Errors
     ///
     /// [`Replaced`].
-    pub(super) async fn insist(mut self, pause: Duration) -> (Self, Result<KeySnapshot, Replaced>) {
+    pub(super) async fn insist(
+        mut self,
+        pause: Duration,
+        unread: impl Fn(&crate::kv::Error),
+    ) -> (Self, Result<KeySnapshot, Replaced>) {
         loop {
             match self.next().await {
                 Ok(snapshot) => return (self, Ok(snapshot)),
                 Err(error) => match Replaced::read(&error) {
                     Some(replaced) => return (self, Err(replaced)),
-                    None => tokio::time::sleep(pause).await,
+                    None => {
+                        if self.watch.is_none() {
+                            unread(&error);
+                        }
+                        tokio::time::sleep(pause).await;
+                    }
                 },
             }
         }

@@ -19,7 +19,7 @@ use super::router::{Answered, VoterRouter};
 use super::session::{InFlightCommand, KvSessionPool, OPENING};
 use super::state::{KeyPage, after_prefix};
 use super::validate;
-use super::wire::{self, Consistency, KvRequest, KvResponse};
+use super::wire::{self, Apply, Consistency, KvRequest, KvResponse};
 use crate::raft::timer;
 use crate::raft::types::MemberId;
 
@@ -286,16 +286,26 @@ impl Kv {
     }
 
     /// Grants a lease with a TTL in milliseconds ([`LEASE_TTL_MS`](super::limits::LEASE_TTL_MS)).
-    /// All keys that were put with the lease are deleted when it ends.
+    /// All keys that were put with the lease are deleted when it ends. For the TTL of one key, use
+    /// [`put_with_ttl`](Self::put_with_ttl): a lease that is granted here lasts for its TTL even without keys.
     ///
     /// # Errors
     ///
     /// [`Error`].
     pub async fn grant(&self, ttl: Duration) -> Result<LeaseGrant, Error> {
+        self.grant_lease(ttl, false).await
+    }
+
+    /// Grants a lease. If it `is_for_key`, the leader revokes it once it has lost its last key.
+    pub(super) async fn grant_lease(
+        &self,
+        ttl: Duration,
+        is_for_key: bool,
+    ) -> Result<LeaseGrant, Error> {
         let asked = timer::now();
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let ttl = Duration::from_millis(ttl_ms);
-        let result = self.apply(Command::Grant { ttl_ms }).await?;
+        let result = self.apply_marked(Command::Grant { ttl_ms }, is_for_key).await?;
         expected!(result, KvCommandResult::Granted(lease) => LeaseGrant { lease, ttl, until: asked + ttl })
     }
 
@@ -374,7 +384,11 @@ impl Kv {
         }
     }
 
-    async fn read(&self, ask: &KvRequest, level: Consistency) -> Result<KvResponse, Error> {
+    pub(super) async fn read(
+        &self,
+        ask: &KvRequest,
+        level: Consistency,
+    ) -> Result<KvResponse, Error> {
         let target = if level == Consistency::Stale {
             KvRequestTarget::Any
         } else {
@@ -386,11 +400,23 @@ impl Kv {
 
     /// Applies a command once, in a session of this client.
     fn apply(&self, command: Command) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
-        // Boxed, so that programs do not compile it again.
-        Box::pin(self.apply_in_session(command))
+        self.apply_marked(command, false)
     }
 
-    async fn apply_in_session(&self, command: Command) -> Result<KvCommandResult, Error> {
+    fn apply_marked(
+        &self,
+        command: Command,
+        is_for_key: bool,
+    ) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
+        // Boxed, so that programs do not compile it again.
+        Box::pin(self.apply_in_session(command, is_for_key))
+    }
+
+    async fn apply_in_session(
+        &self,
+        command: Command,
+        is_for_key: bool,
+    ) -> Result<KvCommandResult, Error> {
         validate::command(&command)?;
         let until = self.until();
         let draw = || self.inner.router.voters.random.lock().next_u64();
@@ -405,7 +431,7 @@ impl Kv {
                 (flight.session.id, flight.serial, flight.done_below);
             let command = command.clone();
             let once = KvSessionRequest { session, opened, serial, done_below, command };
-            match self.apply_once(once, until).await? {
+            match self.apply_once(Apply::new(once, is_for_key), until).await? {
                 (KvCommandResult::Refused(KvRejection::Forgotten), was_tried) => {
                     self.inner.sessions.forget(&flight.session);
                     if was_tried {
@@ -425,7 +451,7 @@ impl Kv {
             let once =
                 KvSessionRequest { session, opened: 0, serial, done_below: OPENING, command };
             // An unused session has no visible effect.
-            match self.apply_once(once, until).await.map_err(Error::of_read)?.0 {
+            match self.apply_once(once.into(), until).await.map_err(Error::of_read)?.0 {
                 KvCommandResult::Opened { at } => Ok(at),
                 // The id is in use. The next session has another one.
                 KvCommandResult::Refused(KvRejection::Forgotten) => {
@@ -441,10 +467,10 @@ impl Kv {
     /// Sends a command to the leader. Returns its result, and whether an earlier attempt may have been applied.
     async fn apply_once(
         &self,
-        once: KvSessionRequest,
+        apply: Apply,
         until: Instant,
     ) -> Result<(KvCommandResult, bool), Error> {
-        let ask = KvRequest::Apply(once.into());
+        let ask = KvRequest::Apply(apply);
         let answered = self.ask(&ask, KvRequestTarget::Leader, until).await?;
         let result = wire::read(&expected!(answered.reply, KvResponse::Applied(result) => result)?);
         let result = result.map_err(|why| Error::Unknown(format!("invalid response: {why}")))?;
@@ -486,9 +512,7 @@ impl Pages {
         let Some(from) = self.next.clone() else { return Ok(None) };
         let max = super::limits::PAGE_MAX;
         let page = self.kv.range(from, self.to.clone(), max, Consistency::Linearizable).await?;
-        // The next possible key after the last one is that key with a zero byte.
-        let last = page.items.last().filter(|_| page.has_more);
-        self.next = last.map(|(key, _)| Bytes::from([key.as_ref(), &[0]].concat()));
+        self.next = page.next_key();
         Ok(Some(page))
     }
 }

@@ -78,6 +78,23 @@ pub enum Error {
         /// Token of the current leader, if there is one.
         newest: Option<Revision>,
     },
+    /// The leader runs an earlier release, which does not know the request. Nothing was done.
+    #[error("the leader runs an earlier release, which cannot {0}: upgrade the leader first")]
+    Unsupported(String),
+    /// The store has keys, which a restore deletes only if it is forced. Nothing was done.
+    #[error(
+        "the store has keys, such as {key:?}, and nothing was restored: restore into a new cluster, or force the restore (--force), which deletes all keys first"
+    )]
+    NotEmpty {
+        /// First key of the store, as text.
+        key: String,
+    },
+    /// A restore is in progress or was interrupted, so the store has only a part of a backup. Nothing was done.
+    #[error(
+        "a restore is in progress or was interrupted, so keys may be missing: wait for its end, or force the restore again (--force). To accept the keys as they are, delete the key {}",
+        super::limits::RESTORING
+    )]
+    Restoring,
     /// The value cannot be encoded. Nothing was sent.
     #[error("the value cannot be encoded: {0}")]
     Encode(String),
@@ -109,6 +126,17 @@ impl Error {
         let mut shown = format!("{response:?}");
         shown.truncate(shown.floor_char_boundary(100));
         Self::Unknown(format!("unexpected response of a voter: {shown}"))
+    }
+
+    /// Converts the error of one step of an operation whose earlier steps were applied. `state` says what they left.
+    pub(super) fn after_changes(self, state: &str) -> Self {
+        match self {
+            Self::ClusterReplaced { used, found, .. } => {
+                Self::ClusterReplaced { used, found, may_be_done: true }
+            }
+            Self::Unknown(why) => Self::Unknown(format!("{why}; {state}")),
+            other => Self::Unknown(format!("{other}; {state}")),
+        }
     }
 
     /// Converts the error for a request that changes nothing, even if it was executed.

@@ -112,6 +112,14 @@ impl LeaseTimers {
         self.ttls.get(&lease).copied().filter(|_| self.leads && holds)
     }
 
+    /// Returns the part of a lease's TTL that is left, in milliseconds. `None` if the lease is not counted.
+    pub(super) fn left_ms(&self, now: Instant, lease: LeaseId) -> Option<u64> {
+        let ttl_ms = self.ttls.get(&lease).copied()?;
+        let ends = self.deadlines.get(Timer::Ends(lease)).unwrap_or(now);
+        let margin = Duration::from_millis(ttl_ms) / DRIFT;
+        Some(millis(ends.saturating_duration_since(now).saturating_sub(margin)))
+    }
+
     /// Renews a lease. Returns its TTL in milliseconds, or `None` if the lease has expired or does
     /// not exist, or if this member does not lead.
     pub fn keep_alive(&mut self, now: Instant, lease: LeaseId) -> Option<u64> {

@@ -1,5 +1,7 @@
 //! Leases at a voter: it renews and revokes them while it leads.
 //!
+//! A lease that was granted for the TTL of a key is revoked as soon as it has lost its last key.
+//!
 //! Lease-bound keys need more care. A cluster that was founded again, or that has lost most voters, does not know
 //! who holds the keys of the earlier cluster. No such key can be created until the longest of their leases has
 //! expired. So each voter stores the longest TTL of a lease-bound key.
@@ -19,13 +21,13 @@ use tokio::task::JoinSet;
 
 use super::command::{Command, KvRejection, KvSessionRequest, LeaseId, NOBODY, TxnOp};
 use super::lease_timers::{Input, LeaseTimers, Output};
-use super::limits::{CLAIMS, LEASES_MAX};
+use super::limits::{CLAIMS, LEASES_MAX, PAGE_LEN_MAX, PAGE_MAX};
 use super::metrics;
 use super::raw_node_id::RawNodeId;
 use super::reconfigure::ClusterChanger;
 use super::state::{Lease, State};
 use super::validate::size;
-use super::wire::{self, KvErrorResponse};
+use super::wire::{self, KvErrorResponse, KvResponse, LeaseQuery, ListedLease};
 use crate::raft::bootstrap::RaftCounters;
 use crate::raft::{ConsensusNode, ProposeError};
 
@@ -34,6 +36,9 @@ pub(super) const APPLY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Delay before a member that has begun to lead tries again to load the leases.
 const LOAD_AGAIN: Duration = Duration::from_millis(50);
+
+/// Size of a key on a page of leases beside its bytes, so that a page has a limited number of short keys.
+const KEY_OVERHEAD_LEN: usize = 16;
 
 /// Leases of this node's member.
 pub(super) struct LeaseKeeper {
@@ -121,6 +126,36 @@ impl LeaseKeeper {
             self.timers.lock().handle(member.now(), Input::Renewed(lease, number));
         }
         kept.ok_or_else(no_lease)
+    }
+
+    /// Returns a page of these leases, with the time that each has left.
+    pub(super) fn page(
+        &self,
+        member: &ConsensusNode<State>,
+        all: &OrdMap<LeaseId, Lease>,
+        LeaseQuery { from, max, with_keys, .. }: LeaseQuery,
+    ) -> KvResponse {
+        let max = usize::try_from(max).unwrap_or(PAGE_MAX).min(PAGE_MAX);
+        let (timers, now) = (self.timers.lock(), member.now());
+        let (mut leases, mut len) = (Vec::new(), 0);
+        for (id, lease) in all.range(from..) {
+            if leases.len() >= max || len >= PAGE_LEN_MAX {
+                return KvResponse::Leases { leases, has_more: true };
+            }
+            let keys: Vec<_> =
+                if with_keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
+            len += keys.iter().map(|key| key.len() + KEY_OVERHEAD_LEN).sum::<usize>();
+            leases.push(ListedLease {
+                id: *id,
+                ttl_ms: lease.ttl_ms,
+                left_ms: timers.left_ms(now, *id).unwrap_or(lease.ttl_ms),
+                owner: lease.owner(),
+                is_for_key: lease.is_for_key(),
+                key_count: size(lease.keys.len()),
+                keys,
+            });
+        }
+        KvResponse::Leases { leases, has_more: false }
     }
 
     /// Rejects a command that creates a lease-bound key while an unknown client may still hold it.
@@ -267,6 +302,8 @@ impl LeaseExpiryTask<'_> {
         self.handle(Input::Leads(leases));
         let left = member.state().left();
         self.handle(Input::Left(left));
+        let unused = self.known.iter().filter(|(_, lease)| lease.is_unused());
+        self.handle(Input::Left(unused.map(|(id, _)| (*id, 0)).collect()));
         self.term = now_leads;
         if member.members().is_changing {
             // A separate task, because it may take long to reach the other members.
@@ -286,14 +323,20 @@ impl LeaseExpiryTask<'_> {
         let (leads, mut longest_claim) = (self.term.is_some(), None);
         for difference in self.known.diff(&now) {
             let (input, lease) = match difference {
-                DiffItem::Add(id, lease) => (Some(Input::Granted(*id, lease.ttl_ms)), Some(lease)),
+                DiffItem::Add(id, lease) => {
+                    (Some(Input::Granted(*id, lease.ttl_ms)), Some((*id, lease)))
+                }
                 DiffItem::Remove(id, _) => (Some(Input::Gone(*id)), None),
-                DiffItem::Update { new: (_, lease), .. } => (None, Some(lease)),
+                DiffItem::Update { new: (id, lease), .. } => (None, Some((*id, lease))),
             };
             if let Some(input) = input.filter(|_| leads) {
                 self.handle(input);
             }
-            longest_claim = longest_claim.max(lease.and_then(claim_ttl));
+            let Some((id, lease)) = lease else { continue };
+            if leads && lease.is_unused() {
+                self.handle(Input::Left(vec![(id, 0)]));
+            }
+            longest_claim = longest_claim.max(claim_ttl(lease));
         }
         self.leases.replace_known(&mut self.known, now);
         self.leases.note_claim(longest_claim).await;
@@ -314,13 +357,14 @@ impl LeaseExpiryTask<'_> {
                         return None;
                     }
                 };
+                let has_expired = !member.state().lease(lease).is_some_and(Lease::is_unused);
                 // In a new term, all leases are counted again.
                 if Some(member.term()) != term
                     || propose(&member, Command::Revoke { lease }).await.is_err()
                 {
                     return Some(Input::NotRevoked(lease));
                 }
-                ::metrics::counter!(metrics::EXPIRED).increment(1);
+                ::metrics::counter!(metrics::EXPIRED).increment(u64::from(has_expired));
                 Some(Input::Gone(lease))
             });
         }

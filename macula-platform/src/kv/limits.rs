@@ -19,6 +19,9 @@ pub const CLAIMS: &str = "macula/election/";
 /// Prefix of the keys of nodes that are [present](super::Presence).
 pub const PRESENCE: &str = "macula/presence/";
 
+/// Key that exists from the beginning of a [restore](super::Kv::restore) until its end.
+pub const RESTORING: &str = "macula/restoring";
+
 /// TTL of the lease of a node that is present, in milliseconds, unless its worker has another one.
 pub const PRESENCE_TTL_MS: u64 = 5_000;
 

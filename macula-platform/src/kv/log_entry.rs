@@ -20,19 +20,27 @@ pub(super) struct LoggedCommand {
     /// Set only for commands whose effect has an owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node: Option<RawNodeId>,
+    /// True if the granted lease ends with its last key. Release 0.1.0 ignores this, so no result depends on it either.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_for_key: bool,
 }
 
 impl LoggedCommand {
     pub(super) fn new(once: KvSessionRequest, node: NodeId) -> Self {
         let KvSessionRequest { session, opened, serial, done_below, command } = once;
         let node = matches!(command, Command::Grant { .. }).then(|| node.into());
-        Self { session, opened, serial, done_below, command, node }
+        Self { session, opened, serial, done_below, command, node, is_for_key: false }
+    }
+
+    /// Marks whether the granted lease ends with its last key.
+    pub(super) fn for_key(self, is_for_key: bool) -> Self {
+        Self { is_for_key, ..self }
     }
 }
 
 impl From<LoggedCommand> for (KvSessionRequest, Option<RawNodeId>) {
     fn from(logged: LoggedCommand) -> Self {
-        let LoggedCommand { session, opened, serial, done_below, command, node } = logged;
+        let LoggedCommand { session, opened, serial, done_below, command, node, .. } = logged;
         (KvSessionRequest { session, opened, serial, done_below, command }, node)
     }
 }
@@ -74,7 +82,7 @@ mod tests {
     #[test]
     fn older_voters_apply_entries_and_read_snapshots_with_owners() {
         let node = Keypair::from_seed([1; 32]).node_id();
-        let entry = write(&LoggedCommand::new(grant(), node)).unwrap();
+        let entry = write(&LoggedCommand::new(grant(), node).for_key(true)).unwrap();
         // That release decodes an entry as this type.
         let older: KvSessionRequest = decode(&entry).unwrap();
         assert_eq!(older, grant());

@@ -28,6 +28,7 @@ pub(super) const fn word(ask: &KvRequest) -> &'static str {
         KvRequest::Get { .. } => "get",
         KvRequest::Range { .. } => "range",
         KvRequest::Events { .. } => "watch",
+        KvRequest::Leases { .. } => "leases",
         KvRequest::KeepAlive(_) => "keep_alive",
         KvRequest::Status => "status",
         KvRequest::Change(_) => "change",

@@ -32,6 +32,7 @@ pub(super) fn check_keys(caller: &Caller, ask: &KvRequest) -> Result<(), KvError
             caller.check_part(&names(common_prefix(from, to)))
         }
         KvRequest::Events { prefix, .. } => caller.check_part(&names(prefix)),
+        KvRequest::Leases { query, .. } if query.with_keys => caller.check_part(&names(&[])),
         KvRequest::Apply(apply) => match apply.command() {
             Command::Txn(txn) => {
                 let conditions = txn.conditions.iter().map(|condition| &condition.key);
@@ -46,6 +47,7 @@ pub(super) fn check_keys(caller: &Caller, ask: &KvRequest) -> Result<(), KvError
             | Command::NoteLeft(_) => Ok(()),
         },
         KvRequest::KeepAlive(_)
+        | KvRequest::Leases { .. }
         | KvRequest::Status
         | KvRequest::Change(_)
         | KvRequest::Snapshot => Ok(()),

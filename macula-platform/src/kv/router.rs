@@ -305,6 +305,12 @@ impl VoterRouter {
             Err(RequestClientError::Forbidden(why)) => {
                 KvAttemptResult::Failed(Error::Forbidden(why))
             }
+            // A voter of an earlier release cannot decode the request.
+            Err(RequestClientError::Refused(why))
+                if matches!(ask, KvRequest::Leases { .. }) && why.contains("unknown variant") =>
+            {
+                KvAttemptResult::Failed(Error::Unsupported("list leases".to_owned()))
+            }
             Err(RequestClientError::Unreachable(why) | RequestClientError::Refused(why)) => {
                 again(&why, false)
             }

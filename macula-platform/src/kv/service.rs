@@ -26,8 +26,8 @@ use super::shares::{CapacityInUse, SharedCapacity};
 use super::state::{Events, State};
 use super::validate::{self, event_len, item_len};
 use super::wire::{
-    self, ClusterMemberStatus, Consistency, ForeignVoter, KvErrorResponse, KvRequest, KvResponse,
-    LostVoter,
+    self, Apply, ClusterMemberStatus, Consistency, ForeignVoter, KvErrorResponse, KvRequest,
+    KvResponse, LostVoter,
 };
 use crate::raft::actor::{RaftNodeStatus, RaftSlot};
 use crate::raft::types::MemberId;
@@ -38,6 +38,9 @@ const QUIET_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which a waiting watch checks its member's contact to the cluster.
 const CONTACT_EVERY: Duration = Duration::from_secs(1);
+
+/// Time after which a watch that wants progress gets a response, if other keys have changed.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Maximum time for which a watch waits.
 const WATCH_MAX: Duration = Duration::from_secs(60);
@@ -190,9 +193,11 @@ impl StoreServer {
         {
             return Err(KvErrorResponse::OtherGroup(own));
         }
-        if let KvRequest::Events { prefix, after, max, wait_ms, .. } = ask {
+        if let KvRequest::Events { prefix, after, max, wait_ms, wants_progress, .. } = ask {
             let place = self.0.watches.take(from, 1)?;
-            let wait = Duration::from_millis(wait_ms).min(WATCH_MAX);
+            let idle = Duration::from_millis(wait_ms).min(WATCH_MAX);
+            let busy = if wants_progress { idle.min(PROGRESS_EVERY) } else { idle };
+            let wait = EventWait { idle, busy };
             let found = events(&member, &prefix, (after, max), wait, &place).await;
             return found.map(KvResponse::Events);
         }
@@ -207,7 +212,7 @@ impl StoreServer {
         ask: KvRequest,
     ) -> Result<KvResponse, KvErrorResponse> {
         match ask {
-            KvRequest::Apply(apply) => self.apply(member, caller, apply.into()).await,
+            KvRequest::Apply(apply) => self.apply(member, caller, apply).await,
             KvRequest::Get { key, level, .. } => {
                 read(member, level, |state| KvResponse::Got {
                     item: state.get(&key).cloned(),
@@ -219,6 +224,10 @@ impl StoreServer {
                 let max = usize::try_from(max).unwrap_or(PAGE_MAX);
                 let look = |state: &State| KvResponse::Page(state.range(&from, to.as_ref(), max));
                 read(member, level, look).await
+            }
+            KvRequest::Leases { query, .. } => {
+                let all = read(member, query.level, |state| state.lease_map().clone()).await?;
+                Ok(self.0.leases.page(member, &all, query))
             }
             KvRequest::KeepAlive(lease) => {
                 permissions::check_lease(member, caller, lease).await?;
@@ -248,8 +257,10 @@ impl StoreServer {
         &self,
         member: &KvMember,
         caller: &Caller,
-        once: KvSessionRequest,
+        apply: Apply,
     ) -> Result<KvResponse, KvErrorResponse> {
+        let is_for_key = apply.is_for_key;
+        let once = KvSessionRequest::from(apply);
         validate::command(&once.command)?;
         member.may_propose(QUIET_MAX)?;
         if once.command == Command::Open && caller.node() != self.0.node {
@@ -266,7 +277,7 @@ impl StoreServer {
             self.0.leases.check_share(caller.node())?;
         }
         self.0.leases.check_claims(member, &once.command).await?;
-        let logged = LoggedCommand::new(once, caller.node());
+        let logged = LoggedCommand::new(once, caller.node()).for_key(is_for_key);
         let command = wire::write(&logged).map_err(KvRejection::Unreadable)?;
         let _place = self.reserve(caller.node(), command.len())?;
         let within = APPLY_WITHIN + transfer_time(command.len());
@@ -349,17 +360,25 @@ pub(super) async fn read<T>(
     Ok(look())
 }
 
+/// Time for which a watch waits for an event.
+struct EventWait {
+    /// The wait while no key changes.
+    idle: Duration,
+    /// The wait while only other keys change.
+    busy: Duration,
+}
+
 /// Returns at most `max` events after a revision, and waits for them. Only a member with contact to the
 /// cluster reports that there are none. The wait ends early if another node needs the place.
 async fn events(
     member: &KvMember,
     prefix: &[u8],
     (after, max): (u64, u64),
-    wait: Duration,
+    wait: EventWait,
     place: &CapacityInUse<'_>,
 ) -> Result<Events, KvErrorResponse> {
     let max = usize::try_from(max).unwrap_or(PAGE_MAX).clamp(1, PAGE_MAX);
-    let until = timer::now() + wait;
+    let began = timer::now();
     let (mut applied, mut upto) = (member.applied(), after);
     loop {
         applied.borrow_and_update();
@@ -379,6 +398,7 @@ async fn events(
             upto = found.upto;
         }
         let now = timer::now();
+        let until = began + if upto > after { wait.busy } else { wait.idle };
         if now >= until || place.must_yield() {
             return Ok(Events { events: Vec::new(), upto, has_more: false });
         }
@@ -398,6 +418,9 @@ fn len_of(reply: &KvResponse) -> usize {
             page.items.iter().map(|(key, item)| item_len(key, Some(item))).sum()
         }
         KvResponse::Events(found) => found.events.iter().map(event_len).sum(),
+        KvResponse::Leases { leases, .. } => {
+            leases.iter().flat_map(|lease| &lease.keys).map(Bytes::len).sum()
+        }
         KvResponse::Kept { .. }
         | KvResponse::Status(_)
         | KvResponse::Changed

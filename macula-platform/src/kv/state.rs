@@ -57,6 +57,13 @@ pub struct Lease {
     /// No command depends on it: voters of that release do not know the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     owner: Option<RawNodeId>,
+    /// True if the lease was granted for the TTL of a key. No command depends on it: voters of release 0.1.0 do not
+    /// know it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_for_key: bool,
+    /// True if such a lease has lost its last key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_unused: bool,
 }
 
 /// Owner of a lease.
@@ -86,7 +93,17 @@ struct Noted {
 impl Lease {
     /// Creates a lease that was just granted.
     pub(super) const fn new(ttl_ms: u64, keys: OrdSet<Bytes>, owner: Option<RawNodeId>) -> Self {
-        Self { ttl_ms, keys, left: None, owner }
+        Self { ttl_ms, keys, left: None, owner, is_for_key: false, is_unused: false }
+    }
+
+    /// Returns whether the lease was granted for the TTL of a key.
+    pub(super) const fn is_for_key(&self) -> bool {
+        self.is_for_key
+    }
+
+    /// Returns whether the lease was granted for a key, and has lost its last key. The leader revokes such a lease.
+    pub(super) const fn is_unused(&self) -> bool {
+        self.is_unused
     }
 
     /// Returns the node that was granted the lease, if it is recorded.
@@ -104,6 +121,15 @@ pub struct KeyPage {
     pub has_more: bool,
     /// Revision of the state that was read.
     pub revision: Revision,
+}
+
+impl KeyPage {
+    /// Returns the key at which the next page begins; `None` after the last page.
+    pub(super) fn next_key(&self) -> Option<Bytes> {
+        // The next possible key after the last one is that key with a zero byte.
+        let last = self.items.last().filter(|_| self.has_more);
+        last.map(|(key, _)| Bytes::from([key.as_ref(), &[0]].concat()))
+    }
 }
 
 /// Events after a revision.

@@ -1,5 +1,6 @@
 //! The state against a model, and clients of whole groups in virtual time.
 
+mod backups;
 mod changing;
 mod clients;
 mod clusters;
@@ -12,5 +13,6 @@ mod presence;
 mod rights;
 mod states;
 mod storm;
+mod ttls;
 mod watches;
 pub(crate) mod world;

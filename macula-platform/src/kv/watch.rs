@@ -36,6 +36,12 @@ pub struct Watch {
     requested: Revision,
     /// Revision up to which all events were returned.
     returned: Revision,
+    /// Revision of the last progress notice, or the first revision.
+    noticed: Revision,
+    /// True if more events have the revision of the last returned one.
+    is_within_revision: bool,
+    /// True once the user has asked for progress notices.
+    wants_progress: bool,
     ready: VecDeque<Event>,
     /// The cluster that is watched; none if that is not known yet.
     cluster: Option<MemberId>,
@@ -48,10 +54,20 @@ pub struct Watch {
     ended: Option<WatchError>,
 }
 
+/// Event of a watch, or a notice of its progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WatchUpdate {
+    /// A watched key has changed.
+    Event(Event),
+    /// All events up to this revision were returned. Another watch can continue from it.
+    Progress(Revision),
+}
+
 impl Kv {
     /// Watches the keys with a prefix, after a revision: that of a [`KeyPage`](super::state::KeyPage) or a
-    /// [`KeyValue`](super::command::KeyValue), or of another watch's last event. Without a revision, the watch
-    /// reports all changes that are made after this method has returned.
+    /// [`KeyValue`](super::command::KeyValue), or [that of another watch](Watch::revision). Without a revision, the
+    /// watch reports all changes that are made after this method has returned.
     ///
     /// # Errors
     ///
@@ -64,10 +80,15 @@ impl Kv {
         let prefix = prefix.into();
         validate::prefix(&prefix)?;
         if let Some(after) = after {
-            return Ok(Watch { is_checked: false, ..self.watch_from(prefix, after) });
+            return Ok(self.watch_after(prefix, after));
         }
         let now = self.range(prefix.clone(), None, 0, Consistency::Linearizable).await?.revision;
         Ok(self.watch_from(prefix, now))
+    }
+
+    /// As [`watch`](Self::watch), after a revision that a user has given.
+    pub(crate) fn watch_after(&self, prefix: Bytes, after: Revision) -> Watch {
+        Watch { is_checked: false, ..self.watch_from(prefix, after) }
     }
 
     /// As [`watch`](Self::watch), after a revision that was just read.
@@ -77,6 +98,9 @@ impl Kv {
             prefix,
             requested: read,
             returned: read,
+            noticed: read,
+            is_within_revision: false,
+            wants_progress: false,
             ready: VecDeque::new(),
             cluster: self.used_cluster(),
             is_checked: true,
@@ -101,19 +125,56 @@ impl Watch {
     /// If the future is dropped no event is lost.
     pub async fn next(&mut self) -> Result<Event, WatchError> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
-                let is_last = self.ready.front().is_none_or(|next| next.revision > event.revision);
-                if is_last {
-                    self.returned = event.revision;
-                }
+            if let Some(event) = self.step().await? {
                 return Ok(event);
             }
-            self.returned = self.requested;
+        }
+    }
+
+    /// Waits for the next event, or for a notice of the revision from which another watch can continue.
+    ///
+    /// A notice follows the last event of each revision. While only other keys change, a notice comes each second.
+    /// Store the revision of each notice. The revision of an event does not suffice: more events of that revision may
+    /// follow, and the history may soon end after it.
+    ///
+    /// # Errors
+    ///
+    /// As [`next`](Self::next).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped no event is lost.
+    pub async fn next_update(&mut self) -> Result<WatchUpdate, WatchError> {
+        self.wants_progress = true;
+        loop {
+            if self.returned > self.noticed && !self.is_within_revision {
+                self.noticed = self.returned;
+                return Ok(WatchUpdate::Progress(self.returned));
+            }
+            if let Some(event) = self.step().await? {
+                return Ok(WatchUpdate::Event(event));
+            }
+        }
+    }
+
+    /// Returns the next event that was received, or else requests more.
+    async fn step(&mut self) -> Result<Option<Event>, WatchError> {
+        if let Some(event) = self.ready.pop_front() {
+            let next = self.ready.front().map(|next| next.revision);
+            self.is_within_revision = next == Some(event.revision);
+            self.returned = event.revision.saturating_sub(u64::from(self.is_within_revision));
+            return Ok(Some(event));
+        }
+        if self.returned == self.requested {
             if let Some(error) = &self.ended {
                 return Err(error.clone());
             }
             self.more(self.kv.inner.config.watch_wait_ms).await?;
         }
+        if self.ready.is_empty() {
+            self.returned = self.requested;
+        }
+        Ok(None)
     }
 
     /// Returns all events that were received, or else requests more. `waits` is whether the voter waits for an event
@@ -152,7 +213,8 @@ impl Watch {
     }
 
     /// Returns the reason if the last error means that the access rules do not allow the watch.
-    pub(super) fn denial(&self) -> Option<String> {
+    #[must_use]
+    pub fn denial(&self) -> Option<String> {
         self.denial.clone()
     }
 
@@ -188,6 +250,7 @@ impl Watch {
             after: self.requested,
             max: validate::size(config.watch_events_max),
             wait_ms,
+            wants_progress: self.wants_progress,
             group: None,
         };
         let wait = Duration::from_millis(wait_ms);

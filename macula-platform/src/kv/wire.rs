@@ -52,6 +52,15 @@ pub(super) enum KvRequest {
         after: Revision,
         max: u64,
         wait_ms: u64,
+        /// True if the wait also ends when only other keys have changed. Voters of release 0.1.0 ignore this.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        wants_progress: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        group: Option<MemberId>,
+    },
+    /// Return a page of leases. Voters of release 0.1.0 do not know this request.
+    Leases {
+        query: LeaseQuery,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         group: Option<MemberId>,
     },
@@ -65,6 +74,29 @@ pub(super) enum KvRequest {
     Snapshot,
 }
 
+/// Selection of a page of leases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LeaseQuery {
+    /// Lowest id.
+    pub(super) from: LeaseId,
+    pub(super) max: u64,
+    pub(super) with_keys: bool,
+    pub(super) level: Consistency,
+}
+
+/// Lease on a page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ListedLease {
+    pub(super) id: LeaseId,
+    pub(super) ttl_ms: u64,
+    pub(super) left_ms: u64,
+    pub(super) owner: Option<RawNodeId>,
+    pub(super) is_for_key: bool,
+    pub(super) key_count: u64,
+    /// Empty unless the query asks for keys.
+    pub(super) keys: Vec<Bytes>,
+}
+
 /// A command of a client, as an earlier release reads it too, and the cluster that it is for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Apply {
@@ -73,11 +105,18 @@ pub(super) struct Apply {
     serial: u64,
     done_below: u64,
     command: Command,
+    /// True if the granted lease ends with its last key. Voters of release 0.1.0 ignore this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_for_key: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     group: Option<MemberId>,
 }
 
 impl Apply {
+    pub(super) fn new(once: KvSessionRequest, is_for_key: bool) -> Self {
+        Self { is_for_key, ..once.into() }
+    }
+
     pub(super) const fn command(&self) -> &Command {
         &self.command
     }
@@ -86,13 +125,13 @@ impl Apply {
 impl From<KvSessionRequest> for Apply {
     fn from(once: KvSessionRequest) -> Self {
         let KvSessionRequest { session, opened, serial, done_below, command } = once;
-        Self { session, opened, serial, done_below, command, group: None }
+        Self { session, opened, serial, done_below, command, is_for_key: false, group: None }
     }
 }
 
 impl From<Apply> for KvSessionRequest {
     fn from(apply: Apply) -> Self {
-        let Apply { session, opened, serial, done_below, command, group: _ } = apply;
+        let Apply { session, opened, serial, done_below, command, .. } = apply;
         Self { session, opened, serial, done_below, command }
     }
 }
@@ -105,6 +144,7 @@ impl KvRequest {
             Self::Apply(Apply { group, .. })
             | Self::Get { group, .. }
             | Self::Range { group, .. }
+            | Self::Leases { group, .. }
             | Self::Events { group, .. } => Some(group),
             Self::KeepAlive(_) | Self::Status | Self::Change(_) | Self::Snapshot => None,
         }
@@ -143,6 +183,10 @@ pub(super) enum KvResponse {
     },
     Page(KeyPage),
     Events(Events),
+    Leases {
+        leases: Vec<ListedLease>,
+        has_more: bool,
+    },
     Kept {
         ttl_ms: u64,
         /// The cluster in which it is.

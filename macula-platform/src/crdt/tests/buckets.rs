@@ -2,7 +2,7 @@
 
 use super::super::config::ReplicationConfig;
 use super::super::limits::UpdateRefused;
-use super::super::{ConsistencyLevel, Error, UpdateFailure};
+use super::super::{ConsistencyLevel, Error, KeySubscriptionUpdate, UpdateFailure};
 use crate::consensus::tests::counted::Counted;
 use std::time::Duration;
 
@@ -108,4 +108,17 @@ async fn replicas_report_metrics() {
     is("macula_crdt_keys lobby", 0.0);
     is("macula_crdt_changes_total lobby written", 6.0);
     node.root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_subscriber_is_told_of_gap_when_only_other_keys_follow() {
+    let mut mesh = Mesh::default();
+    let node = mesh.start(1, ReplicationConfig { changes_len_max: 4, ..settings() }).await;
+    let mut changes = node.crdts.subscribe("game", "game/rare").await.unwrap();
+    for key in ["rare", "a", "b", "c", "d", "e"] {
+        node.crdts.counter(&format!("game/{key}")).count(1).await.unwrap();
+    }
+    let update = tokio::time::timeout(SOON, changes.next_update()).await;
+    assert!(matches!(update, Ok(Some(KeySubscriptionUpdate::Gap(1..)))), "{update:?}");
+    end(node).await;
 }

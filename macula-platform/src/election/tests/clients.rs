@@ -2,6 +2,7 @@
 
 use super::world::{NAME, Nodes, TTL, options};
 use crate::election::fence::GuardError;
+use crate::election::observation::LeaderUpdate;
 use crate::election::{Error, Event, Leadership, LossReason, Options};
 use crate::kv::command::{Compare, Txn, TxnCondition, TxnOp};
 use crate::kv::tests::world::soon;
@@ -251,4 +252,25 @@ async fn next_candidate_leads_immediately_after_orderly_stop_of_leader() {
     nodes.nodes.get_mut(&11).unwrap().tasks.spawn(async move { again.look_after(stopping).await });
     drop((second, next));
     assert!(leadership(&mut first).await.is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn observation_continues_after_revision_or_reports_gap() {
+    let mut nodes = Nodes::new(1, None).await;
+    let (elections, kv) = (nodes.boot(11), nodes.world.client());
+    let mut observation = elections.observe(NAME).unwrap();
+    let first = observation.next().await.unwrap().revision;
+    let other = kv.put("other", "1").await.unwrap();
+    assert_eq!(observation.next_update().await, Ok(LeaderUpdate::Progress(other)));
+    kv.compact(other).await.unwrap();
+    let mut candidacy = elections.campaign(NAME, options()).unwrap();
+    let token = leadership(&mut candidacy).await.token();
+    candidacy.resign().await;
+
+    let mut resumed = elections.observe(NAME).unwrap().after(other);
+    let seen = resumed.next().await.unwrap();
+    assert_eq!((seen.leader.map(|leader| leader.token), seen.has_gap), (Some(token), false));
+    assert_eq!(resumed.next().await.unwrap().leader, None);
+    let late = elections.observe(NAME).unwrap().after(first).next().await.unwrap();
+    assert_eq!((late.leader, late.has_gap), (None, true));
 }

@@ -168,6 +168,7 @@ impl State {
     fn hang(&mut self, lease: Option<LeaseId>, change: impl FnOnce(&mut OrdSet<Bytes>)) {
         if let Some(lease) = lease.and_then(|lease| self.leases.get_mut(&lease)) {
             change(&mut lease.keys);
+            lease.is_unused = lease.is_for_key && lease.keys.is_empty();
         }
     }
 

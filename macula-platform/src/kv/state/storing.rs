@@ -61,8 +61,14 @@ impl ReplicatedState for State {
         self.index = index;
         match decode::<LoggedCommand>(command) {
             Ok(logged) => {
+                let is_for_key = logged.is_for_key;
                 let (once, node) = logged.into();
-                self.command(index, &once, node)
+                let result = self.command(index, &once, node);
+                // The id of a lease is the index of its grant.
+                if is_for_key && let Some(lease) = self.leases.get_mut(&index) {
+                    lease.is_for_key = true;
+                }
+                result
             }
             Err(error) => {
                 encode(&KvCommandResult::Refused(KvRejection::Unreadable(error.to_string())))

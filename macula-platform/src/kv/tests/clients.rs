@@ -294,7 +294,11 @@ async fn overload_is_rejected_with_specific_errors_and_clients_recover() {
     assert!(matches!(second, KvResponse::Declined(KvErrorResponse::Busy(_))), "{second:?}");
     let wait = || {
         let (prefix, after, max, wait_ms) = ("a".into(), 0, 1, 1_000);
-        answered(&service, 1, KvRequest::Events { prefix, after, max, wait_ms, group: None })
+        answered(
+            &service,
+            1,
+            KvRequest::Events { prefix, after, max, wait_ms, wants_progress: false, group: None },
+        )
     };
     let (first, second, third) = tokio::join!(wait(), wait(), wait());
     assert!(matches!((first, second), (KvResponse::Events(_), KvResponse::Events(_))));

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::world::World;
-use crate::kv::WatchError;
+use crate::kv::command::{Txn, TxnOp};
+use crate::kv::{WatchError, WatchUpdate};
 use crate::raft;
 use crate::raft::tests::harness::{Lane, node};
 
@@ -148,4 +149,29 @@ async fn idle_watch_requests_no_events() {
     let more = world.group.wires.asked(node(1), Lane::Kv) - asked;
     assert_eq!(more, 1);
     assert_eq!(numbers(&mut watch, 495).await, (5..500).collect::<Vec<_>>());
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_resumes_from_progress_without_gap_after_compaction() {
+    let mut world = World::of(3, raft::Config::default()).await;
+    let kv = world.client();
+    let mut watch = kv.watch("rare/", None).await.unwrap();
+    let other = kv.put("other", "1").await.unwrap();
+    let update = tokio::time::timeout(Duration::from_secs(2), watch.next_update()).await;
+    assert_eq!(update, Ok(Ok(WatchUpdate::Progress(other))));
+    let idle = tokio::time::timeout(Duration::from_secs(30), watch.next_update()).await;
+    assert!(idle.is_err(), "a notice without progress: {idle:?}");
+
+    // The history begins with a revision of two events. No notice comes between them.
+    let before = kv.put("other", "2").await.unwrap();
+    let put = |key: &'static str| TxnOp::Put { key: key.into(), value: "1".into(), lease: None };
+    let then = vec![put("rare/1"), put("rare/2")];
+    let both = kv.txn(Txn { then, ..Txn::default() }).await.unwrap().revision;
+    let mut watch = kv.watch("rare/", Some(other)).await.unwrap();
+    assert!(matches!(watch.next_update().await, Ok(WatchUpdate::Event(_))));
+    kv.compact(before).await.unwrap();
+    let mut resumed = kv.watch("rare/", Some(watch.revision())).await.unwrap();
+    assert_eq!(resumed.next().await.unwrap().key, "rare/1");
+    assert!(matches!(watch.next_update().await, Ok(WatchUpdate::Event(_))));
+    assert_eq!(watch.next_update().await, Ok(WatchUpdate::Progress(both)));
 }

@@ -87,6 +87,9 @@ pub enum Error {
     /// A watch of the key-value store ended.
     #[error(transparent)]
     Watch(#[from] WatchError),
+    /// A file is not a valid backup of the key-value store.
+    #[error(transparent)]
+    Backup(#[from] kv::InvalidBackup),
     /// A request to an election failed.
     #[error(transparent)]
     Election(#[from] election::Error),

@@ -4,6 +4,7 @@
 //! success, 1 for a failure while running, and 2 for wrong usage or configuration.
 
 mod ask;
+mod backup;
 mod bundle;
 mod call;
 mod configuration;
@@ -181,6 +182,9 @@ enum Command {
     /// Read, write and watch the replicated key-value store.
     #[command(subcommand)]
     Kv(kv::KvCommand),
+    /// Save the key-value store to a file, verify the file, and restore it.
+    #[command(subcommand, alias = "snapshot")]
+    Backup(backup::BackupCommand),
     /// Read, write and watch replicated data types (CRDTs), which every node can change at any time.
     #[command(subcommand)]
     Crdt(crdt::CrdtCommand),
@@ -326,6 +330,7 @@ fn run_command(command: Command) -> ExitCode {
         Command::Rpc(command) => rpc::run(&command),
         Command::Dht(command) => ask::dht(&command),
         Command::Kv(command) => kv::run(&command),
+        Command::Backup(command) => backup::run(&command),
         Command::Crdt(command) => crdt::run(&command),
         Command::Election(command) => election::run(&command),
         Command::Raft(command) => raft::run(&command),

@@ -5,9 +5,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::Serialize;
 use serde_json::Value;
 
-use super::request::{Request, Response};
+use super::request::{ExtendedRequest, Request, Response};
 use super::short::Short;
 
 /// Maximum length of a response, in bytes: all that a transaction found, in hexadecimal.
@@ -18,6 +19,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// The same for the status of a node, which responds at once unless its process hangs.
 const STATUS_WITHIN: Duration = Duration::from_secs(5);
+
+/// The same for requests whose time grows with the number of keys.
+const LONG_WITHIN: Duration = Duration::from_secs(3_600);
 
 /// Error of a request to a running node.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +47,15 @@ pub enum Error {
         humantime::format_duration(ANSWER_WITHIN)
     )]
     TimedOut {
+        /// The socket.
+        path: PathBuf,
+    },
+    /// No response in time to a request for many keys. The node may carry out the request all the same.
+    #[error(
+        "{}: no response from the node within {}; the request may still take effect", path.display(),
+        humantime::format_duration(LONG_WITHIN)
+    )]
+    Unfinished {
         /// The socket.
         path: PathBuf,
     },
@@ -92,7 +105,8 @@ pub enum Error {
 ///
 /// [`Error`].
 pub fn ask(path: &Path, request: &Request) -> Result<Value, Error> {
-    SocketClient::begin(path, request).map(|(answer, _asking)| answer)
+    let within = if matches!(request, Request::Status {}) { STATUS_WITHIN } else { ANSWER_WITHIN };
+    SocketClient::begin(path, request, &[], within).map(|(answer, _asking)| answer)
 }
 
 /// Sends a request, and reads the response and the events that follow it. `each` gets the response
@@ -104,9 +118,48 @@ pub fn ask(path: &Path, request: &Request) -> Result<Value, Error> {
 pub fn follow(
     path: &Path,
     request: &Request,
+    each: impl FnMut(Value) -> bool,
+) -> Result<(), Error> {
+    follow_any(path, request, each)
+}
+
+impl ExtendedRequest {
+    /// As [`ask`]. `upload` has the bytes that follow the request, if any. Returns the response, and the bytes that
+    /// follow it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub fn exchange(&self, path: &Path, upload: &[u8]) -> Result<(Value, Vec<u8>), Error> {
+        let (answer, mut asking) = SocketClient::begin(path, self, upload, LONG_WITHIN)?;
+        let mut download = Vec::new();
+        if let Self::KvBackup {} = self {
+            let len = answer.get("len").and_then(Value::as_u64).unwrap_or_default();
+            asking.read.get_mut().set_limit(len);
+            asking.read.read_to_end(&mut download).map_err(|source| asking.cut_off(source))?;
+            if u64::try_from(download.len()) != Ok(len) {
+                return Err(Error::Ended { path: path.to_owned() });
+            }
+        }
+        Ok((answer, download))
+    }
+
+    /// As [`follow`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error`], also when the node ends.
+    pub fn follow(&self, path: &Path, each: impl FnMut(Value) -> bool) -> Result<(), Error> {
+        follow_any(path, self, each)
+    }
+}
+
+fn follow_any(
+    path: &Path,
+    request: &impl Serialize,
     mut each: impl FnMut(Value) -> bool,
 ) -> Result<(), Error> {
-    let (mut told, mut asking) = SocketClient::begin(path, request)?;
+    let (mut told, mut asking) = SocketClient::begin(path, request, &[], ANSWER_WITHIN)?;
     asking
         .read
         .get_ref()
@@ -123,29 +176,36 @@ pub fn follow(
 struct SocketClient<'a> {
     path: &'a Path,
     read: BufReader<Take<UnixStream>>,
-    is_status: bool,
+    /// Time limit for the response.
+    within: Duration,
 }
 
 impl<'a> SocketClient<'a> {
-    /// Sends the request, and waits for the response.
-    fn begin(path: &'a Path, request: &Request) -> Result<(Value, Self), Error> {
+    /// Sends the request and the bytes that follow it, and waits for the response.
+    fn begin(
+        path: &'a Path,
+        request: &impl Serialize,
+        upload: &[u8],
+        within: Duration,
+    ) -> Result<(Value, Self), Error> {
         let not_there = |source| Error::NotThere { path: path.to_owned(), source };
         let stream = Short::of(path).and_then(|short| UnixStream::connect(short.path()));
         let stream = stream.map_err(|source| match source.kind() {
             ErrorKind::PermissionDenied => Error::NotYours { path: path.to_owned() },
             _ => not_there(source),
         })?;
-        let is_status = matches!(request, Request::Status {});
-        let within = if is_status { STATUS_WITHIN } else { ANSWER_WITHIN };
         let read = BufReader::new(stream.take(ANSWER_LEN_MAX));
-        let mut asking = Self { path, read, is_status };
+        let mut asking = Self { path, read, within };
         let line = serde_json::to_string(request);
         let line = line.map_err(|error| asking.no_answer(error.to_string()))?;
         let stream = asking.read.get_mut().get_mut();
         let said = stream
             .set_read_timeout(Some(within))
+            .and_then(|()| stream.set_write_timeout(Some(within)))
             .and_then(|()| stream.write_all(format!("{line}\n").as_bytes()));
         said.map_err(|source| asking.cut_off(source))?;
+        // A node that refuses the request does not read these bytes. Its response has the reason.
+        drop(asking.read.get_mut().get_mut().write_all(upload));
         Ok((asking.next()?, asking))
     }
 
@@ -168,8 +228,11 @@ impl<'a> SocketClient<'a> {
     fn cut_off(&self, source: std::io::Error) -> Error {
         let path = self.path.to_owned();
         match source.kind() {
-            ErrorKind::WouldBlock | ErrorKind::TimedOut if self.is_status => Error::Hangs { path },
-            ErrorKind::WouldBlock | ErrorKind::TimedOut => Error::TimedOut { path },
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => match self.within {
+                STATUS_WITHIN => Error::Hangs { path },
+                LONG_WITHIN => Error::Unfinished { path },
+                _ => Error::TimedOut { path },
+            },
             _ => Error::CutOff { path, source },
         }
     }

@@ -19,10 +19,15 @@ use macula_infra::mesh::Mesh;
 use macula_infra::pubsub::{PublishOptions, Qos};
 use macula_infra::transport::Side;
 use macula_platform::consensus::Consensus;
+use macula_platform::kv::Backup;
 use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::context::NodeContext;
-use super::request::{Request, RequestFailure, WITHIN_MAX, no_answer, waited, with};
+use super::request::{
+    AdminRequest, ExtendedRequest, Request, RequestFailure, Response, WITHIN_MAX, no_answer,
+    waited, with,
+};
 use super::topics;
 use crate::telemetry;
 use crdt::ReplicationLevel;
@@ -32,15 +37,60 @@ use raft::ClusterOperation;
 pub(super) async fn answer(
     about: &NodeContext,
     by: &str,
-    request: Request,
+    request: AdminRequest,
 ) -> Result<Value, RequestFailure> {
-    let request = Box::pin(naming::resolved(about, request)).await?;
-    let Some(action) = request.action() else { return respond(about, request).await };
-    let fields = serde_json::to_value(&request).unwrap_or_default();
+    let request = match request {
+        AdminRequest::Basic(request) => {
+            AdminRequest::Basic(Box::pin(naming::resolved(about, request)).await?)
+        }
+        extended @ AdminRequest::Extended(_) => extended,
+    };
+    audited(about, by, action_of(&request), respond(about, request)).await
+}
+
+/// Handles a request for a backup or its restore, whose bytes follow the response or the request.
+pub(super) async fn transfer_backup(
+    about: &NodeContext,
+    by: &str,
+    request: AdminRequest,
+    read: impl AsyncRead + Unpin,
+    mut write: impl AsyncWrite + Unpin,
+) -> std::io::Result<()> {
+    let (kv, mut turn, mut saved) = (about.agreement.kv.for_new_user(), None, None);
+    let handling = async {
+        turn = Some(kv::backup::turn().await?);
+        if let AdminRequest::Extended(ExtendedRequest::KvRestore { len, force }) = request {
+            return kv::backup::restore(&kv, read, len, force).await;
+        }
+        Ok(json!({ "len": saved.insert(kv.backup().await?).as_bytes().len() }))
+    };
+    let answer = audited(about, by, action_of(&request), handling).await;
+    let mut line = serde_json::to_vec(&answer.map_or_else(Response::from, Response::Ok))?;
+    line.push(b'\n');
+    let sending = async {
+        write.write_all(&line).await?;
+        write.write_all(saved.as_ref().map(Backup::as_bytes).unwrap_or_default()).await
+    };
+    tokio::time::timeout(kv::backup::TRANSFER_WITHIN, sending).await?
+}
+
+/// Returns the name and the fields of an action of operators. `None` for all other requests.
+fn action_of(request: &AdminRequest) -> Option<(&'static str, Value)> {
+    Some((request.action()?, serde_json::to_value(request).unwrap_or_default()))
+}
+
+/// Handles a request. An action is recorded in the log, the events and the audit.
+async fn audited(
+    about: &NodeContext,
+    by: &str,
+    action: Option<(&'static str, Value)>,
+    handling: impl Future<Output = Result<Value, RequestFailure>>,
+) -> Result<Value, RequestFailure> {
+    let Some((action, fields)) = action else { return handling.await };
     tracing::info!(action = %fields, "operator requested an action");
     let name = parameters(&fields);
     about.events.push("action", fields.clone());
-    let answer = respond(about, request).await;
+    let answer = handling.await;
     let refusal = answer
         .as_ref()
         .err()
@@ -67,7 +117,14 @@ fn parameters(fields: &Value) -> String {
     fields.map(|(name, value)| format!("{name}={}", text(value))).collect::<Vec<_>>().join(" ")
 }
 
-async fn respond(about: &NodeContext, request: Request) -> Result<Value, RequestFailure> {
+async fn respond(about: &NodeContext, request: AdminRequest) -> Result<Value, RequestFailure> {
+    let request = match request {
+        AdminRequest::Basic(request) => request,
+        AdminRequest::Extended(request) => {
+            let kv = about.agreement.kv.for_new_user();
+            return Ok(naming::named(about, Box::pin(kv::answer_extended(&kv, request)).await?));
+        }
+    };
     // Responses of procedures and CRDT values are user data, to which no node names are added.
     let is_own = matches!(request, Request::RpcCall { .. } | Request::CrdtGet { .. });
     let answer = Box::pin(answered(about, request)).await?;

@@ -1,5 +1,8 @@
 //! Requests to a running node, and responses to them.
 
+mod extended;
+mod stream_item;
+
 use std::time::Duration;
 
 use macula_core::identity::NodeId;
@@ -7,6 +10,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::txn::KvTxnRequest;
+
+pub(super) use extended::AdminRequest;
+pub use extended::ExtendedRequest;
+pub(super) use stream_item::{StreamItem, invalid_event_id};
 
 /// Maximum length of a request, in bytes: a line with the longest message, of which JSON may make more.
 pub(super) const LINE_LEN_MAX: u64 = 8 << 20;
@@ -211,7 +218,7 @@ pub enum Request {
         /// The lease.
         lease: u64,
     },
-    /// The leases on which keys hang.
+    /// Lists all leases, with their keys.
     KvLeases {},
     /// Watches the keys with a prefix. After the response the node sends one event a line until the
     /// client disconnects.

@@ -23,6 +23,8 @@
 #[doc(inline)]
 pub use macula_platform::election::fence;
 #[doc(inline)]
+pub use macula_platform::election::observation::LeaderUpdate;
+#[doc(inline)]
 pub use macula_platform::election::{
     ActorCampaign, Candidacy, Elections, Error, Event, FencingToken, LeaderDeposed, Leadership,
     LossReason, Options, Replaced,

@@ -25,15 +25,17 @@
 //! | [`Presence`] | nodes that are there now |
 //! | [`Kv`] | keys and values as bytes, transactions and leases |
 //! | [`Watch`] | all changes since a revision |
+//! | [`Backup`] | all keys of one revision, for a restore |
 //! | [`ClusterAdmin`] | voters and leader |
 
 #[doc(inline)]
 pub use macula_platform::kv::limits;
 #[doc(inline)]
 pub use macula_platform::kv::{
-    ClusterAdmin, ClusterMemberStatus, Config, Consistency, Entries, Entry, Error, ForeignVoter,
-    InvalidStoreConfig, Kv, LeaseGrant, LiveMap, LostVoter, Map, Pages, Presence, TxnResponse,
-    TypedStore, VoterHealth, Watch, WatchError,
+    Backup, ClusterAdmin, ClusterMemberStatus, Config, Consistency, Entries, Entry, Error,
+    ForeignVoter, InvalidBackup, InvalidStoreConfig, Kv, LeaseGrant, LeasePage, LeaseStatus,
+    LiveMap, LostVoter, Map, Pages, Presence, Restore, RestoreReport, TxnResponse, TypedStore,
+    VoterHealth, Watch, WatchError, WatchUpdate,
 };
 
 // Internals, which programs could reach in release 546fc10.

@@ -1,4 +1,7 @@
 //! The latest events of a node, numbered, for clients that follow them.
+//!
+//! The numbers begin at the start time of the node, in microseconds since the Unix epoch. So a number of an earlier
+//! process is not taken for one of this process.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,6 +33,8 @@ pub(crate) struct EventLog(Arc<Shared>);
 struct Shared {
     /// The events, the oldest first.
     events: Mutex<VecDeque<Arc<Numbered>>>,
+    /// The number before the first event.
+    origin: u64,
     /// The number of the last event.
     last: watch::Sender<u64>,
 }
@@ -44,12 +49,17 @@ pub(crate) struct Numbered {
 
 impl Default for EventLog {
     fn default() -> Self {
-        Self(Arc::new(Shared { events: Mutex::default(), last: watch::Sender::new(0) }))
+        let origin = u64::try_from(TokioClock.since_epoch().as_micros()).unwrap_or_default();
+        Self(Arc::new(Shared {
+            events: Mutex::default(),
+            origin,
+            last: watch::Sender::new(origin),
+        }))
     }
 }
 
 impl EventLog {
-    /// The number of the last event; 0 if there was none.
+    /// The number of the last event, or the one before the first.
     pub(crate) fn last(&self) -> u64 {
         *self.0.last.borrow()
     }
@@ -58,8 +68,7 @@ impl EventLog {
     pub(crate) fn push(&self, kind: &str, mut event: Value) {
         if let Some(fields) = event.as_object_mut() {
             fields.insert("kind".to_owned(), kind.into());
-            let now_ms = u64::try_from(TokioClock.since_epoch().as_millis()).unwrap_or(u64::MAX);
-            fields.entry("at_ms").or_insert_with(|| now_ms.into());
+            fields.entry("at_ms").or_insert_with(|| now_ms().into());
         }
         let mut events = self.0.events.lock();
         let sequence = self.last() + 1;
@@ -70,17 +79,22 @@ impl EventLog {
         self.0.last.send_replace(sequence);
     }
 
-    /// Returns the number after which a reader goes on that has seen `after`. A number that this log has not reached
-    /// is one of an earlier process: all stored events follow it.
-    pub(crate) fn resume(&self, after: u64) -> u64 {
-        if after > self.last() { 0 } else { after }
-    }
-
-    /// Returns the stored events after a number, the oldest first.
+    /// Returns the stored events after a number, the oldest first, or all of them for 0. If the events after the number
+    /// are no longer stored, an event of the kind `missed` comes first.
     pub(crate) fn after(&self, sequence: u64) -> Vec<Arc<Numbered>> {
-        let sequence = self.resume(sequence);
         let events = self.0.events.lock();
-        events.iter().filter(|event| event.sequence > sequence).cloned().collect()
+        let last = self.last();
+        let dropped = events.front().map_or(last, |oldest| oldest.sequence - 1);
+        if sequence == 0 || (dropped..=last).contains(&sequence) {
+            return events.iter().filter(|event| event.sequence > sequence).cloned().collect();
+        }
+        let has_restarted = !(self.0.origin..=last).contains(&sequence);
+        let missed = dropped - if has_restarted { self.0.origin } else { sequence };
+        let event = json!({
+            "kind": "missed", "at_ms": now_ms(), "events": missed, "restarted": has_restarted,
+        });
+        let gap = Arc::new(Numbered { sequence: dropped, event });
+        std::iter::once(gap).chain(events.iter().cloned()).collect()
     }
 
     /// Waits until there are events after a number, and returns them.
@@ -90,9 +104,15 @@ impl EventLog {
     /// Nothing is lost if the future is dropped.
     pub(crate) async fn next_after(&self, sequence: u64) -> Vec<Arc<Numbered>> {
         let mut last = self.0.last.subscribe();
-        // The log owns the sender, so this wait never fails.
-        drop(last.wait_for(|last| *last > sequence).await);
-        self.after(sequence)
+        loop {
+            last.borrow_and_update();
+            let events = self.after(sequence);
+            if !events.is_empty() {
+                return events;
+            }
+            // The log owns the sender, so this wait never fails.
+            drop(last.changed().await);
+        }
     }
 
     /// Stores what happens in a node's tree and mesh, and counts it, until the tree has ended.
@@ -123,6 +143,10 @@ impl EventLog {
             }
         }
     }
+}
+
+fn now_ms() -> u64 {
+    u64::try_from(TokioClock.since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns true for the start and the normal end of a task that handles a call. Under load they would displace all
@@ -168,13 +192,33 @@ mod tests {
             log.push("test", json!({ "number": number }));
         }
         let all = log.after(0);
-        assert_eq!((all.len(), all[0].sequence), (EVENTS_MAX, 3));
+        assert_eq!((all.len(), &all[0].event["number"]), (EVENTS_MAX, &json!(2)));
+        assert_eq!(log.after(all[0].sequence - 1).len(), EVENTS_MAX, "no event was missed");
+        let late = log.after(all[0].sequence - 3);
+        assert_eq!(
+            (&late[0].event["kind"], &late[0].event["events"]),
+            (&json!("missed"), &json!(2))
+        );
+        assert_eq!(late[0].sequence + 1, late[1].sequence);
         let last = log.last();
         assert!(log.after(last).is_empty());
         log.push("test", json!({ "number": "next" }));
         let next = log.next_after(last).await;
         assert_eq!((next.len(), &next[0].event["number"]), (1, &json!("next")));
-        assert_eq!(log.after(last + 100).len(), EVENTS_MAX, "a number of an earlier process");
+    }
+
+    #[tokio::test]
+    async fn event_log_reports_gap_after_number_of_another_process() {
+        let log = EventLog::default();
+        for _ in 0..5 {
+            log.push("test", json!({}));
+        }
+        // The clock of the earlier process may have been ahead.
+        for earlier in [3, log.last() + 100] {
+            let events = log.next_after(earlier).await;
+            assert_eq!((events.len(), &events[0].event["restarted"]), (6, &json!(true)));
+            assert_eq!(log.after(events[0].sequence).len(), 5, "the gap was reported twice");
+        }
     }
 
     #[tokio::test]

@@ -7,7 +7,7 @@ use macula_workload::admin::Request;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, len, list, millis, tell, within};
-use super::follow::{EventDisposition, follow};
+use super::follow::{EventDisposition, Resume, follow, follow_from};
 use super::report::{count, field, number, report, table};
 use super::{CommandFailure, say};
 
@@ -32,6 +32,12 @@ pub(super) enum ElectionCommand {
         /// Name of the election.
         #[arg(value_name = "NAME")]
         name: String,
+        /// Begin with the changes after this revision, the first word of a line [default: with the current leader].
+        #[arg(long, value_name = "REVISION")]
+        after: Option<u64>,
+        /// Also print each revision from which --after continues without a gap, even while the leader stays.
+        #[arg(long)]
+        progress: bool,
         /// Number of lines after which the command exits.
         #[arg(long, value_name = "LINES", value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
@@ -57,7 +63,8 @@ pub(super) enum ElectionCommand {
     /// Campaign in an election while this command runs, and print each election and loss.
     ///
     /// A line may be read after the leadership has ended. Pass the printed token to every resource
-    /// that the leader changes, so that the resource can refuse older tokens.
+    /// that the leader changes, so that the resource can refuse older tokens. If the candidate gets no lease, the command
+    /// prints the reason on standard error, and tries again.
     #[command(after_help = "Example:\n  macula election campaign scheduler --ttl 10s")]
     Campaign {
         /// Name of the election.
@@ -96,9 +103,10 @@ pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
             }
             Ok(())
         }
-        ElectionCommand::Observe { name, count, whom } => {
+        ElectionCommand::Observe { name, after, progress, count, whom } => {
             let asked = Request::ElectionObserve { name: name.clone() };
-            follow(whom, &asked, *count, |told| match replaced(told) {
+            let resume = Resume::new(asked).after(*after).showing_progress(*progress);
+            follow_from(whom, resume, *count, |told| match replaced(told) {
                 Some(replaced) => EventDisposition::Aside(format!(
                     "{replaced}: other leaders may have been missed"
                 )),

@@ -86,6 +86,9 @@ pub(super) fn line(event: &Value) -> Option<String> {
     let at = humantime::format_rfc3339_millis(at);
     let what = match text(event, "kind") {
         "membership" => format!("{} {}", name(event), text(event, "change")),
+        "missed" if event.get("restarted") == Some(&Value::Bool(true)) => {
+            "the node has restarted, and events may have been missed".to_owned()
+        }
         "missed" => format!("{} events were missed", number(event, "events")),
         "action" => action(event),
         _ => of_actor(event)?,

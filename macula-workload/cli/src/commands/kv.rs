@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use macula_core::escape;
-use macula_workload::admin::Request;
+use macula_workload::admin::{ExtendedRequest, Request};
 use macula_workload::kv::limits::VALUE_LEN_MAX;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, len, list, millis, tell, text, within};
-use super::follow::{EventDisposition, follow};
+use super::ask::{TargetArgs, ask, len, list, millis, socket, tell, text, unanswered, within};
+use super::follow::{EventDisposition, Resume, follow_from, is_unknown_request};
 use super::report::{count, field, number, report, table};
 use super::typed::{self, add_json};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, say};
@@ -82,16 +82,16 @@ pub(super) enum KvCommand {
         /// Lease of the key: the key is deleted when the lease ends.
         #[arg(long, value_name = "LEASE", conflicts_with = "ttl")]
         lease: Option<u64>,
-        /// Time after which the key is deleted.
+        /// Time after which the key is deleted, unless it is put again.
         #[arg(long, value_name = "DURATION", value_parser = lease::ttl)]
         ttl: Option<Duration>,
         #[command(flatten)]
         asked: TimedTargetArgs,
     },
-    /// Delete a key. Fails if the key does not exist.
+    /// Delete a key, or all keys with a prefix. Fails if a single key does not exist.
     #[command(
         visible_aliases = ["rm", "del"],
-        after_help = "Example:\n  macula kv delete config/limit"
+        after_help = "Examples:\n  macula kv delete config/limit\n  macula kv delete --prefix job/"
     )]
     Delete {
         /// Key to delete.
@@ -100,6 +100,12 @@ pub(super) enum KvCommand {
         /// Delete the key only if its last change was at this revision.
         #[arg(long, value_name = "REVISION")]
         expected: Option<u64>,
+        /// Delete all keys that begin with KEY, apart from those of elections. Many keys are deleted in several steps.
+        #[arg(long, alias = "recurse", conflicts_with = "expected")]
+        prefix: bool,
+        /// Allow the empty prefix, which all keys have.
+        #[arg(long, requires = "prefix")]
+        force: bool,
         #[command(flatten)]
         asked: TimedTargetArgs,
     },
@@ -163,6 +169,9 @@ pub(super) enum KvCommand {
         /// Number of events after which the command exits.
         #[arg(long, value_name = "EVENTS", value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
+        /// Also print each revision from which --after continues without a gap, even while only other keys change.
+        #[arg(long, alias = "progress-notify")]
+        progress: bool,
         #[command(flatten)]
         whom: TargetArgs,
     },
@@ -201,7 +210,10 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             let put = Request::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
             change(whom, ("put", name), expected, &put)
         }
-        KvCommand::Delete { key, expected, asked: TimedTargetArgs { within, whom } } => {
+        KvCommand::Delete { key, prefix: true, force, asked, .. } => {
+            delete_prefix(key, *force, asked)
+        }
+        KvCommand::Delete { key, expected, asked: TimedTargetArgs { within, whom }, .. } => {
             let (expected, within_ms) = (*expected, within.map(millis));
             let delete = Request::KvDelete { key: key.clone(), expected, within_ms };
             change(whom, ("deleted", key), expected, &delete)
@@ -220,11 +232,39 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
         }
         KvCommand::Txn { asked } => txn::run(asked),
         KvCommand::Lease(command) => lease::run(command),
-        KvCommand::Watch { prefix, after, count, whom } => {
+        KvCommand::Watch { prefix, after, count, progress, whom } => {
             let asked = Request::KvWatch { prefix: prefix.clone(), after: *after };
-            follow(whom, &asked, *count, |event| EventDisposition::Counts(line(event)))
+            let resume = Resume::new(asked).showing_progress(*progress);
+            follow_from(whom, resume, *count, |event| EventDisposition::Counts(line(event)))
         }
     }
+}
+
+/// Sends an extended request and the bytes that follow it. Returns the response and the bytes that follow that.
+pub(super) fn exchange(
+    whom: &TargetArgs,
+    request: &ExtendedRequest,
+    upload: &[u8],
+) -> Result<(Value, Vec<u8>), CommandFailure> {
+    request.exchange(&socket(whom)?, upload).map_err(|error| match is_unknown_request(&error) {
+        true => CommandFailure::Ran(anyhow!(
+            "the node runs an earlier release, which does not know this command: upgrade the node, or ask another one"
+        )),
+        false => unanswered(error),
+    })
+}
+
+fn delete_prefix(
+    prefix: &str,
+    force: bool,
+    TimedTargetArgs { within, whom }: &TimedTargetArgs,
+) -> Result<(), CommandFailure> {
+    let within_ms = within.map(millis);
+    let request = ExtendedRequest::KvDeletePrefix { prefix: prefix.to_owned(), force, within_ms };
+    tell(whom, &exchange(whom, &request, &[])?.0, |done| {
+        let keys = count(number(done, "deleted"), "key", "keys");
+        format!("deleted {keys} with the prefix {prefix:?}")
+    })
 }
 
 /// Form in which a value is printed.
@@ -286,6 +326,7 @@ fn piped(key: &str) -> Result<Vec<u8>, CommandFailure> {
 
 /// Encodes a JSON text as programs store their values.
 fn encoded(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
+    typed::check_integers(json)?;
     typed::encode(json).map_err(|error| {
         let why = "the value is not JSON, which --typed needs (a text has quotes: '\"north\"')";
         CommandFailure::Usage(anyhow!("{why}: {error}"))

@@ -30,12 +30,37 @@ pub(super) fn encode(json: &[u8]) -> anyhow::Result<Vec<u8>> {
 
 /// Parses an argument that is JSON.
 pub(super) fn argument(text: &str) -> Result<Value, CommandFailure> {
+    check_integers(text.as_bytes())?;
     serde_json::from_str(text).map_err(|error| {
         let is_word = text.starts_with(char::is_alphabetic);
         let hint =
             if is_word { format!("\nA text needs quotes: '\"{text}\"'") } else { String::new() };
         CommandFailure::Usage(anyhow!("{text} is not valid JSON: {error}{hint}"))
     })
+}
+
+/// Refuses JSON with an integer of more than 64 bits, which the parser would round to a float.
+pub(super) fn check_integers(json: &[u8]) -> Result<(), CommandFailure> {
+    let (mut is_in_text, mut is_escaped) = (false, false);
+    let is_separator = |byte: &u8| {
+        let is_quote = *byte == b'"' && !is_escaped;
+        is_escaped = is_in_text && *byte == b'\\' && !is_escaped;
+        is_in_text ^= is_quote;
+        is_in_text || !(byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
+    };
+    let is_large = |word: &&str| {
+        let digits = word.strip_prefix('-').unwrap_or(word);
+        let is_integer = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        is_integer && word.parse::<u64>().is_err() && word.parse::<i64>().is_err()
+    };
+    let mut words = json.split(is_separator).filter_map(|word| std::str::from_utf8(word).ok());
+    let Some(large) = words.find(is_large) else { return Ok(()) };
+    let bits = large.parse::<u128>().or_else(|_signed| large.parse().map(i128::cast_unsigned));
+    let exact = bits.map(|bits| format!(r#"{{"$bytes": "{bits:032x}"}} for 128 bits, or "#));
+    Err(CommandFailure::Usage(anyhow!(
+        "the integer {large} does not fit into 64 bits: write {}{large}.0 for a float",
+        exact.unwrap_or_default()
+    )))
 }
 
 /// Adds the JSON of all typed values to a response.
@@ -64,7 +89,7 @@ mod tests {
     use serde::Serialize;
     use serde_json::json;
 
-    use super::{CommandFailure, add_json, argument, decode, encode};
+    use super::{CommandFailure, add_json, argument, check_integers, decode, encode};
 
     #[derive(Serialize)]
     enum State {
@@ -91,6 +116,25 @@ mod tests {
             _ => panic!("{text} was accepted"),
         };
         assert!(hint("dark") && !hint("{"));
+    }
+
+    #[test]
+    fn integer_above_64_bits_is_refused_with_its_exact_form() {
+        let Err(CommandFailure::Usage(error)) = argument(r#"{"a\\": [18446744073709551616]}"#)
+        else {
+            panic!("the integer was rounded");
+        };
+        let exact = r#"{"$bytes": "00000000000000010000000000000000"}"#;
+        assert!(error.to_string().contains(exact), "{error}");
+        assert_eq!(encode(exact.as_bytes()).unwrap(), stored(&(1_u128 << 64)));
+        assert!(check_integers(b"-9223372036854775809").is_err());
+        for fits in [
+            "[18446744073709551615, -9223372036854775808]",
+            "[18446744073709551616.0, 0.18446744073709551616, 18446744073709551616e-3]",
+            r#""a \" 18446744073709551616""#,
+        ] {
+            assert!(check_integers(fits.as_bytes()).is_ok(), "{fits}");
+        }
     }
 
     #[test]

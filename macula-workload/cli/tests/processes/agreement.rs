@@ -3,6 +3,9 @@
 //! `MACULA_POWER_ROUNDS=50 cargo test -p macula-workload --test processes agreement` kills all
 //! voters that many times.
 
+#[path = "agreement/backup.rs"]
+mod backup;
+
 use std::collections::BTreeMap;
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,12 +1,16 @@
 //! Expectations of users of similar systems, tested with the command and nodes in processes of
 //! their own.
 
+#[path = "command/streams.rs"]
+mod streams;
+
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Output, Stdio};
 
 use serde_json::{Value, json};
 
 use super::agreement::{run, until_done, until_failed};
+use super::endpoint::Endpoint;
 use super::{Folders, Running, macula, text, told};
 
 /// Runs a command with something on its standard input.
@@ -201,5 +205,38 @@ fn watch_and_sub_continue_after_restart_of_node() {
     assert!(sub.wait().unwrap().success());
     watch.kill().unwrap();
     watch.wait().unwrap();
+    node.stop();
+}
+
+#[test]
+fn kv_commands_refresh_ttl_list_all_leases_and_delete_by_prefix() {
+    let folders = Folders::new("kv-prefix");
+    let a = folders.init("a", None);
+    let node = Running::start(&folders, "a", a);
+    let json = |words: &[&str]| -> Value {
+        serde_json::from_str(&until_done(&folders, "a", &[words, &["--json"]].concat())).unwrap()
+    };
+    let unused = json(&["kv", "lease", "grant", "1h"])["lease"].clone();
+    let leases = [(); 3].map(|()| json(&["kv", "put", "s/1", "x", "--ttl", "1h"])["lease"].clone());
+    assert!(leases.iter().all(|lease| *lease == leases[0]), "{leases:?}");
+    let listed = json(&["kv", "lease", "list"])["leases"].clone();
+    assert_eq!((&listed[0]["lease"], &listed[0]["keys"]), (&unused, &json!([])), "{listed}");
+    assert_eq!((&listed[1]["keys"], &listed[2]), (&json!(["s/1"]), &Value::Null), "{listed}");
+    let endpoint = Endpoint::of(&folders, "a");
+    assert_eq!(endpoint.get("/api/v1/leases?max=1").json()["next_after"], unused);
+    let page = endpoint.get(&format!("/api/v1/leases?after={unused}")).json();
+    assert_eq!((&page["leases"][0]["lease"], &page["has_more"]), (&leases[0], &json!(false)));
+
+    for key in ["s/2", "t"] {
+        json(&["kv", "put", key, "x"]);
+    }
+    assert_eq!(run(&folders, "a", &["kv", "delete", "--prefix", ""]).status.code(), Some(2));
+    assert_eq!(endpoint.change("DELETE", "/api/v1/kv?prefix=", &json!({})).status, 400);
+    assert_eq!(json(&["kv", "delete", "--prefix", "s/"])["deleted"], 2);
+    while json(&["kv", "lease", "list"])["leases"].as_array().unwrap().len() > 1 {}
+    assert_eq!(endpoint.change("DELETE", "/api/v1/kv?prefix=t", &json!({})).json()["deleted"], 1);
+
+    let large = run(&folders, "a", &["kv", "put", "n", "18446744073709551616", "--typed"]);
+    assert_eq!(large.status.code(), Some(2), "{}", text(&large.stdout));
     node.stop();
 }

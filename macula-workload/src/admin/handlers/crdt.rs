@@ -12,12 +12,13 @@ use macula_platform::crdt::types::{
     DwFlag, EwFlag, GCounter, GSet, LwwElementSet, LwwRegister, MvRegister, OrSet,
 };
 use macula_platform::crdt::{
-    ConsistencyLevel, Crdt, Crdts, Error, KeySubscription, ReplicatedKey, UpdateFailure,
+    ConsistencyLevel, Crdt, Crdts, Error, KeySubscription, KeySubscriptionUpdate, ReplicatedKey,
+    UpdateFailure,
 };
 use serde_json::{Value, json};
 
 use super::super::context::NodeContext;
-use super::super::request::{CrdtUpdate, RequestFailure, node_of, waited, with};
+use super::super::request::{CrdtUpdate, RequestFailure, StreamItem, node_of, waited, with};
 use shown::value_of;
 
 /// Time limit for the first synchronisation with another member, after the node has begun to hold a
@@ -444,16 +445,20 @@ pub(crate) async fn watch(
 
 impl BucketChangeStream {
     /// The next key that has changed, with what it has by now; none if the bucket is not served any more.
-    pub(crate) async fn next(&mut self) -> Option<Result<Value, RequestFailure>> {
-        let delivery = self.subscription.next().await?;
+    pub(crate) async fn next(&mut self) -> Option<Result<StreamItem, RequestFailure>> {
+        let KeySubscriptionUpdate::Change(delivery) = self.subscription.next_update().await? else {
+            let why =
+                "the client reads too slowly, and may have missed changes: read the keys again";
+            return Some(Ok(StreamItem::gap(why)));
+        };
         let (key, kind) = (&delivery.change.key, delivery.change.delta.state.kind());
         let value = match value_of(&self.crdts, key, &kind).await {
             Ok(value) => value,
             Err(error) => return Some(Err(error.into())),
         };
         let (is_local, lost) = (delivery.is_local, delivery.lost);
-        Some(Ok(json!({
+        Some(Ok(StreamItem::message(json!({
             "key": &**key, "type": kind.as_str(), "value": value, "local": is_local, "lost": lost,
-        })))
+        }))))
     }
 }

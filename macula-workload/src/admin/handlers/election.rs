@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use macula_platform::election::observation::{Leader, Observation, Observed};
+use macula_platform::election::observation::{Leader, LeaderUpdate, Observation, Observed};
 use macula_platform::election::{
     Candidacy, Elections, Error, Event, FencingToken, Leadership, LossReason, Options, Replaced,
 };
+use macula_platform::kv;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
-use super::super::request::{RequestFailure, with};
+use super::super::request::{RequestFailure, StreamItem, invalid_event_id, with};
 
 impl From<Error> for RequestFailure {
     fn from(error: Error) -> Self {
@@ -73,12 +75,17 @@ async fn gone(
     }
 }
 
-/// Observes the leader of an election. Returns the election's name with the stream.
+/// Observes the leader of an election. Returns the election's name with the stream. An event's id is its revision.
 pub(crate) fn observe(
     elections: &Elections,
     name: &str,
-) -> Result<(Value, Observation), RequestFailure> {
-    Ok((json!({ "election": name }), elections.observe(name)?))
+    last_id: Option<&str>,
+) -> Result<(StreamItem, Observation), RequestFailure> {
+    let (first, observation) =
+        (StreamItem::message(json!({ "election": name })), elections.observe(name)?);
+    let Some(id) = last_id else { return Ok((first, observation)) };
+    let after = id.parse().map_err(|_no_number| invalid_event_id(id))?;
+    Ok((first.with_id(after), observation.after(after)))
 }
 
 /// Returns the next state of the election, as JSON for the client.
@@ -86,24 +93,29 @@ pub(crate) fn observe(
 /// # Errors
 ///
 /// If the election can never be observed.
-pub(crate) async fn next(observation: &mut Observation) -> Result<Value, RequestFailure> {
-    match next_of(observation).await? {
-        Ok(Observed { revision, leader, has_gap }) => {
-            let leader = leader.as_ref().map(leading);
-            Ok(json!({ "revision": revision, "leader": leader, "gap": has_gap }))
-        }
-        Err(Replaced { used, found }) => Ok(json!({
-            "event": "cluster_replaced",
-            "used_cluster": used.to_string(),
-            "found_cluster": found.to_string(),
-        })),
+pub(crate) async fn next(observation: &mut Observation) -> Result<StreamItem, RequestFailure> {
+    loop {
+        return Ok(match next_of(observation).await? {
+            Ok(LeaderUpdate::State(Observed { revision, leader, has_gap })) => {
+                let leader = leader.as_ref().map(leading);
+                let state = json!({ "revision": revision, "leader": leader, "gap": has_gap });
+                StreamItem::message(state).with_id(revision)
+            }
+            Ok(LeaderUpdate::Progress(revision)) => StreamItem::progress(revision),
+            Ok(_) => continue,
+            Err(Replaced { used, found }) => StreamItem::message(json!({
+                "event": "cluster_replaced",
+                "used_cluster": used.to_string(),
+                "found_cluster": found.to_string(),
+            })),
+        });
     }
 }
 
 /// Returns the next state, also if the cluster was replaced.
 async fn observed(observation: &mut Observation) -> Result<Observed, RequestFailure> {
     loop {
-        if let Ok(observed) = next_of(observation).await? {
+        if let Ok(LeaderUpdate::State(observed)) = next_of(observation).await? {
             return Ok(observed);
         }
     }
@@ -112,11 +124,11 @@ async fn observed(observation: &mut Observation) -> Result<Observed, RequestFail
 /// Returns the next state, or the replacement of the cluster. Retries while no voter responds.
 async fn next_of(
     observation: &mut Observation,
-) -> Result<Result<Observed, Replaced>, RequestFailure> {
+) -> Result<Result<LeaderUpdate, Replaced>, RequestFailure> {
     loop {
-        match observation.next().await {
-            Ok(observed) => return Ok(Ok(observed)),
-            Err(Error::Kv(macula_platform::kv::Error::ClusterReplaced { used, found, .. })) => {
+        match observation.next_update().await {
+            Ok(update) => return Ok(Ok(update)),
+            Err(Error::Kv(kv::Error::ClusterReplaced { used, found, .. })) => {
                 return Ok(Err(Replaced { used, found }));
             }
             Err(Error::Kv(error)) if !is_final(&error) => {
@@ -127,8 +139,8 @@ async fn next_of(
     }
 }
 
-const fn is_final(error: &macula_platform::kv::Error) -> bool {
-    matches!(error, macula_platform::kv::Error::Refused(_))
+const fn is_final(error: &kv::Error) -> bool {
+    matches!(error, kv::Error::Refused(_) | kv::Error::Forbidden(_))
 }
 
 /// A client's part in an election.
@@ -139,6 +151,7 @@ pub(crate) struct Campaign {
     /// other candidate is elected, unless the lease expires.
     leadership: Option<Leadership>,
     is_over: bool,
+    obstacle: watch::Receiver<Option<kv::Error>>,
 }
 
 impl Campaign {
@@ -147,17 +160,27 @@ impl Campaign {
     /// # Cancel safety
     ///
     /// Cancel safe: no event is lost if the future is dropped.
-    pub(crate) async fn next(&mut self) -> Option<Value> {
+    pub(crate) async fn next(&mut self) -> Option<StreamItem> {
         if self.is_over {
             // The event of the end has been sent.
             (self.is_over, self.leadership) = (false, None);
         }
-        let event = self.candidacy.next().await?;
+        let event = loop {
+            tokio::select! {
+                biased;
+                event = self.candidacy.next() => break event?,
+                Ok(()) = self.obstacle.changed() => {
+                    if let Some(error) = self.obstacle.borrow_and_update().as_ref() {
+                        return Some(StreamItem::blocked(error));
+                    }
+                }
+            }
+        };
         match &event {
             Event::Elected(leadership) => self.leadership = Some(leadership.clone()),
             Event::Deposed { .. } => self.is_over = true,
         }
-        Some(told(&event))
+        Some(StreamItem::message(told(&event)))
     }
 }
 
@@ -168,7 +191,10 @@ pub(crate) fn campaign(
     ttl_ms: u64,
 ) -> Result<(Value, Campaign), RequestFailure> {
     let candidacy = elections.campaign(name, Options { ttl_ms })?;
-    Ok((json!({ "election": name }), Campaign { candidacy, leadership: None, is_over: false }))
+    let mut obstacle = candidacy.obstacle();
+    obstacle.mark_changed();
+    let campaign = Campaign { candidacy, leadership: None, is_over: false, obstacle };
+    Ok((json!({ "election": name }), campaign))
 }
 
 /// Converts an event of a candidacy to JSON for the client.

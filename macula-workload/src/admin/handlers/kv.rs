@@ -1,19 +1,21 @@
 //! The keys and values of the realm's group, for a client of the socket.
 
+pub(crate) mod backup;
 mod leases;
 mod pages;
 mod txn;
+pub(crate) mod watch;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_platform::kv::command::{
-    Compare, Event, KeyValue, KvRejection, LeaseId, Txn, TxnCondition, TxnOp,
+    Compare, KeyValue, KvRejection, LeaseId, Txn, TxnCondition, TxnOp,
 };
-use macula_platform::kv::{Consistency, Error, Kv, TxnResponse, Watch, WatchError};
+use macula_platform::kv::{Consistency, Error, Kv, TtlPutResponse, TxnResponse};
 use serde_json::{Map, Value, json};
 
-use super::super::request::{Request, RequestFailure, no_answer, waited, with};
+use super::super::request::{ExtendedRequest, Request, RequestFailure, no_answer, waited, with};
 
 impl From<Error> for RequestFailure {
     fn from(error: Error) -> Self {
@@ -102,7 +104,28 @@ pub(super) async fn answer(kv: &Kv, request: Request) -> Result<Value, RequestFa
         Request::KvGrant { ttl_ms } => leases::grant(kv, ttl_ms).await,
         Request::KvKeepAlive { lease } => leases::keep_alive(kv, lease).await,
         Request::KvRevoke { lease } => leases::revoke(kv, lease).await,
-        Request::KvLeases {} => leases::list(kv).await,
+        Request::KvLeases {} => leases::list(kv, None, None).await,
+        _ => Err(no_answer()),
+    }
+}
+
+/// Answers an extended request that has a single response.
+pub(super) async fn answer_extended(
+    kv: &Kv,
+    request: ExtendedRequest,
+) -> Result<Value, RequestFailure> {
+    match request {
+        ExtendedRequest::KvDeletePrefix { prefix, force, within_ms } => {
+            if prefix.is_empty() && !force {
+                return Err(RequestFailure::wrong(
+                    "the prefix is empty, and nothing was deleted: force the deletion (--force) to delete all keys",
+                ));
+            }
+            let kv =
+                waited(within_ms)?.map_or_else(|| kv.clone(), |within| kv.with_timeout(within));
+            Ok(json!({ "deleted": kv.delete_prefix(prefix.clone()).await?, "prefix": prefix }))
+        }
+        ExtendedRequest::KvLeases { after, max } => leases::list(kv, after, max).await,
         _ => Err(no_answer()),
     }
 }
@@ -121,20 +144,16 @@ async fn put(
     value: Bytes,
     (expected, lease, ttl): (Option<u64>, Option<LeaseId>, Option<Duration>),
 ) -> Result<Value, RequestFailure> {
-    let lease = match ttl {
-        Some(ttl) => Some(kv.grant(ttl).await?.lease),
-        None => lease,
+    let (done, lease) = if let Some(ttl) = ttl {
+        let TtlPutResponse { done, lease, .. } =
+            kv.put_with_ttl_if(key.into(), value, ttl, expected).await?;
+        (done, lease)
+    } else {
+        let put = TxnOp::Put { key: key.clone().into(), value, lease };
+        let otherwise = vec![TxnOp::Get(key.clone().into())];
+        let txn = Txn { conditions: conditions(key, expected), then: vec![put], otherwise };
+        (kv.txn(txn).await?, lease)
     };
-    let put = TxnOp::Put { key: key.clone().into(), value, lease };
-    let otherwise = vec![TxnOp::Get(key.clone().into())];
-    let txn = Txn { conditions: conditions(key, expected), then: vec![put], otherwise };
-    let done = kv.txn(txn).await;
-    let is_put = done.as_ref().is_ok_and(|done| done.held);
-    if let (Some(_own), Some(lease), false) = (ttl, lease, is_put) {
-        // The lease has no keys. If the revocation fails, the lease expires.
-        drop(kv.revoke(lease).await);
-    }
-    let done = done?;
     let told = json!({ "done": done.held, "revision": done.revision, "lease": lease });
     Ok(with(told, "modified", unexpected(&done)))
 }
@@ -162,43 +181,4 @@ fn conditions(key: impl Into<Bytes>, expected: Option<u64>) -> Vec<TxnCondition>
     });
     let condition = |holds| TxnCondition { key: key.into(), holds };
     holds.map(condition).into_iter().collect()
-}
-
-/// Watches the keys with a prefix. Returns the revision at which the watch begins.
-pub(crate) async fn watch(
-    kv: &Kv,
-    prefix: String,
-    after: Option<u64>,
-) -> Result<(Value, Watch), RequestFailure> {
-    let watch = kv.watch(prefix, after).await?;
-    Ok((json!({ "after": watch.revision() }), watch))
-}
-
-/// Returns the next event as JSON for the client. Retries while no voter responds, but not if the
-/// voters have too many watches.
-///
-/// # Errors
-///
-/// If events may have been missed, or the keys cannot be watched.
-pub(crate) async fn next(watch: &mut Watch) -> Result<Value, RequestFailure> {
-    loop {
-        match watch.next().await {
-            Ok(Event { revision, key, item }) => {
-                let mut event = match &item {
-                    Some(item) => fields(&key, item),
-                    None => [text("key", &key)].into_iter().collect(),
-                };
-                event.insert("revision".to_owned(), revision.into());
-                event.insert("deleted".to_owned(), item.is_none().into());
-                return Ok(Value::Object(event));
-            }
-            Err(error @ WatchError::NoAnswer(_)) if watch.is_overloaded() => {
-                return Err(RequestFailure::failed(error));
-            }
-            Err(WatchError::NoAnswer(why)) => {
-                tracing::warn!(why, "no voter responded to a watch; retrying");
-            }
-            Err(error) => return Err(RequestFailure::failed(error)),
-        }
-    }
 }

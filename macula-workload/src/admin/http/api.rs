@@ -3,11 +3,14 @@
 
 mod table;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use super::super::request::Request;
+use super::super::request::AdminRequest;
 
 pub(super) use table::ROUTES;
+
+/// Parameter of all streams, for clients that cannot send the header `Last-Event-ID`.
+pub(super) const LAST_EVENT_ID: &str = "last_event_id";
 
 /// The method of a route. `Get` reads; all others change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +76,7 @@ pub(super) struct Parameter {
 pub(super) struct AdminRoute {
     pub(super) method: Method,
     pub(super) path: &'static str,
-    /// The `command` of the [`Request`].
+    /// The `command` of the [`AdminRequest`].
     pub(super) command: &'static str,
     pub(super) summary: &'static str,
     pub(super) parameters: &'static [Parameter],
@@ -96,7 +99,7 @@ impl AdminRoute {
         path: &[(String, String)],
         query: &[(String, String)],
         mut body: Map<String, Value>,
-    ) -> Result<Request, String> {
+    ) -> Result<AdminRequest, String> {
         let mut fields = Map::new();
         fields.insert("command".to_owned(), self.command.into());
         for parameter in self.parameters {
@@ -130,7 +133,17 @@ impl AdminRoute {
                 names.join(", ")
             ));
         }
-        serde_json::from_value(Value::Object(fields)).map_err(|error| error.to_string())
+        let request = if self.is_stream {
+            let last_id = fields.remove(LAST_EVENT_ID);
+            json!({ "command": "follow", "request": fields, LAST_EVENT_ID: last_id })
+        } else {
+            Value::Object(fields)
+        };
+        AdminRequest::parse(request.to_string().as_bytes()).map_err(|error| {
+            // The client has not written this text, so positions in it are of no use.
+            let position = format!(" at line {} column {}", error.line(), error.column());
+            error.to_string().trim_end_matches(&position).to_owned()
+        })
     }
 }
 
@@ -150,7 +163,7 @@ impl Parameter {
 mod tests {
     use serde_json::{Map, Value, json};
 
-    use super::{AdminRoute, ParameterDefault, ParameterLocation, ROUTES, Request, Type};
+    use super::{AdminRequest, AdminRoute, ParameterDefault, ParameterLocation, ROUTES, Type};
 
     /// An example of a parameter that is needed.
     fn example(route: &AdminRoute, name: &str, kind: Type) -> Value {
@@ -163,7 +176,7 @@ mod tests {
         }
     }
 
-    fn with_all(route: &AdminRoute, wants_optional: bool) -> Request {
+    fn with_all(route: &AdminRoute, wants_optional: bool) -> AdminRequest {
         let (mut path, mut query, mut body) = (Vec::new(), Vec::new(), Map::new());
         for parameter in route.parameters {
             if parameter.missing != ParameterDefault::Refused && !wants_optional {
@@ -187,6 +200,7 @@ mod tests {
             for request in [with_all(route, false), with_all(route, true)] {
                 assert_eq!(request.is_followed(), route.is_stream, "{}", route.path);
                 let json = serde_json::to_value(&request).unwrap();
+                let json = json.get("request").unwrap_or(&json);
                 assert_eq!(json["command"], route.command);
                 assert!(request.action().is_none_or(|action| action == route.command));
             }

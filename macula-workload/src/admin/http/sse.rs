@@ -15,19 +15,18 @@ use macula_core::escape;
 use serde_json::{Value, json};
 use tokio::time::interval;
 
-use super::super::request::RequestFailure;
+use super::super::request::{RequestFailure, StreamItem};
 use super::super::streams::EventStream;
-use super::api::AdminRoute;
+use super::api::{AdminRoute, LAST_EVENT_ID};
 
 /// Interval of comments in a stream without events, so that no proxy closes the connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// Applies the header `Last-Event-ID`, with which a browser continues after a lost connection.
 pub(super) fn resume(route: &AdminRoute, headers: &HeaderMap, query: &mut Vec<(String, String)>) {
-    let last_event = headers.get("last-event-id").and_then(|id| id.to_str().ok());
-    if let Some(last) = last_event.filter(|_last| route.command == "events") {
-        query.retain(|(name, _)| name != "after");
-        query.push(("after".to_owned(), last.to_owned()));
+    if let Some(last) = headers.get("last-event-id").filter(|_last| route.is_stream) {
+        query.retain(|(name, _)| name != LAST_EVENT_ID);
+        query.push((LAST_EVENT_ID.to_owned(), String::from_utf8_lossy(last.as_bytes()).into()));
     }
 }
 
@@ -36,14 +35,14 @@ pub(super) fn stream(
     first: &Value,
     events: EventStream,
 ) -> Response<UnsyncBoxBody<Bytes, Infallible>> {
-    let begin = event("begin", first);
+    let begin = event("begin", first.clone());
     let rest = unfold(Some(events), |events| async move {
         let mut events = events?;
         let next = events.next().await?;
         match next {
-            Ok(value) => Some((event("message", &value), Some(events))),
+            Ok(value) => Some((event("message", value), Some(events))),
             Err(RequestFailure::Failed(why) | RequestFailure::Wrong(why)) => {
-                Some((event("failure", &json!({ "error": why })), None))
+                Some((event("failure", json!({ "error": why })), None))
             }
         }
     });
@@ -72,11 +71,11 @@ fn kept_alive(
     })
 }
 
-/// Formats an event.
-fn event(name: &str, value: &Value) -> String {
+/// Formats an event. A notice has its own name.
+fn event(name: &str, item: Value) -> String {
+    let (notice, id, data) = StreamItem::split(item);
     // The text of JSON has no line breaks.
-    let data = escape::json(&value.to_string()).into_owned();
-    let id = value.get("sequence").and_then(Value::as_u64);
-    let id = id.map(|sequence| format!("id: {sequence}\n")).unwrap_or_default();
-    format!("event: {name}\ndata: {data}\n{id}\n")
+    let data = escape::json(&data.to_string()).into_owned();
+    let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
+    format!("event: {}\ndata: {data}\n{id}\n", notice.as_deref().unwrap_or(name))
 }

@@ -10,9 +10,11 @@ use serde_json::Value;
 const TOLD_MAX: usize = 4_096;
 
 /// The request of a stream, and its position.
-pub(super) struct Resume {
+pub(in crate::commands) struct Resume {
     asked: Request,
-    /// The last revision of a watch of keys, of which there may be more events.
+    /// True if the command prints the revisions from which a stream can continue.
+    shows_progress: bool,
+    /// The last revision, of which there may be more events, or the number of the node's last event.
     revision: Option<u64>,
     /// Number of events of that revision that were printed.
     events: usize,
@@ -23,8 +25,24 @@ pub(super) struct Resume {
 }
 
 impl Resume {
-    pub(super) const fn new(asked: Request) -> Self {
-        Self { asked, revision: None, events: 0, again: 0, messages: VecDeque::new() }
+    pub(in crate::commands) const fn new(asked: Request) -> Self {
+        let messages = VecDeque::new();
+        Self { asked, shows_progress: false, revision: None, events: 0, again: 0, messages }
+    }
+
+    /// Begins after a revision.
+    pub(in crate::commands) fn after(self, revision: Option<u64>) -> Self {
+        Self { revision, ..self }
+    }
+
+    /// Sets whether the command prints the revisions from which a stream can continue.
+    pub(in crate::commands) fn showing_progress(self, shows_progress: bool) -> Self {
+        Self { shows_progress, ..self }
+    }
+
+    /// Returns true if the events have values of programs.
+    pub(super) const fn has_payloads(&self) -> bool {
+        matches!(self.asked, Request::KvWatch { .. } | Request::Subscribe { .. })
     }
 
     /// Returns true if the stream can continue after a restart of the node.
@@ -45,13 +63,32 @@ impl Resume {
                 let after = Some(revision.saturating_sub(u64::from(self.events > 0)));
                 Request::KvWatch { prefix: prefix.clone(), after }
             }
+            (Request::Events { .. }, after @ Some(_)) => Request::Events { after },
             (asked, _) => asked.clone(),
         }
     }
 
-    /// Returns what may be missed after a restart.
-    pub(super) const fn missed(&self) -> &'static str {
+    /// Returns the id after which the stream continues, if the request itself cannot name the position.
+    pub(super) fn last_id(&self) -> Option<String> {
+        let is_observed = matches!(self.asked, Request::ElectionObserve { .. });
+        self.revision.filter(|_revision| is_observed).map(|revision| revision.to_string())
+    }
+
+    /// Takes the id of an event or a notice. Returns the revision to print, if the stream is complete up to a new one.
+    pub(super) fn reached(&mut self, id: &str) -> Option<u64> {
+        // An id within a revision is not a number.
+        let revision = id.parse().ok()?;
+        let is_new = self.revision != Some(revision) || self.events > 0;
+        (self.revision, self.events, self.again) = (Some(revision), 0, 0);
+        (is_new && self.shows_progress).then_some(revision)
+    }
+
+    /// Returns what may be missed after a restart. `has_id` is whether the node has named a position.
+    const fn missed(&self, has_id: bool) -> &'static str {
         match self.asked {
+            Request::ElectionObserve { .. } | Request::Events { .. } if has_id => {
+                "the command continues after its last event"
+            }
             Request::KvWatch { .. } => "the watch continues after its last event",
             Request::Subscribe { .. } => {
                 "messages published meanwhile may be missed; with --retained, retained messages are sent again"
@@ -63,11 +100,15 @@ impl Resume {
         }
     }
 
-    /// Takes the first response, which has the start revision of a watch.
-    pub(super) fn begins(&mut self, answer: &Value) {
+    /// Takes the first response, which has the start revision of a watch. Returns what may have been missed, if the
+    /// node `was_lost` or cannot begin at the requested position.
+    pub(super) fn begins(&mut self, answer: &Value, was_lost: bool) -> Option<&'static str> {
+        let has_id = answer.get("event_id").is_some();
+        let is_ignored = !has_id && self.last_id().is_some();
         let after = answer.get("after").and_then(Value::as_u64);
         self.revision = self.revision.or(after);
         self.again = self.events;
+        (was_lost || is_ignored).then(|| self.missed(has_id))
     }
 
     /// Returns true if an event was printed before the restart, and remembers it otherwise.
@@ -124,21 +165,39 @@ mod tests {
     fn resume_continues_watch_with_unprinted_events_of_last_revision() {
         let watch = |after| Request::KvWatch { prefix: "a".to_owned(), after };
         let mut resume = Resume::new(watch(None));
-        resume.begins(&json!({ "after": 7 }));
+        resume.begins(&json!({ "after": 7 }), false);
         assert_eq!(resume.request(), watch(Some(7)));
         let event = |revision: u64, key: &str| json!({ "revision": revision, "key": key });
         // A transaction may change one key several times.
         assert!(!resume.was_told(&event(9, "a/1")));
         assert!(!resume.was_told(&event(9, "a/1")));
         assert_eq!(resume.request(), watch(Some(8)));
-        resume.begins(&json!({ "after": 8 }));
+        resume.begins(&json!({ "after": 8 }), true);
         assert!(resume.was_told(&event(9, "a/1")));
         assert!(resume.was_told(&event(9, "a/1")));
         assert!(!resume.was_told(&event(9, "a/1")));
         assert!(!resume.was_told(&event(10, "a/1")));
-        resume.begins(&json!({ "after": 9 }));
+        resume.begins(&json!({ "after": 9 }), true);
         // The first event may have a later revision than the last printed one.
         assert!(!resume.was_told(&event(11, "a/1")));
+    }
+
+    #[test]
+    fn resume_continues_after_complete_revision_and_after_progress() {
+        let watch = |after| Request::KvWatch { prefix: "a".to_owned(), after };
+        let mut resume = Resume::new(watch(None)).showing_progress(true);
+        resume.begins(&json!({ "after": 7 }), false);
+        for (id, printed, after) in [("8.1", None, 8), ("9", Some(9), 9)] {
+            assert!(!resume.was_told(&json!({ "revision": 9 })));
+            assert_eq!((resume.reached(id), resume.request()), (printed, watch(Some(after))));
+        }
+        assert_eq!((resume.reached("50"), resume.request()), (Some(50), watch(Some(50))));
+
+        let mut resume = Resume::new(Request::Events { after: Some(3) });
+        assert_eq!(
+            (resume.reached("8"), resume.request()),
+            (None, Request::Events { after: Some(8) })
+        );
     }
 
     #[test]

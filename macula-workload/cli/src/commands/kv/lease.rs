@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_workload::admin::{self, Request};
+use macula_workload::admin::{self, ExtendedRequest, Request};
 use serde_json::Value;
 
 use super::super::ask::{TargetArgs, ask, len, list, millis, socket, tell, unanswered};
+use super::super::follow::is_unknown_request;
 use super::super::report::{count, field, number, report, table};
-use super::super::{CommandFailure, duration};
+use super::super::{CommandFailure, duration, say};
 
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::commands) enum LeaseCommand {
@@ -47,7 +48,7 @@ pub(in crate::commands) enum LeaseCommand {
         #[command(flatten)]
         whom: TargetArgs,
     },
-    /// List the leases that have keys, with these keys.
+    /// List all leases: the time that each has left, the node that asked for it, and its keys.
     #[command(alias = "ls", after_help = "Example:\n  macula kv lease list")]
     List {
         #[command(flatten)]
@@ -79,11 +80,41 @@ pub(super) fn run(command: &LeaseCommand) -> Result<(), CommandFailure> {
             })
         }
         LeaseCommand::List { whom } => {
-            let found = ask(whom, &Request::KvLeases {})?;
+            let found = all_leases(whom)?;
             tell(whom, &found, |found| {
-                let verdict = count(len(found, "leases"), "lease with keys", "leases with keys");
-                report(&verdict, "", &table(&["lease", "keys"], list(found, "leases")))
-            })
+                let columns = ["lease", "ttl_ms", "remaining_ms", "node", "keys"];
+                let verdict = count(len(found, "leases"), "lease", "leases");
+                report(&verdict, "", &table(&columns, list(found, "leases")))
+            })?;
+            if found.get("complete") != Some(&Value::Bool(true)) {
+                say(
+                    "macula: the node or the leader runs an earlier release, so leases without keys are missing",
+                );
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Number of leases that are requested at a time.
+const PAGE_MAX: usize = 1_000;
+
+/// Returns the last page of the leases, with the leases of all pages.
+fn all_leases(whom: &TargetArgs) -> Result<Value, CommandFailure> {
+    let (socket, mut leases, mut after) = (socket(whom)?, Vec::new(), None);
+    loop {
+        let request = ExtendedRequest::KvLeases { after, max: Some(PAGE_MAX) };
+        let mut page = match request.exchange(&socket, &[]) {
+            Err(error) if is_unknown_request(&error) => return ask(whom, &Request::KvLeases {}),
+            response => response.map_err(unanswered)?.0,
+        };
+        leases.extend_from_slice(list(&page, "leases"));
+        after = page.get("next_after").and_then(Value::as_u64);
+        if after.is_none() {
+            if let Some(fields) = page.as_object_mut() {
+                fields.insert("leases".to_owned(), leases.into());
+            }
+            return Ok(page);
         }
     }
 }

@@ -4,7 +4,9 @@ use super::Method::{Delete, Get, Post, Put};
 use super::ParameterDefault::{Is, Omitted, Refused};
 use super::ParameterLocation::{Body, Path, Query};
 use super::Type::{Any, Boolean, Integer, Text};
-use super::{AdminRoute, Method, Parameter, ParameterDefault, ParameterLocation, Type};
+use super::{
+    AdminRoute, LAST_EVENT_ID, Method, Parameter, ParameterDefault, ParameterLocation, Type,
+};
 
 const fn of(
     name: &'static str,
@@ -38,6 +40,13 @@ const fn stream(
 const WITHIN: Parameter =
     of("within_ms", Query, Integer, Omitted, "Timeout in milliseconds, at most 50000.");
 const WITHIN_IN_BODY: Parameter = Parameter { place: Body, ..WITHIN };
+const RESUME: Parameter = of(
+    LAST_EVENT_ID,
+    Query,
+    Text,
+    Omitted,
+    "Id of the last event of an earlier connection. The header `Last-Event-ID` overrides it.",
+);
 const KEY: Parameter = of("key", Path, Text, Refused, "The key.");
 const NAME: Parameter = of("name", Path, Text, Refused, "The name in the space.");
 const SPACE: Parameter = of("space", Path, Text, Refused, "The space, such as `user`.");
@@ -123,13 +132,16 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         "/api/v1/events",
         "events",
         "Events of the node",
-        &[of(
-            "after",
-            Query,
-            Integer,
-            Omitted,
-            "Number of the last event that the client has; by default the latest.",
-        )],
+        &[
+            of(
+                "after",
+                Query,
+                Integer,
+                Omitted,
+                "Number of the last event that the client has; by default the latest.",
+            ),
+            RESUME,
+        ],
     ),
     route(Get, "/api/v1/recent-events", "recent_events", "The latest events of the node", &[]),
     route(Get, "/api/v1/peers", "peers", "Members of the mesh", &[]),
@@ -249,6 +261,7 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
                 Is("false"),
                 "Send the retained message of each topic first.",
             ),
+            RESUME,
         ],
     ),
     route(
@@ -316,7 +329,7 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         "/api/v1/elections/{*name}",
         "election_observe",
         "Leaders of an election as they change",
-        &[of("name", Path, Text, Refused, "The election.")],
+        &[of("name", Path, Text, Refused, "The election."), RESUME],
     ),
     route(
         Post,
@@ -340,6 +353,23 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
             WITHIN,
         ],
     ),
+    route(
+        Delete,
+        "/api/v1/kv",
+        "kv_delete_prefix",
+        "Delete all keys with a prefix",
+        &[
+            Parameter { missing: Refused, ..PREFIX },
+            of(
+                "force",
+                Query,
+                Boolean,
+                Is("false"),
+                "Allow the empty prefix, which all keys have.",
+            ),
+            WITHIN,
+        ],
+    ),
     route(Get, "/api/v1/kv/{*key}", "kv_get", "Read a key", &[KEY, LEVEL, WITHIN]),
     route(
         Put,
@@ -352,7 +382,13 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
             of("value_hex", Body, Text, Omitted, "The value in hexadecimal, in place of `value`."),
             EXPECTED,
             of("lease", Body, Integer, Omitted, "The lease that the key is attached to."),
-            of("ttl_ms", Body, Integer, Omitted, "Time to live in milliseconds, by a new lease."),
+            of(
+                "ttl_ms",
+                Body,
+                Integer,
+                Omitted,
+                "Time to live in milliseconds, by a lease of the key's own.",
+            ),
             WITHIN_IN_BODY,
         ],
     ),
@@ -392,9 +428,25 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
                 Omitted,
                 "Revision after which changes are sent; by default the current one.",
             ),
+            RESUME,
         ],
     ),
-    route(Get, "/api/v1/leases", "kv_leases", "Leases and their keys", &[]),
+    route(
+        Get,
+        "/api/v1/leases",
+        "kv_leases",
+        "Leases and their keys",
+        &[
+            of("after", Query, Integer, Omitted, "Last lease of the previous page."),
+            of(
+                "max",
+                Query,
+                Integer,
+                Omitted,
+                "Maximum number of leases on a page; by default all are sent.",
+            ),
+        ],
+    ),
     route(
         Post,
         "/api/v1/leases",
@@ -453,7 +505,7 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         "/api/v1/watch/crdt",
         "crdt_watch",
         "Changes of replicated keys",
-        &[of("bucket", Query, Text, Refused, "The bucket."), PREFIX],
+        &[of("bucket", Query, Text, Refused, "The bucket."), PREFIX, RESUME],
     ),
     route(
         Post,

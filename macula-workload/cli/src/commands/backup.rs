@@ -1,0 +1,162 @@
+//! `macula backup`: a file with the keys of the key-value store, and its restore.
+
+use std::fs::{File, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use anyhow::{Context as _, anyhow};
+use macula_workload::admin::ExtendedRequest;
+use macula_workload::kv::Backup;
+use serde_json::{Value, json};
+
+use super::ask::{TargetArgs, tell};
+use super::kv::exchange;
+use super::report::{as_u64, count, details, field, number, report};
+use super::{CommandFailure, input_bytes, print, print_bytes, print_json, say};
+use crate::output::is_terminal;
+
+/// File name that stands for standard input or output.
+const STANDARD: &str = "-";
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum BackupCommand {
+    /// Write all keys and values to a file, as they are at one revision. Clients continue meanwhile.
+    ///
+    /// Any node of the realm can make the backup. The file is replaced only when the backup is complete and verified.
+    /// The file is not encrypted, and only its owner may read it.
+    #[command(after_help = "Example:\n  macula backup save store.backup")]
+    Save {
+        /// File to write, or - for standard output.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        #[command(flatten)]
+        whom: TargetArgs,
+    },
+    /// Check the checksum and the content of a backup. Needs no node, and exits with 1 if the file is damaged.
+    #[command(
+        visible_aliases = ["status", "inspect"],
+        after_help = "Example:\n  macula backup verify store.backup"
+    )]
+    Verify {
+        /// File to read, or - for standard input.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// Print one JSON object.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Write the keys of a backup to a running cluster without keys, in any realm.
+    ///
+    /// The keys get new revisions, and leases begin again with their full TTL. Start the programs that use the keys
+    /// after this command has ended.
+    #[command(after_help = "Example:\n  macula backup restore store.backup --config new/one")]
+    Restore {
+        /// File to read, or - for standard input.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// Delete all keys of the store first.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        whom: TargetArgs,
+    },
+}
+
+pub(super) fn run(command: &BackupCommand) -> Result<(), CommandFailure> {
+    match command {
+        BackupCommand::Save { file, whom } => save(file, whom),
+        BackupCommand::Verify { file, json } => {
+            show("the backup is intact, with", &read(file)?, *json)
+        }
+        BackupCommand::Restore { file, force, whom } => restore(&read(file)?, *force, whom),
+    }
+}
+
+fn save(file: &Path, whom: &TargetArgs) -> Result<(), CommandFailure> {
+    let is_piped = file == Path::new(STANDARD);
+    if is_piped && (whom.json || is_terminal()) {
+        let why = "with - the backup goes to standard output, which must be a file or a pipe, without --json";
+        return Err(CommandFailure::Usage(anyhow!(why)));
+    }
+    let (_response, bytes) = exchange(whom, &ExtendedRequest::KvBackup {}, &[])?;
+    let backup = Backup::from_bytes(bytes).context("the node has sent an invalid backup")?;
+    if is_piped {
+        // A closed output is a failure here: the reader has only a part of the backup.
+        print_bytes(backup.as_bytes())
+            .map_err(|error| anyhow!("cannot write the backup: {error}"))?;
+        say(&summary("saved", &describe(&backup)));
+        return Ok(());
+    }
+    write(file, backup.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
+    show("saved", &backup, whom.json)
+}
+
+/// Replaces a file in one step, once the bytes are on the disk.
+fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    // A link stays, and its target is replaced.
+    let file = std::fs::canonicalize(file).unwrap_or_else(|_none| file.to_owned());
+    if std::fs::metadata(&file).is_ok_and(|there| !there.is_file()) {
+        return Err(std::io::Error::other("the path exists and is not a regular file"));
+    }
+    let mut beside = file.as_os_str().to_owned();
+    beside.push(format!(".{}.part", std::process::id()));
+    // An earlier process with the same id may have left the file.
+    drop(std::fs::remove_file(&beside));
+    let mut part = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let written = part.write_all(bytes).and_then(|()| part.sync_all());
+    if let Err(error) = written.and_then(|()| std::fs::rename(&beside, &file)) {
+        drop(std::fs::remove_file(&beside));
+        return Err(error);
+    }
+    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
+    File::open(folder.unwrap_or_else(|| Path::new(".")))?.sync_all()
+}
+
+/// Reads a backup, and verifies it.
+fn read(file: &Path) -> Result<Backup, CommandFailure> {
+    let bytes = match file == Path::new(STANDARD) {
+        true => input_bytes(usize::MAX)?,
+        false => std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?,
+    };
+    Ok(Backup::from_bytes(bytes).with_context(|| file.display().to_string())?)
+}
+
+fn restore(backup: &Backup, force: bool, whom: &TargetArgs) -> Result<(), CommandFailure> {
+    let request = ExtendedRequest::KvRestore { len: as_u64(backup.as_bytes().len()), force };
+    let (done, _none) = exchange(whom, &request, backup.as_bytes())?;
+    tell(whom, &done, |done| {
+        let keys = count(number(done, "keys"), "key", "keys");
+        let verdict = format!("restored {keys} of revision {}", field(done, "backup_revision"));
+        report(&verdict, &details(done, &["revision", "leases", "deleted"]), "")
+    })?;
+    if number(&done, "revision") < backup.revision() {
+        say(
+            "macula: this cluster has lower revisions and fencing tokens than the backup's, so resources that have stored a token refuse its leaders. Reset these tokens, or restore into a cluster that is founded now",
+        );
+    }
+    Ok(())
+}
+
+fn describe(backup: &Backup) -> Value {
+    json!({
+        "revision": backup.revision(),
+        "keys": backup.keys(),
+        "leases": backup.leases(),
+        "saved_at_s": backup.saved_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        "bytes": backup.as_bytes().len(),
+        "checksum": backup.checksum(),
+    })
+}
+
+fn summary(verb: &str, backup: &Value) -> String {
+    let keys = count(number(backup, "keys"), "key", "keys");
+    let verdict = format!("{verb} {keys} of revision {}", field(backup, "revision"));
+    report(&verdict, &details(backup, &["saved_at_s", "leases", "bytes", "checksum"]), "")
+}
+
+fn show(verb: &str, backup: &Backup, json: bool) -> Result<(), CommandFailure> {
+    let backup = describe(backup);
+    Ok(if json { print_json(&backup) } else { print(&summary(verb, &backup)) }?)
+}

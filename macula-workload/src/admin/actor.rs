@@ -17,9 +17,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::context::NodeContext;
-use super::handlers::{answer, deny};
+use super::handlers::{answer, deny, transfer_backup};
 use super::limits::StreamPermit;
-use super::request::{LINE_LEN_MAX, Request, Response};
+use super::request::{AdminRequest, LINE_LEN_MAX, Response};
 use super::short::Short;
 use super::streams::EventStream;
 
@@ -236,19 +236,24 @@ async fn serve(
     let len =
         asked.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
     let is_cut = !line.ends_with(b"\n") && u64::try_from(len).unwrap_or(u64::MAX) >= LINE_LEN_MAX;
-    if let (Ok(request), Some(about)) = (serde_json::from_slice::<Request>(&line), about.get())
+    if let (Ok(request), Some(about)) = (AdminRequest::parse(&line), about.get())
         && request.is_followed()
     {
         drop(seat);
         return Box::pin(follow((read, write), about, request)).await;
     }
     let Ok(_turn) = turns.acquire().await else { return Ok(()) };
-    let response = match (serde_json::from_slice::<Request>(&line), about.get()) {
+    let response = match (AdminRequest::parse(&line), about.get()) {
         (Err(_), _) if is_cut => {
             Response::Wrong(format!("the request has more than {LINE_LEN_MAX} bytes"))
         }
         (Err(error), _) => Response::Wrong(format!("invalid request: {error}")),
         (Ok(_), None) => Response::Error("the node is not up yet".to_owned()),
+        (Ok(request), Some(about)) if request.has_backup() => {
+            // The request names the length of the bytes that follow it.
+            read.get_mut().set_limit(u64::MAX);
+            return Box::pin(transfer_backup(about, &by, request, read, write)).await;
+        }
         (Ok(request), Some(about)) => match answer(about, &by, request).await {
             Ok(value) => Response::Ok(value),
             Err(declined) => declined.into(),
@@ -268,7 +273,7 @@ async fn say(write: &mut OwnedWriteHalf, response: &Response) -> std::io::Result
 async fn follow(
     (mut read, mut write): (BufReader<Take<OwnedReadHalf>>, OwnedWriteHalf),
     about: &NodeContext,
-    request: Request,
+    request: AdminRequest,
 ) -> std::io::Result<()> {
     let opened = async { EventStream::open(about, request, StreamPermit::acquire()?).await };
     let (answer, mut events) = match opened.await {

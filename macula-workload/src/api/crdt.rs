@@ -18,8 +18,8 @@
 
 #[doc(inline)]
 pub use macula_platform::crdt::{
-    ChangeEvent, ConsistencyLevel, Crdt, Crdts, Error, KeySubscription, ReplicatedKey,
-    ReplicationConfig, Session, UpdateFailure,
+    ChangeEvent, ConsistencyLevel, Crdt, Crdts, Error, KeySubscription, KeySubscriptionUpdate,
+    ReplicatedKey, ReplicationConfig, Session, UpdateFailure,
 };
 #[doc(inline)]
 pub use macula_platform::crdt::{guide, types};

@@ -25,7 +25,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["agent", "server", "start", "serve"], "macula run"),
     (&["lock", "elect"], "macula election campaign NAME"),
     (&["ping", "request"], "macula rpc call PROCEDURE JSON, such as macula rpc call node.ping 1"),
-    (&["snapshot", "export", "backup"], "macula kv range --json for the keys and values"),
+    (&["export", "import", "restore"], "macula backup save FILE, and macula backup restore FILE"),
     (&["acl", "auth", "role", "user"], "rules under [access] in macula.toml"),
     (&["version"], "macula --version"),
 ];
@@ -34,7 +34,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
 const FLAGS: &[(&[&str], &str)] = &[
     (
         &["--prefix", "-recurse", "--recurse", "-r"],
-        "macula kv range PREFIX or macula kv watch PREFIX; macula kv delete takes one key",
+        "macula kv range PREFIX, macula kv watch PREFIX or macula kv delete --prefix PREFIX",
     ),
     (
         &[

@@ -51,3 +51,25 @@ tests:
             exp_annotations:
               summary: "10% of the calls of one fail"
               action: "The label `outcome` of macula_rpc_calls_total says why."
+  - interval: 1m
+    input_series:
+      - { series: 'macula_node_finding{instance="one", kind="disk_full"}', values: "0x4 1x20" }
+      - { series: 'macula_node_finding{instance="one", kind="disk_stalled"}', values: "0x24" }
+      - { series: 'macula_certificate_expiry_timestamp_seconds{instance="one", certificate="node"}', values: "259800x24" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: MaculaDiskUnusable, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: MaculaDiskUnusable
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: one, kind: disk_full }
+            exp_annotations:
+              summary: "one cannot write to its disk: disk_full"
+              action: "Free space, or repair the volume. The node continues by itself."
+      - { eval_time: 9m, alertname: MaculaCertificateEndsSoon, exp_alerts: [] }
+      - eval_time: 11m
+        alertname: MaculaCertificateEndsSoon
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: one, certificate: node }
+            exp_annotations:
+              summary: "The node certificate of one has less than three days left"
+              action: "Renew it now. The node loads the new file by itself."

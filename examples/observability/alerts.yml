@@ -50,6 +50,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to store a log entry"
           action: "Move `consensus.folder` to a faster disk: leaders with slow disks lose their leadership."
+      - alert: MaculaCertificateEndsSoon
+        expr: time() - macula_certificate_expiry_timestamp_seconds{certificate!="realm"} > -3 * 86400
+        labels: { severity: critical }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than three days left"
+          action: "Renew it now. The node loads the new file by itself."
+      - alert: MaculaBucketNearlyFull
+        # Nine tenths of the default of crdt.limits.weight_max.
+        expr: macula_crdt_weight_bytes > 0.9 * 2 ^ 30
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The bucket {{ $labels.bucket }} of {{ $labels.instance }} is nearly full"
+          action: "Remove keys, spread them over several buckets, or raise `crdt.limits.weight_max`."
       - alert: MaculaOpenFiles
         expr: process_open_fds{job="macula"} / process_max_fds{job="macula"} > 0.8
         for: 5m
@@ -57,3 +71,69 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open files"
           action: "Raise LimitNOFILE, or lower `pool.live_high`."
+  # Each kind of finding is in one of these alerts. docs/health.md describes the kinds.
+  - name: macula-findings
+    rules:
+      - alert: MaculaNodeOutOfService
+        expr: macula_node_finding{kind=~"starting|draining|subsystem_down|mesh_not_found"} == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} stays out of service: {{ $labels.kind }}"
+          action: "`macula status` on that machine shows the reason and the remedy."
+      - alert: MaculaCertificateInvalid
+        expr: macula_node_finding{kind=~"certificate_expired|certificate_refused"} == 1
+        for: 0s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is refused by other nodes: {{ $labels.kind }}"
+          action: "Renew its certificate with `macula identity rotate`, and check its clock. Do not recover the cluster."
+      - alert: MaculaCertificateNeedsRenewal
+        expr: macula_node_finding{kind=~"certificate_expiring|admin_certificate_expiring|reload_failed"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} needs a new certificate file: {{ $labels.kind }}"
+          action: "`macula status` on that machine names the file and the date. The node loads a renewed file by itself."
+      - alert: MaculaDiskUnusable
+        expr: macula_node_finding{kind=~"disk_full|disk_stalled|disk_failing"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to its disk: {{ $labels.kind }}"
+          action: "Free space, or repair the volume. The node continues by itself."
+      - alert: MaculaVoterOutOfService
+        expr: macula_node_finding{kind=~"voter_not_running|voter_without_cluster|voter_not_member|voter_without_leader|voter_behind"} == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not vote: {{ $labels.kind }}"
+          action: "`macula status` on that machine shows the remedy, and `macula raft status` the other voters."
+      - alert: MaculaStoreUnavailable
+        expr: macula_node_finding{kind=~"store_without_quorum"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the key-value store: {{ $labels.kind }}"
+          action: "`macula raft status` names the voters that do not answer. Start them."
+      - alert: MaculaMeshDegraded
+        expr: macula_node_finding{kind=~"voters_lost|no_peers|no_relay|names_unannounced|clock_skew|admin_endpoint_down"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is partly cut off: {{ $labels.kind }}"
+          action: "`macula doctor` on that machine shows the reason and the remedy."
+      - alert: MaculaLimitReached
+        expr: macula_node_finding{kind=~"disk_low|open_files_limit|store_size_limit|lease_limit|bucket_limit|connection_limit|relay_limit|admin_limit"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is at or near a limit: {{ $labels.kind }}"
+          action: "`macula status` on that machine names the limit, and the key that raises it."
+      - alert: MaculaWorkFails
+        expr: macula_node_finding{kind=~"calls_overloaded|messages_dropped|workload_failing"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not keep up with its work: {{ $labels.kind }}"
+          action: "`macula status` and `macula events --failures` on that machine show the cause."

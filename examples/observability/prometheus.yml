@@ -7,7 +7,7 @@ rule_files:
   - alerts.yml
 scrape_configs:
   - job_name: macula
-    # A node of another machine needs `scheme: https` and the token of its file admin.token:
+    # A node of another machine needs `admin.public_metrics = true`, or else `scheme: https` and its token:
     # authorization: { credentials_file: admin.token }
     file_sd_configs:
       - files: [nodes.json]

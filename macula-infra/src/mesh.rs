@@ -176,6 +176,18 @@ impl Mesh {
         self.calling.served.open_calls()
     }
 
+    /// Returns the number of calls of other nodes that this node has refused for lack of capacity.
+    #[must_use]
+    pub fn overloaded_calls(&self) -> u64 {
+        self.calling.served.overloaded_calls()
+    }
+
+    /// Returns the number of served names and subscribed prefixes that are not in the directory yet.
+    #[must_use]
+    pub fn unannounced(&self) -> usize {
+        self.names.announced_names().unannounced() + self.pubsub.announced_prefixes().unannounced()
+    }
+
     /// Returns the access rules and the log of refusals.
     #[must_use]
     pub fn access(&self) -> &Authorizer {

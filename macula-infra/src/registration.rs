@@ -105,6 +105,11 @@ impl RegisteredNames {
         }
     }
 
+    /// Returns the number of names that are not published yet.
+    pub(crate) fn unannounced(&self) -> usize {
+        self.0.progress.borrow().unannounced
+    }
+
     /// Waits until the directory has all current names, for ever if it never does.
     ///
     /// # Cancel safety

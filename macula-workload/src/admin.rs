@@ -22,6 +22,7 @@ pub(crate) use actor::worker;
 pub use any_value::AnyValue;
 pub use client::{Error, ask, follow};
 pub(crate) use context::{AdminEndpointAddress, NodeContext};
+pub(crate) use limits::{AdminLimits, CONNECTIONS_MIN};
 pub use request::{CrdtUpdate, Request, WITHIN_MAX};
 pub(crate) use short::LEN_MAX as SOCKET_PATH_LEN_MAX;
 

@@ -52,8 +52,8 @@ pub use address::{dialled, listened};
 pub use error::{Diagnostic, Error, FAULTS_MAX, NoChildrenReason, Problem, SourceLocation};
 pub use layers::FILE_LEN_MAX;
 pub use sections::{
-    AdminSection, Config, ConsensusSection, CrdtSection, DataPath, DhtSection, Listen, MeshSection,
-    NodeSection,
+    AdminEndpointSection, AdminSection, Config, ConsensusSection, CrdtSection, DataPath,
+    DhtSection, Listen, MeshSection, NodeSection,
 };
 
 // Names of release 546fc10.

@@ -63,7 +63,7 @@ macula_core::settings! {
         pub enforcement: Enforcement = Enforcement::default();
         /// Directory with node.key, node.pem, realm.pem and the optional revoked.pem, as `macula init` creates
         /// it. A relative path starts at the folder of the configuration file. With "none" the node generates a
-        /// key and a realm at each start, which no other node trusts.
+        /// key and a realm at each start, which no other node trusts. A running node loads changed files by itself.
         pub directory: Option<PathBuf> = None;
         /// Pinned keys for trust = "pin", as `macula identity show` prints them: "sha256/" and a hash in
         /// base64.
@@ -318,6 +318,13 @@ impl Tls {
         let facts = first.map(|certificate| certificate.parse()).transpose();
         let facts = facts.map_err(|source| Error::Malformed { path, source })?;
         Ok(facts.map(|facts| facts.common_name))
+    }
+
+    /// Returns the files that [`reload`](Self::reload) may read.
+    pub(crate) fn files(&self) -> Vec<PathBuf> {
+        let names = [NODE_KEY, NODE_CERTIFICATE, REALM_CERTIFICATES, REVOKED];
+        let files = self.directory.iter().flat_map(|folder| names.map(|name| folder.join(name)));
+        files.chain(self.join_token_file.clone()).collect()
     }
 
     fn read_trust(&self) -> Result<Trust, Error> {

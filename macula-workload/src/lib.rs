@@ -81,7 +81,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`config`], [`identity`], [`access`] | configuration, certificates and access rules |
-//! | [`admin`], [`telemetry`] | requests of the `macula` command, metrics and logs |
+//! | [`admin`], [`health`], [`telemetry`] | requests of the `macula` command, readiness, metrics and logs |
 //! | [`mesh`], [`membership`], [`bootstrap`], [`relay`], [`dht`] | the network: members, seeds, relays and records |
 //! | [`consensus`], [`raft`], [`transport`], [`pool`] | settings of single parts |
 //! | [`path`], [`contact`] | paths of actors, and addresses of nodes |
@@ -103,6 +103,7 @@ mod api;
 pub mod config;
 mod drain;
 mod error;
+pub mod health;
 pub mod identity;
 #[cfg(doctest)]
 mod manual;

@@ -2,13 +2,16 @@
 
 mod error;
 mod notices;
+mod operation;
 mod presence;
+mod reload;
 mod run;
 mod saved;
+mod signals;
+mod systemd;
 mod tasks;
 
-use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
@@ -45,14 +48,18 @@ use ractor::Actor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, broadcast};
+use tokio::task::JoinSet;
 
 use crate::admin::{self, http};
 use crate::config::{self, Config};
-use crate::telemetry::EventLog;
+use crate::health::{Health, HealthCheck};
 
 pub use crate::drain::Drained;
 pub use error::{Error, RunError, SingletonError, StopError};
+use operation::AdminInterfaces;
+use reload::{CertificateFiles, ConfigReader, Reloader};
 use saved::{CountersSaver, RoutingTableSaver};
+use signals::Hangups;
 
 /// Error message for workloads at a bootstrap node.
 const BOOTSTRAP: &str = "a bootstrap node runs no workloads";
@@ -104,8 +111,9 @@ const WORKLOAD_BACKOFF: Backoff =
 #[derive(Debug, Default)]
 pub struct Builder {
     config: Config,
-    /// Folder from which the configuration was read.
-    folder: Option<PathBuf>,
+    /// Source of the configuration at a reload.
+    reader: Option<ConfigReader>,
+    handles_signals: bool,
     workloads: Vec<ChildSpec>,
     kinds: Kinds,
     credentials: Option<Credentials>,
@@ -125,7 +133,7 @@ impl Builder {
     /// Sets the configuration, instead of the defaults.
     #[must_use]
     pub fn config(self, config: Config) -> Self {
-        Self { config, folder: None, ..self }
+        Self { config, reader: None, ..self }
     }
 
     /// Declares a child of the workload tier, which starts with the node.
@@ -183,29 +191,24 @@ impl Builder {
     }
 
     async fn started(self) -> Result<Node, Error> {
-        let Self { config, folder, workloads, kinds, credentials, counters, simulation } = self;
-        let has_own_credentials = credentials.is_some();
+        let Self { config, reader, workloads, kinds, credentials, counters, simulation, .. } = self;
+        let (config, hangups) = (Arc::new(config), simulation.is_none().then(Hangups::from_now));
+        let certificates = CertificateFiles::new(&config, credentials.is_some());
         let (credentials, lock) = match credentials {
             Some(credentials) => (credentials, None),
             None => (config.tls.credentials()?, config.tls.lock()?),
         };
         // After the lock: no other process uses the file.
+        operation::prepare_data_folder(&config)?;
         let stored = || config.counters_file().map_or_else(Counters::in_memory, Counters::open);
         let counters = counters.unwrap_or_else(stored);
-        let (entropy, parts) = match simulation {
-            None => (None, (None, None, incarnation(&counters, &credentials))),
-            Some(Simulation { sockets, seed, incarnation }) => {
-                (Some(SeededRng::from_seed(seed)), (sockets, Some(seed), incarnation))
-            }
+        let (sockets, seed, incarnation) = match simulation {
+            None => (None, None, incarnation(&counters, &credentials)),
+            Some(Simulation { sockets, seed, incarnation }) => (sockets, Some(seed), incarnation),
         };
-        let (sockets, seed, incarnation) = parts;
-        let started_at = TokioClock.now();
-        let about = Arc::new(OnceLock::new());
-        let (tree_view, events, endpoint) =
-            (Arc::default(), EventLog::default(), admin::AdminEndpointAddress::default());
-        let telemetry = answering(&config, &about, &endpoint)?;
+        let (started_at, admin) = (TokioClock.now(), AdminInterfaces::new(&config));
         let infrastructure = macula_infra::stack::Config {
-            telemetry,
+            telemetry: admin.workers(&config)?,
             discovery: discovery(&config)?,
             credentials,
             incarnation,
@@ -220,35 +223,32 @@ impl Builder {
         let TierTree { root, infrastructure, platform, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
         connect_audit(&config, infrastructure.mesh.access().audit(), &platform);
-        drop(about.set(admin::NodeContext {
-            mesh: infrastructure.mesh.clone(),
-            agreement: platform.agreement.clone(),
-            crdts: platform.types.crdts.clone(),
-            tree: Arc::clone(&tree_view),
-            events: events.clone(),
-            endpoint,
-            settings: config.settings().clone(),
-            started_at,
-        }));
+        let about = admin.connect(&config, &infrastructure.mesh, &platform, started_at);
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let (overrides, awaited) =
             config.overrides_here(&ChildSpec::from(root.clone()), tree_spec)??;
+        let entropy = seed.map(SeededRng::from_seed);
         let root = root.start(TreeOptions { overrides, entropy }).await?;
         tokio::spawn(end(root.events(), infrastructure.mesh.ending()));
-        tokio::spawn(events.record(root.events(), infrastructure.mesh.membership().events()));
-        drop(tree_view.set(root.observer()));
+        tokio::spawn(about.events.record(root.events(), infrastructure.mesh.membership().events()));
+        drop(about.tree.set(root.observer()));
         notices::start(&config, infrastructure.mesh.access(), awaited, || root.events());
         let mesh = &infrastructure.mesh;
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
-        let files = OpenFiles { table, _counters: CountersSaver::start(counters), _lock: lock };
+        let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates));
+        let (health, crdts) = (about.health, &about.crdts);
+        // A simulated node has neither signals nor disks.
+        let tasks = hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &health, crdts));
+        let files =
+            OpenFiles { tasks, table, _counters: CountersSaver::start(counters), _lock: lock };
         Ok(Node(Arc::new(RunningNode {
             root,
             infrastructure,
             platform,
             workload,
             config,
-            folder,
-            has_own_credentials,
+            reloader,
+            health,
             files: Mutex::new(Some(files)),
         })))
     }
@@ -263,22 +263,6 @@ fn connect_audit(config: &Config, audit: &Audit, platform: &Platform) {
     if let Some(Err(error)) = files {
         tracing::warn!(%error, "no audit files are written: the system starts no thread");
     }
-}
-
-/// The actors that answer operators.
-fn answering(
-    config: &Config,
-    about: &Arc<OnceLock<admin::NodeContext>>,
-    endpoint: &admin::AdminEndpointAddress,
-) -> Result<Vec<ChildSpec>, Error> {
-    let mut children = Vec::new();
-    if let Some(path) = config.admin_socket() {
-        children.push(admin::worker(path, Arc::clone(about))?.into());
-    }
-    if let Some(settings) = config.admin_endpoint() {
-        children.push(http::worker(settings, endpoint.clone(), Arc::clone(about))?.into());
-    }
-    Ok(children)
 }
 
 /// Returns the settings by which the node discovers others and is discovered.
@@ -433,7 +417,7 @@ pub fn declared_tree_with(workloads: Vec<ChildSpec>) -> Result<ChildSpec, Error>
         ..config::AdminSection::default()
     };
     let infrastructure = macula_infra::stack::Config {
-        telemetry: answering(&config, &Arc::default(), &admin::AdminEndpointAddress::default())?,
+        telemetry: AdminInterfaces::new(&config).workers(&config)?,
         transport: config.transport.clone(),
         ..macula_infra::stack::Config::new(crate::identity::ephemeral()?, 0)
     };
@@ -470,11 +454,9 @@ struct RunningNode {
     platform: Platform,
     workload: SupervisorHandle,
     /// Configuration with which the node has started.
-    config: Config,
-    /// Folder from which the configuration can be read again.
-    folder: Option<PathBuf>,
-    /// True if the credentials are not those of the configuration.
-    has_own_credentials: bool,
+    config: Arc<Config>,
+    reloader: Arc<Reloader>,
+    health: HealthCheck,
     /// `None` once the node has stopped.
     files: Mutex<Option<OpenFiles>>,
 }
@@ -482,6 +464,8 @@ struct RunningNode {
 /// Files that belong to a node while it runs. The lock goes last.
 #[derive(Debug)]
 struct OpenFiles {
+    /// Tasks that observe the files and the health of the node.
+    tasks: Option<JoinSet<()>>,
     table: Option<RoutingTableSaver>,
     _counters: CountersSaver,
     /// Afterwards the identity can be used again.
@@ -755,6 +739,13 @@ impl Node {
     /// Returns a snapshot of the supervision tree.
     pub async fn snapshot(&self) -> TreeNode {
         self.0.root.snapshot().await
+    }
+
+    /// Returns whether the node is ready, and its findings. The check waits for no disk and no other node.
+    ///
+    /// Findings about disks, limits and other voters need a node with a folder or an admin interface.
+    pub async fn health(&self) -> Health {
+        self.0.health.now().await
     }
 
     /// Waits until the node ends by itself, for instance after a meltdown of its root.

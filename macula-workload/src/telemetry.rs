@@ -7,6 +7,7 @@
 //! process, from which the admin endpoint serves Prometheus; `macula run` does so. A program with a
 //! recorder of its own keeps that one.
 
+pub(crate) mod admin;
 mod events;
 mod histograms;
 #[cfg(feature = "log")]

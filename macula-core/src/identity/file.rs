@@ -254,13 +254,34 @@ fn written(path: &Path, bytes: &[u8], mode: u32) -> Result<Temporary, FileError>
     Ok(temporary)
 }
 
-/// Makes the name of a file as durable as its bytes.
-fn sync_parent_dir(path: &Path) -> Result<(), FileError> {
-    let folder = match path.parent() {
+/// Removes the temporary files that killed processes have left beside a file: `NAME.NUMBERS.new`.
+///
+/// No other process may be writing the file. Files that cannot be removed stay.
+pub fn remove_temporary_files(path: &Path) {
+    let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return };
+    let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    let is_temporary = |other: &str| {
+        let numbers = other.strip_prefix(name).and_then(|rest| rest.strip_prefix('.'));
+        let numbers = numbers.and_then(|rest| rest.strip_suffix(".new"));
+        numbers.is_some_and(|numbers| numbers.split('.').all(is_number))
+    };
+    for entry in std::fs::read_dir(parent_dir(path)).into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(is_temporary) {
+            drop(std::fs::remove_file(entry.path()));
+        }
+    }
+}
+
+fn parent_dir(path: &Path) -> &Path {
+    match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder,
         Some(_) | None => Path::new("."),
-    };
-    let folder = File::open(folder).map_err(io(path, "open the parent directory"))?;
+    }
+}
+
+/// Makes the name of a file as durable as its bytes.
+fn sync_parent_dir(path: &Path) -> Result<(), FileError> {
+    let folder = File::open(parent_dir(path)).map_err(io(path, "open the parent directory"))?;
     folder.sync_all().map_err(io(path, "sync the parent directory"))
 }
 

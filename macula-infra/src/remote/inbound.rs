@@ -209,6 +209,7 @@ impl InboundCalls {
     /// Refuses a request that was not opened.
     pub(super) fn refuse(&self, link: &Arc<PeerConnection>, id: u64, error: &CallError) {
         ::metrics::counter!(metrics::QUESTIONS, "outcome" => error.kind()).increment(1);
+        self.served.count_overload(error);
         self.put(link, (FAILURE, HeaderFlags::default(), id), &error.to_wire(), false);
     }
 
@@ -338,6 +339,7 @@ impl CallResponseSink for InboundCalls {
     }
 
     fn fail(&self, id: u64, error: &CallError) {
+        self.served.count_overload(error);
         if self.is_cancelled(id) {
             return self.sent(id, true);
         }

@@ -261,6 +261,8 @@ struct ServiceTable {
     is_draining: AtomicBool,
     /// Counter of open calls of actors and procedures, each of which holds a clone.
     open: Arc<()>,
+    /// Number of calls of other nodes that were refused for lack of capacity.
+    overloaded: AtomicU64,
     /// Callback for changes of the served names.
     listener: OnceLock<Box<dyn Fn(RegistrationChange) + Send + Sync>>,
 }
@@ -321,6 +323,7 @@ impl ServiceRegistry {
             is_closed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             open: Arc::default(),
+            overloaded: AtomicU64::new(0),
             listener: OnceLock::new(),
         }))
     }
@@ -401,6 +404,17 @@ impl ServiceRegistry {
     /// Returns the number of open calls of actors and procedures.
     pub(crate) fn open_calls(&self) -> u64 {
         u64::try_from(Arc::strong_count(&self.0.open) - 1).unwrap_or(u64::MAX)
+    }
+
+    /// Counts the failure of another node's call, if a lack of capacity is its reason.
+    pub(super) fn count_overload(&self, error: &CallError) {
+        if matches!(error, CallError::Refused(CallRefusal::Overloaded(_) | CallRefusal::Busy(_))) {
+            self.0.overloaded.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn overloaded_calls(&self) -> u64 {
+        self.0.overloaded.load(Ordering::Relaxed)
     }
 
     /// Returns the names that are published in the directory.

@@ -21,6 +21,8 @@ mod doctor;
 mod election;
 #[path = "processes/endpoint.rs"]
 mod endpoint;
+#[path = "processes/health.rs"]
+mod health;
 #[path = "processes/home.rs"]
 mod home;
 #[path = "processes/host.rs"]
@@ -47,6 +49,8 @@ mod recover;
 mod relay;
 #[path = "processes/restore.rs"]
 mod restore;
+#[path = "processes/service.rs"]
+mod service;
 #[path = "processes/topics.rs"]
 mod topics;
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::file::remove_temporary_files;
 use macula_core::path::InvalidId;
 use macula_core::supervision::Worker;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -13,12 +14,12 @@ use tokio::io::Take;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
 use super::context::NodeContext;
 use super::handlers::{answer, deny};
-use super::limits::StreamPermit;
+use super::limits::has_reserve;
 use super::request::{LINE_LEN_MAX, Request, Response};
 use super::short::Short;
 use super::streams::EventStream;
@@ -29,6 +30,12 @@ const CLIENTS_MAX: usize = 256;
 /// Maximum number of requests that are handled concurrently. A client that has sent no request yet
 /// does not count.
 const ANSWERED_MAX: usize = 16;
+
+/// Maximum number of requests that are handled or wait for that. The other clients are a reserve for operators.
+const QUEUED_MAX: usize = CLIENTS_MAX / 4 * 3;
+
+/// Time after which a request beyond [`QUEUED_MAX`] is refused.
+const QUEUE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Delay after a failed accept.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
@@ -148,6 +155,8 @@ fn bound(path: &Path) -> std::io::Result<(UnixListener, u32)> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
+    // The process id may be that of the killed process: in a container it is always 1.
+    remove_temporary_files(path);
     let mut beside = path.as_os_str().to_owned();
     beside.push(format!(".{}.new", std::process::id()));
     let beside = PathBuf::from(beside);
@@ -168,7 +177,7 @@ async fn listen(
     about: &Arc<OnceLock<NodeContext>>,
 ) -> &'static str {
     let seats = Arc::new(Semaphore::new(CLIENTS_MAX));
-    let turns = Arc::new(Semaphore::new(ANSWERED_MAX));
+    let turns = Arc::new(RequestQueue::new());
     let mut clients = JoinSet::new();
     let mut told_at = None;
     loop {
@@ -222,11 +231,35 @@ fn requester(client: &UnixStream) -> String {
     )
 }
 
+/// Queue of the requests without a reserve.
+struct RequestQueue {
+    queued: Semaphore,
+    answered: Semaphore,
+}
+
+impl RequestQueue {
+    fn new() -> Self {
+        Self { queued: Semaphore::new(QUEUED_MAX), answered: Semaphore::new(ANSWERED_MAX) }
+    }
+
+    /// Waits for the turn of a request. Returns `None` if the queue stays full.
+    async fn turn(&self) -> Option<[SemaphorePermit<'_>; 2]> {
+        let queued = tokio::time::timeout(QUEUE_WITHIN, self.queued.acquire()).await.ok()?.ok()?;
+        Some([queued, self.answered.acquire().await.ok()?])
+    }
+}
+
+/// Name of a request's command.
+#[derive(Default, serde::Deserialize)]
+struct CommandName {
+    command: String,
+}
+
 async fn serve(
     client: UnixStream,
     about: &OnceLock<NodeContext>,
     seat: impl Send,
-    turns: &Semaphore,
+    turns: &RequestQueue,
 ) -> std::io::Result<()> {
     let by = requester(&client);
     let (read, mut write) = client.into_split();
@@ -236,13 +269,19 @@ async fn serve(
     let len =
         asked.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
     let is_cut = !line.ends_with(b"\n") && u64::try_from(len).unwrap_or(u64::MAX) >= LINE_LEN_MAX;
+    let CommandName { command } = serde_json::from_slice(&line).unwrap_or_default();
     if let (Ok(request), Some(about)) = (serde_json::from_slice::<Request>(&line), about.get())
         && request.is_followed()
     {
         drop(seat);
-        return Box::pin(follow((read, write), about, request)).await;
+        return Box::pin(follow((read, write), about, &command, request)).await;
     }
-    let Ok(_turn) = turns.acquire().await else { return Ok(()) };
+    let turn = if has_reserve(&command) { None } else { Some(turns.turn().await) };
+    if let Some(None) = turn {
+        about.get().inspect(|about| about.limits.count_refusal("requests"));
+        let why = format!("too many concurrent requests (at most {QUEUED_MAX}): try again later");
+        return say(&mut write, &Response::Error(why)).await;
+    }
     let response = match (serde_json::from_slice::<Request>(&line), about.get()) {
         (Err(_), _) if is_cut => {
             Response::Wrong(format!("the request has more than {LINE_LEN_MAX} bytes"))
@@ -268,9 +307,11 @@ async fn say(write: &mut OwnedWriteHalf, response: &Response) -> std::io::Result
 async fn follow(
     (mut read, mut write): (BufReader<Take<OwnedReadHalf>>, OwnedWriteHalf),
     about: &NodeContext,
+    command: &str,
     request: Request,
 ) -> std::io::Result<()> {
-    let opened = async { EventStream::open(about, request, StreamPermit::acquire()?).await };
+    let opened =
+        async { EventStream::open(about, request, about.limits.socket_stream(command)?).await };
     let (answer, mut events) = match opened.await {
         Ok(opened) => opened,
         Err(declined) => return say(&mut write, &declined.into()).await,

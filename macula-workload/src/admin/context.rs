@@ -10,6 +10,8 @@ use macula_platform::consensus::Consensus;
 use macula_platform::crdt::Crdts;
 use parking_lot::Mutex;
 
+use super::limits::AdminLimits;
+use crate::health::HealthCheck;
 use crate::setting::Setting;
 use crate::telemetry::EventLog;
 
@@ -37,6 +39,8 @@ pub(crate) struct NodeContext {
     pub(crate) crdts: Crdts,
     /// The node's supervision tree, once it has started.
     pub(crate) tree: Arc<OnceLock<Observer>>,
+    pub(crate) health: HealthCheck,
+    pub(crate) limits: AdminLimits,
     /// The latest events.
     pub(crate) events: EventLog,
     /// The address of the admin endpoint.
@@ -50,9 +54,6 @@ pub(crate) struct NodeContext {
 impl NodeContext {
     /// The state of the node's supervision tree, or `None` if the node is starting or stopping.
     pub(super) async fn snapshot(&self) -> Option<TreeNode> {
-        match self.tree.get() {
-            Some(tree) => tree.snapshot().await,
-            None => None,
-        }
+        self.health.snapshot().await
     }
 }

@@ -11,6 +11,8 @@
 //! The handlers are those of the admin socket. [`guard`] decides which requests are allowed.
 
 mod api;
+mod certificate;
+mod clients;
 mod console;
 mod guard;
 mod openapi;
@@ -37,10 +39,14 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::context::{AdminEndpointAddress, NodeContext};
+use super::limits::AdminLimits;
+use crate::health::{FindingKind, NodeFinding, ReportedFindings};
 use crate::telemetry;
-use guard::Guard;
+use clients::{ClientActivity, ClientTable};
+use guard::{Guard, PublicAccess};
 use routes::{REQUEST_WITHIN, Router};
 
+pub(crate) use certificate::EndpointCertificate;
 pub(crate) use token::FILE as TOKEN;
 
 /// The address of the endpoint unless the configuration has another one.
@@ -57,6 +63,12 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// Delay before an address that is in use is tried again.
 const BIND_AGAIN: Duration = Duration::from_secs(5);
 
+/// Maximum size of the buffers of a connection, and so of the head of a request, in bytes.
+const BUFFER_LEN_MAX: usize = 128 << 10;
+
+/// Name of the listener among the reported findings.
+const LISTENER: &str = "admin listener";
+
 /// Address, token and certificate of the endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AdminEndpointSettings {
@@ -66,6 +78,8 @@ pub(crate) struct AdminEndpointSettings {
     pub(crate) token_file: Option<PathBuf>,
     /// The files of the certificate chain and its key.
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
+    /// True if metrics need no token.
+    pub(crate) public_metrics: bool,
 }
 
 /// The server has ended, for this reason.
@@ -79,9 +93,12 @@ pub(crate) struct HttpServer;
 /// Arguments of the actor.
 #[derive(Debug, Clone)]
 pub(crate) struct AdminEndpointParts {
-    settings: AdminEndpointSettings,
-    reached: AdminEndpointAddress,
-    about: Arc<OnceLock<NodeContext>>,
+    pub(crate) settings: AdminEndpointSettings,
+    pub(crate) reached: AdminEndpointAddress,
+    pub(crate) about: Arc<OnceLock<NodeContext>>,
+    pub(crate) limits: AdminLimits,
+    pub(crate) certificate: Option<EndpointCertificate>,
+    pub(crate) reported: ReportedFindings,
 }
 
 /// Makes the worker of the endpoint, with the id `http`.
@@ -89,12 +106,7 @@ pub(crate) struct AdminEndpointParts {
 /// # Errors
 ///
 /// Never: the id is valid.
-pub(crate) fn worker(
-    settings: AdminEndpointSettings,
-    reached: AdminEndpointAddress,
-    about: Arc<OnceLock<NodeContext>>,
-) -> Result<Worker<HttpServer>, InvalidId> {
-    let parts = AdminEndpointParts { settings, reached, about };
+pub(crate) fn worker(parts: AdminEndpointParts) -> Result<Worker<HttpServer>, InvalidId> {
     let worker = Worker::new("http", move || (HttpServer, parts.clone()))?;
     // A node works without the endpoint, whose certificate may be missing, for instance.
     Ok(worker.backoff(Backoff::exponential(START_AGAIN, START_AGAIN_MAX)))
@@ -142,33 +154,49 @@ impl Actor for HttpServer {
 }
 
 /// Serves until the task is dropped.
-async fn serve(
-    AdminEndpointParts { settings, reached, about }: AdminEndpointParts,
-) -> std::io::Result<Infallible> {
-    let listener = listener(settings.listen).await;
+async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
+    let AdminEndpointParts { settings, reached, about, limits, certificate, reported } = parts;
+    let listener = listener(settings.listen, &reported).await;
+    reported.set(LISTENER, None);
     let address = listener.local_addr()?;
-    let token = token::load(settings.token_file.as_deref());
-    let router = Arc::new(Router::new(about, Guard::new(address, token)));
-    let tls = settings.tls.map(|(certificate, key)| TcpAcceptor::open(&certificate, &key));
-    let tls = tls.transpose()?;
+    let public =
+        match (certificate.is_some() || address.ip().is_loopback(), settings.public_metrics) {
+            (false, true) => PublicAccess::MetricsOnly,
+            (true, true) => PublicAccess::Metrics,
+            (_, false) => PublicAccess::Probes,
+        };
+    let guard = Guard::new(address, token::load(settings.token_file.as_deref()), public);
+    let router = Arc::new(Router::new(about, guard, limits.clone()));
+    certificate.iter().try_for_each(EndpointCertificate::load)?;
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
-    tracing::info!(console = format!("{url}/console"), "admin endpoint is listening");
+    let url = format!("{}://{address}", if certificate.is_some() { "https" } else { "http" });
+    if public == PublicAccess::MetricsOnly {
+        tracing::info!(metrics = format!("{url}/metrics"), "admin endpoint is listening");
+    } else {
+        tracing::info!(console = format!("{url}/console"), "admin endpoint is listening");
+    }
     reached.set(Some(url));
-    let mut connections = JoinSet::new();
+    let mut clients = ClientTable::default();
     loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => {
-                    connections.spawn(connection(stream, from, tls.clone(), Arc::clone(&router)));
+        let accepted = tokio::select! {
+            biased;
+            Some(()) = clients.remove_ended() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, from)) => {
+                if !clients.make_capacity(limits.connections_max()).await {
+                    limits.count_refusal("connections");
+                    continue;
                 }
-                Err(error) => {
-                    tracing::debug!(%error, "admin endpoint failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
-                }
-            },
-            Some(_ended) = connections.join_next() => {}
+                let tls = certificate.as_ref().and_then(EndpointCertificate::acceptor);
+                clients.spawn(|client| connection(stream, from, tls, Arc::clone(&router), client));
+            }
+            Err(error) => {
+                tracing::debug!(%error, "admin endpoint failed to accept a connection");
+                tokio::time::sleep(ACCEPT_AGAIN).await;
+            }
         }
     }
 }
@@ -184,6 +212,7 @@ async fn connection(
     from: SocketAddr,
     tls: Option<TcpAcceptor>,
     router: Arc<Router>,
+    client: Arc<ClientActivity>,
 ) {
     let stream: Box<dyn ClientStream> = match tls {
         None => Box::new(stream),
@@ -197,12 +226,13 @@ async fn connection(
         },
     };
     let service = service_fn(|request| {
-        let router = Arc::clone(&router);
-        async move { Ok::<_, Infallible>(router.answer(from, request).await) }
+        let (router, client) = (Arc::clone(&router), Arc::clone(&client));
+        async move { Ok::<_, Infallible>(router.answer(from, &client, request).await) }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_WITHIN)
+        .max_buf_size(BUFFER_LEN_MAX)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
@@ -211,7 +241,7 @@ async fn connection(
 }
 
 /// Binds the address, and tries again for as long as another process has it.
-async fn listener(wanted: Option<SocketAddr>) -> TcpListener {
+async fn listener(wanted: Option<SocketAddr>, reported: &ReportedFindings) -> TcpListener {
     let mut was_told = false;
     loop {
         let error = match TcpListener::bind(wanted.unwrap_or(ADDRESS)) {
@@ -226,6 +256,8 @@ async fn listener(wanted: Option<SocketAddr>) -> TcpListener {
         if !std::mem::replace(&mut was_told, true) {
             let address = wanted.unwrap_or(ADDRESS);
             tracing::warn!(%address, %error, "admin endpoint cannot listen and retries: set admin.listen to a free address");
+            let reason = format!("the admin endpoint cannot listen at {address}: {error}");
+            reported.set(LISTENER, [NodeFinding::new(FindingKind::AdminEndpointDown, reason)]);
         }
         tokio::time::sleep(BIND_AGAIN).await;
     }

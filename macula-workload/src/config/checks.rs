@@ -23,7 +23,7 @@ impl Config {
             ("pool", self.pool.check(), Problem::Pool),
             ("mesh", self.mesh.bootstrap.check(), Problem::Mesh),
             ("mesh", self.check_role(), Problem::Mesh),
-            ("admin", self.admin.check(), Problem::Admin),
+            ("admin", self.admin.check(self.endpoint.public_metrics), Problem::Admin),
             ("membership", self.membership.check(), Problem::Membership),
             ("dht", dht, Problem::Dht),
             ("access", self.access.check(), Problem::Access),
@@ -79,7 +79,7 @@ impl Config {
 
 impl AdminSection {
     /// Checks that the keys fit together.
-    fn check(&self) -> Result<(), InvalidValue> {
+    fn check(&self, public_metrics: bool) -> Result<(), InvalidValue> {
         if self.certificate.is_some() != self.key.is_some() {
             let (key, missing) = match self.key {
                 None => ("certificate", "key"),
@@ -89,8 +89,10 @@ impl AdminSection {
             return Err(InvalidValue { key, found: "set alone".to_owned(), legal });
         }
         match self.listen {
-            Listen::At(address) if !address.ip().is_loopback() && self.key.is_none() => {
-                let legal = "a loopback address, such as \"127.0.0.1:9464\", unless admin.certificate and admin.key are set";
+            Listen::At(address)
+                if !address.ip().is_loopback() && self.key.is_none() && !public_metrics =>
+            {
+                let legal = "a loopback address, such as \"127.0.0.1:9464\", unless admin.certificate and admin.key are set, or admin.public_metrics";
                 Err(InvalidValue {
                     key: "listen",
                     found: format!("\"{address}\""),

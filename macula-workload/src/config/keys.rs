@@ -70,8 +70,14 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
     });
     let supervision = Table::<Config>::new()
         .other(SECTION.to_schema(), |config, entry| parse_section(&mut config.supervision, entry));
+    // Programs construct the released sections by their fields, so further keys are fields of `Config`.
+    let node = Table::<Config>::new().part(|config| &mut config.node, node());
+    let node = node
+        .key("data_folder", AUTO, |config, entry| set(&mut config.data_folder, data_path(entry)));
+    let admin = Table::<Config>::new().part(|config| &mut config.admin, admin());
+    let admin = admin.settings(|config| &mut config.endpoint);
     Table::<Config>::new()
-        .table("node", |config| &mut config.node, node())
+        .table("node", |config| config, node)
         .table("transport", |config| &mut config.transport, transport())
         .table("tls", |config| &mut config.tls, tls())
         .table("pool", |config| &mut config.pool, Table::declared())
@@ -88,7 +94,7 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
         )
         .table("consensus", |config| &mut config.consensus, consensus())
         .table("crdt", |config| &mut config.crdt, crdt())
-        .table("admin", |config| &mut config.admin, admin())
+        .table("admin", |config| config, admin)
         .table("supervision", |config| config, supervision)
 });
 

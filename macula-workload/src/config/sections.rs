@@ -15,11 +15,11 @@ use macula_platform::{consensus, crdt};
 use super::entry::DURATION_MAX;
 use super::sources::Sources;
 use super::supervision::Section;
-use crate::admin::{SOCKET, http};
+use crate::admin::{CONNECTIONS_MIN, SOCKET, http};
 use crate::identity::Tls;
 use crate::setting::Setting;
 
-/// Name of the Raft folder in the folder of the identity.
+/// Name of the Raft folder in the data folder.
 const CONSENSUS: &str = "consensus";
 
 /// Name of the file of counters in that folder.
@@ -28,10 +28,10 @@ const COUNTERS: &str = "counters.json";
 /// Name of the routing table's file in that folder.
 const TABLE: &str = "table.json";
 
-/// Name of the audit folder in the folder of the identity.
+/// Name of the audit folder in the data folder.
 const AUDIT: &str = "audit";
 
-/// Name of the CRDT folder in the folder of the identity.
+/// Name of the CRDT folder in the data folder.
 const CRDT: &str = "crdt";
 
 macula_core::settings! {
@@ -53,6 +53,9 @@ macula_core::settings! {
     pub struct Config {
         /// The node as a whole.
         pub node: NodeSection = NodeSection::default();
+        /// Folder of all files that the node writes, unless their own keys name other places. "auto":
+        /// `tls.directory`. Set it if that directory is read-only, as a Secret of Kubernetes is. "none": no files.
+        pub data_folder: DataPath = DataPath::Auto;
         /// QUIC transport between nodes.
         pub transport: transport::Config = transport::Config::default();
         /// Identity of the node, and trust in its peers. No key disables verification.
@@ -93,6 +96,8 @@ macula_core::settings! {
         pub crdt: CrdtSection = CrdtSection::default();
         /// Admin interfaces of a running node: the socket of the `macula` command, and HTTP.
         pub admin: AdminSection = AdminSection::default();
+        /// Further keys of the table `admin`: limits, and access to metrics.
+        pub endpoint: AdminEndpointSection = AdminEndpointSection::default();
         /// Restart and shutdown policies, by the path of a child in the supervision tree, which `macula tree`
         /// shows. Keys that are not set keep their values from the code. The terms are those of Erlang/OTP.
         pub(super) supervision: BTreeMap<Path, Section> = BTreeMap::new();
@@ -115,7 +120,7 @@ macula_core::settings! {
         /// other nodes meanwhile. After Ctrl-C the limit is one second at most.
         pub drain: Duration = secs(10), secs(0)..=DURATION_MAX;
         /// File of the numbers that must grow across restarts even if the clock is set back, such as the
-        /// node's incarnation. "auto": `counters.json` in `tls.directory`, if that is set. "none": in memory
+        /// node's incarnation. "auto": `counters.json` in `node.data_folder`, if that is set. "none": in memory
         /// only.
         pub counters_file: DataPath = DataPath::Auto;
     }
@@ -140,7 +145,7 @@ macula_core::settings! {
         /// Settings of the routing table. Not settable in a file.
         pub dht: dht::proto::node::Config = dht::proto::node::Config::default();
         /// File that stores the routing table across restarts. With it the node finds the mesh again even if
-        /// no seed responds. "auto": `table.json` in `tls.directory`, if that is set. "none": no file. Keep
+        /// no seed responds. "auto": `table.json` in `node.data_folder`, if that is set. "none": no file. Keep
         /// `seeds` all the same: a node without seeds founds a cluster of its own (`consensus.role`).
         pub table_file: DataPath = DataPath::Auto;
     }
@@ -161,29 +166,49 @@ macula_core::settings! {
     /// Settings of the admin socket and the admin endpoint.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct AdminSection {
-        /// Path of the Unix socket, which only its owner may open. "auto": `admin.sock` in `tls.directory`, if
+        /// Path of the Unix socket, which only its owner may open. "auto": `admin.sock` in `node.data_folder`, if
         /// that is set. "none": no socket.
         pub socket: DataPath = DataPath::Auto;
         /// Address of the admin endpoint: HTTP for `/metrics`, `/healthz`, `/readyz`, `/api/v1` and
         /// `/console`. "auto": 127.0.0.1:9464, or a free port if that is in use, if `tls.directory` is set.
         /// "none": no endpoint. On a loopback address every user of the machine may read. Any other address
-        /// requires `certificate` and `key`.
+        /// requires `certificate` and `key`, or `public_metrics`.
         pub listen: Listen = Listen::Auto;
         /// File of the admin token, which the node creates with mode 0600. Changes over HTTP require the
         /// token. On an address that other machines reach, all requests except probes require it. "auto":
-        /// `admin.token` in `tls.directory`. "none": no changes over HTTP.
+        /// `admin.token` in `node.data_folder`. "none": no changes over HTTP.
         pub token_file: DataPath = DataPath::Auto;
-        /// Certificate chain of the admin endpoint, as a PEM file, for HTTPS.
+        /// Certificate chain of the admin endpoint, as a PEM file, for HTTPS. A running node loads a
+        /// renewed one by itself.
         pub certificate: Option<PathBuf> = None;
         /// Private key of `certificate`, as a PEM file.
         pub key: Option<PathBuf> = None;
         /// Folder of the audit files, which only their owner may read: `changes.jsonl`, `denials.jsonl` and
-        /// `handshakes.jsonl`, with one JSON object a line. "auto": `audit` in `tls.directory`. "none": the
+        /// `handshakes.jsonl`, with one JSON object a line. "auto": `audit` in `node.data_folder`. "none": the
         /// audit is only in memory and in the log.
         pub audit_folder: DataPath = DataPath::None;
         /// Maximum size of an audit file in bytes. A full file is renamed to `changes.jsonl.1`, for instance,
         /// and replaces the one before.
         pub audit_file_len_max: usize = 16 * MIB, 64 * KIB..=GIB;
+    }
+}
+
+macula_core::settings! {
+    /// Limits of the admin interfaces, and access to the metrics.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct AdminEndpointSection {
+        /// If true, `/metrics` requires no token on any address, and `listen` may be any address without a
+        /// certificate. Such an endpoint serves only `/metrics`, `/healthz` and `/readyz`. Metrics name actors
+        /// and buckets, but no keys or values.
+        pub public_metrics: bool = false, false..=true;
+        /// Maximum number of connections of the admin endpoint, and at most half of the files that the process
+        /// may open. At the limit, each new connection replaces an idle one.
+        pub connections_max: usize = 1_024, CONNECTIONS_MIN..=65_536;
+        /// Maximum number of streams, such as watches and subscriptions: over HTTP, and as many over the
+        /// socket. Those over HTTP take at most five eighths of the connections, and those over the socket at
+        /// most a quarter of the files that the process may open.
+        pub streams_max: usize = 512, 1..=65_536;
     }
 }
 
@@ -203,7 +228,7 @@ macula_core::settings! {
     /// Settings of the node's part in the Raft cluster of its realm.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct ConsensusSection {
-        /// Folder of a voter's files. "auto": `consensus` in `tls.directory`, if that is set. "none": all data
+        /// Folder of a voter's files. "auto": `consensus` in `node.data_folder`, if that is set. "none": all data
         /// is in memory, and the node is a new member after each start of its process. The files are not
         /// encrypted: use an encrypted disk for confidential data.
         pub folder: DataPath = DataPath::Auto;
@@ -217,7 +242,7 @@ macula_core::settings! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct CrdtSection {
         /// Folder of the buckets on disk, used only if `durable` names a bucket. "auto": `crdt` in
-        /// `tls.directory`, if that is set. "none": no folder. The files are not encrypted: use an encrypted
+        /// `node.data_folder`, if that is set. "none": no folder. The files are not encrypted: use an encrypted
         /// disk for confidential data.
         pub folder: DataPath = DataPath::Auto;
         /// All other settings. The folder in them is ignored.
@@ -228,7 +253,7 @@ macula_core::settings! {
 /// Storage location on the node's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum DataPath {
-    /// Under its usual name in the folder of the identity, if there is one.
+    /// Under its usual name in the data folder, if there is one.
     #[default]
     Auto,
     /// Nowhere.
@@ -266,6 +291,16 @@ impl Config {
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
+    }
+
+    /// Returns the folder of the files whose keys are "auto", if there is one.
+    #[must_use]
+    pub fn data_folder(&self) -> Option<PathBuf> {
+        match &self.data_folder {
+            DataPath::Auto => self.tls.directory.clone(),
+            DataPath::None => None,
+            DataPath::At(path) => Some(path.clone()),
+        }
     }
 
     /// Returns the file that stores the routing table across restarts, if there is one.
@@ -307,7 +342,8 @@ impl Config {
             Listen::At(address) => Some(*address),
         };
         let tls = certificate.clone().zip(key.clone());
-        Some(http::AdminEndpointSettings { listen, token_file: self.admin_token_file(), tls })
+        let (token_file, public_metrics) = (self.admin_token_file(), self.endpoint.public_metrics);
+        Some(http::AdminEndpointSettings { listen, token_file, tls, public_metrics })
     }
 
     /// Returns the consensus settings, with the folder of the files.
@@ -331,7 +367,7 @@ impl Config {
 
     fn at(&self, path: &DataPath, name: &str) -> Option<PathBuf> {
         match path {
-            DataPath::Auto => self.tls.directory.as_ref().map(|folder| folder.join(name)),
+            DataPath::Auto => self.data_folder().map(|folder| folder.join(name)),
             DataPath::None => None,
             DataPath::At(path) => Some(path.clone()),
         }

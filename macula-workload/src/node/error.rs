@@ -2,6 +2,7 @@
 
 use super::BOOTSTRAP;
 use crate::config::{self};
+use macula_core::identity::file::FileError;
 use macula_core::path::{InvalidId, Path};
 use macula_core::supervision::{AdminError, ExitReason, StartError};
 use macula_infra::remote::ServeError;
@@ -38,6 +39,18 @@ pub enum Error {
     /// An id that the tree needs is not one; never for the built-in tiers.
     #[error(transparent)]
     InvalidId(#[from] InvalidId),
+    /// The data folder cannot be created. Nothing was started.
+    #[error("node.data_folder: {0}")]
+    DataFolder(#[source] FileError),
+    /// The process cannot receive signals. Nothing was started.
+    #[error("cannot listen for signals: {0}")]
+    Signals(#[source] std::io::Error),
+    /// A signal asked for the stop, and the start did not complete within a second.
+    #[error("stopped by {signal} during startup")]
+    Interrupted {
+        /// Name of the signal.
+        signal: &'static str,
+    },
 }
 
 impl From<StartError> for Error {

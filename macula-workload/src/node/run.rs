@@ -1,13 +1,16 @@
 //! Life cycle of a node: from its folder until a signal, as `macula run` does it.
 
+use std::future::pending;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::supervision::ExitReason;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
+use super::reload::ConfigReader;
+use super::signals::{self, SignalHandler, StopSignal, UnattendedStop};
+use super::systemd::ServiceManager;
 use super::{Builder, Error, Node, RunError, RunningNode, StopError};
 use crate::config::{self, Config};
 use crate::telemetry;
@@ -15,8 +18,8 @@ use crate::telemetry;
 /// Time limit for open calls after Ctrl-C: a person waits at the terminal.
 const DRAIN_AT_A_TERMINAL: Duration = Duration::from_secs(1);
 
-/// Name of the signal that Ctrl-C sends.
-const INTERRUPT: &str = "SIGINT";
+/// Time after a stop signal in which a start may still complete. The node then stops in order.
+const START_AFTER_SIGNAL: Duration = Duration::from_secs(1);
 
 impl Builder {
     /// Sets the configuration of a folder, as [`Config::open`] reads it. [`Node::reload`] reads the
@@ -42,13 +45,64 @@ impl Builder {
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
-        Ok(Self { folder: Some(folder), ..self.config(config) })
+        Ok(self.config(config).reload_with(move || Config::open(&folder)))
+    }
+
+    /// Sets the function that reads the configuration again at SIGHUP and [`Node::reload`]. Call this after
+    /// [`config`](Self::config).
+    #[must_use]
+    pub fn reload_with(
+        self,
+        read: impl Fn() -> Result<Config, config::Error> + Send + Sync + 'static,
+    ) -> Self {
+        Self { reader: Some(ConfigReader(Box::new(read))), ..self }
+    }
+
+    /// Makes the process handle signals from the start of the node on, as [`Node::open`] does.
+    ///
+    /// SIGHUP [reloads](Node::reload) the node. SIGTERM and SIGINT wait for [`Node::run_until_signal`], so the program
+    /// completes its own start and then stops in order. If the program has neither called that method nor ended after
+    /// `node.drain`, the node is drained and stopped, and the process exits with 128 plus the number of the signal.
+    #[must_use]
+    pub fn handle_signals(self) -> Self {
+        Self { handles_signals: true, ..self }
     }
 
     pub(super) fn boxed_start(self) -> BoxFuture<'static, Result<Node, Error>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.started())
+        let grace = self.handles_signals.then_some(self.config.node.drain);
+        let start = Box::pin(self.started());
+        match grace {
+            Some(grace) => Box::pin(start_with_signals(start, grace)),
+            None => start,
+        }
     }
+}
+
+async fn start_with_signals(
+    start: BoxFuture<'static, Result<Node, Error>>,
+    grace: Duration,
+) -> Result<Node, Error> {
+    signals::listen(Some(grace)).map_err(Error::Signals)?;
+    // The start has a task of its own, since it waits for disks. The task ends when the set is dropped.
+    let mut starting = JoinSet::new();
+    starting.spawn(start);
+    let interrupted = async {
+        let signal = signals::stop_requested().await;
+        tokio::time::sleep(START_AFTER_SIGNAL).await;
+        Error::Interrupted { signal: signal.name() }
+    };
+    let node = tokio::select! {
+        Some(started) = starting.join_next() => match started.map_err(JoinError::try_into_panic) {
+            Ok(started) => started?,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime shuts down.
+            Err(Err(_cancelled)) => pending().await,
+        },
+        error = interrupted => return Err(error),
+    };
+    tokio::spawn(node.clone().stop_if_unattended(UnattendedStop::new()));
+    Ok(node)
 }
 
 impl Node {
@@ -66,6 +120,9 @@ impl Node {
     /// }
     /// ```
     ///
+    /// From this call on the process [handles signals](Builder::handle_signals). A program that handles them itself
+    /// starts its node with [`Builder::folder`] instead.
+    ///
     /// The node writes its log with `tracing`. To see the log, call `telemetry::start_log` first. Metrics
     /// are [recorded](telemetry::install), unless the program has a recorder.
     ///
@@ -76,7 +133,7 @@ impl Node {
         if let Err(error) = telemetry::install() {
             tracing::debug!(%error, "metrics go to the recorder of the program");
         }
-        Self::builder().folder(folder.as_ref())?.start().await
+        Self::builder().folder(folder.as_ref())?.handle_signals().start().await
     }
 
     /// Stops the node in order: the workload first, then the platform, then the infrastructure. The
@@ -113,7 +170,7 @@ impl Node {
         let RunningNode { root, infrastructure, config, files, .. } = &*self.0;
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
-        drop(open.table.take());
+        drop((open.tasks.take(), open.table.take()));
         infrastructure.mesh.membership().leave().await;
         let bound = config.node.shutdown;
         let ended = match tokio::time::timeout(bound, root.stop()).await {
@@ -129,19 +186,17 @@ impl Node {
         ended
     }
 
-    /// Reads the identity of the node and its trust in peers again from their files. The node of a
-    /// [folder](Builder::folder) also reads its access rules again.
+    /// Reads the identity of the node, its trust in peers and the certificate of its admin endpoint again from their
+    /// files. The node of a [folder](Builder::folder) also reads its access rules again.
+    ///
+    /// A node also loads changed certificate files by itself, within three seconds.
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] or [`Error::Identity`]; nothing changed.
+    /// [`Error::Config`] or [`Error::Identity`]; identity and access rules are unchanged. A certificate of the admin
+    /// endpoint that cannot be loaded is logged, and is a [finding](Self::health).
     pub fn reload(&self) -> Result<(), Error> {
-        let running = &*self.0;
-        match &running.folder {
-            Some(folder) => self.reload_from(Config::open(folder)?),
-            None if running.has_own_credentials => Ok(()),
-            None => Ok(running.config.tls.reload(self.mesh().credentials())?),
-        }
+        self.0.reloader.reload(None)
     }
 
     /// Applies the sections `tls` and `access` of a configuration that was read again. Other changes are
@@ -150,20 +205,8 @@ impl Node {
     /// # Errors
     ///
     /// [`Error::Identity`]; nothing changed.
-    pub fn reload_from(&self, mut read: Config) -> Result<(), Error> {
-        let running = &*self.0;
-        if !running.has_own_credentials {
-            read.tls.reload(self.mesh().credentials())?;
-        }
-        self.mesh().access().replace(std::mem::take(&mut read.access));
-        read.tls.clone_from(&running.config.tls);
-        read.access.clone_from(&running.config.access);
-        if !read.same_values(&running.config) {
-            tracing::warn!(
-                "ignored configuration changes outside of [tls] and [access]: restart the node to apply them"
-            );
-        }
-        Ok(())
+    pub fn reload_from(&self, read: Config) -> Result<(), Error> {
+        self.0.reloader.reload(Some(read))
     }
 
     /// Runs the node until SIGINT or SIGTERM, and then stops it without errors for callers: the node
@@ -171,12 +214,14 @@ impl Node {
     /// [reloads](Self::reload) identity and access rules. Meanwhile the node logs the members that join and
     /// leave.
     ///
+    /// Under systemd, the node reports its [health](Self::health) and its stop, and feeds the watchdog.
+    ///
     /// The future also completes when another task stops the node.
     ///
     /// # Errors
     ///
-    /// [`RunError`]. After a second signal the node may still be running in part, and the program
-    /// should exit.
+    /// [`RunError`]. After a second signal the node may still be running in part, and the process
+    /// exits with code 1 unless the program ends it within 0.3 s.
     ///
     /// # Cancel safety
     ///
@@ -191,44 +236,55 @@ impl Node {
     }
 
     async fn run_and_stop(&self) -> Result<(), RunError> {
-        let (mut stop, mut hangup) = (StopSignals::new()?, signal(SignalKind::hangup())?);
-        tracing::info!(node = %self.id(), listening = ?self.mesh().listening(), "node started");
+        signals::listen(None)?;
+        let (mut signals, manager) = (SignalHandler::new(), ServiceManager::from_environment());
+        let (listening, actors) = (self.mesh().listening(), self.snapshot().await.len());
+        tracing::info!(node = %self.id(), ?listening, actors, "node started");
         // The task ends when the set is dropped.
         let mut tasks = JoinSet::new();
         tasks.spawn(telemetry::log_members(self.mesh().membership().clone()));
-        let signal = loop {
-            tokio::select! {
-                signal = stop.next() => break signal,
-                _ = hangup.recv() => self.reload_or_log(),
-                reason = self.wait() => {
-                    if reason != ExitReason::Shutdown {
-                        return Err(RunError::Ended(reason));
-                    }
-                    self.shutdown().await?;
-                    return Ok(());
-                }
+        let report = async {
+            if let Some(manager) = &manager {
+                manager.report(&self.0.health).await;
             }
+            pending().await
         };
-        tracing::info!(signal, "shutting down");
-        let drain = self.0.config.node.drain;
-        let within = if signal == INTERRUPT { drain.min(DRAIN_AT_A_TERMINAL) } else { drain };
+        let signal = tokio::select! {
+            biased;
+            signal = signals.first() => signal,
+            reason = self.wait() => {
+                if reason != ExitReason::Shutdown {
+                    return Err(RunError::Ended(reason));
+                }
+                self.shutdown().await?;
+                return Ok(());
+            }
+            never = report => never,
+        };
+        manager.inspect(ServiceManager::stopping);
         tokio::select! {
-            ended = self.drain_and_stop(within) => ended,
-            signal = stop.next() => Err(RunError::Aborted { signal }),
+            ended = self.drain_and_stop(signal) => ended,
+            signal = signals.second() => Err(RunError::Aborted { signal: signal.name() }),
         }
     }
 
-    fn reload_or_log(&self) {
-        match self.reload() {
-            Ok(()) => tracing::info!("reloaded identity and access rules"),
-            Err(error) => tracing::error!(
-                %error,
-                "failed to reload identity and access rules; the previous ones stay in use"
-            ),
+    /// Stops the node after a signal that its program does not handle. Ends with the node.
+    async fn stop_if_unattended(self, stop: UnattendedStop) {
+        let signal = tokio::select! {
+            signal = stop.due() => signal,
+            _reason = self.wait() => return,
+        };
+        if let Err(error) = self.drain_and_stop(signal).await {
+            tracing::error!(%error, "the node did not stop in order");
         }
     }
 
-    async fn drain_and_stop(&self, within: Duration) -> Result<(), RunError> {
+    async fn drain_and_stop(&self, signal: StopSignal) -> Result<(), RunError> {
+        tracing::info!(signal = signal.name(), "shutting down");
+        let within = match signal {
+            StopSignal::Terminate => self.0.config.node.drain,
+            StopSignal::Interrupt => self.0.config.node.drain.min(DRAIN_AT_A_TERMINAL),
+        };
         let left = self.drain(within).await;
         if !left.is_complete() {
             tracing::warn!(
@@ -240,26 +296,5 @@ impl Node {
         let reason = self.shutdown().await?;
         tracing::info!(%reason, "node stopped");
         Ok(())
-    }
-}
-
-/// Signals that stop a node.
-struct StopSignals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl StopSignals {
-    fn new() -> std::io::Result<Self> {
-        let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
-        Ok(Self { terminate: signal(terminate)?, interrupt: signal(interrupt)? })
-    }
-
-    /// Waits for a signal, and returns its name.
-    async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => INTERRUPT,
-        }
     }
 }

@@ -11,7 +11,7 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
 use super::histograms::BucketedHistograms;
-use super::{process, runtime, supervision};
+use super::{admin, process, runtime, supervision};
 
 /// Interval at which values of histograms without buckets are moved into their summaries.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
@@ -101,6 +101,8 @@ pub fn declared() -> impl Iterator<Item = &'static Metric> {
         .chain(macula_platform::metrics::all())
         .chain(supervision::METRICS)
         .chain(runtime::METRICS)
+        .chain(admin::METRICS)
+        .chain(crate::health::METRICS)
 }
 
 fn describe(recorder: &impl Recorder, metric: &Metric) {
@@ -117,8 +119,9 @@ pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Op
     let handle = INSTALLED.get()?;
     process::record();
     runtime::record();
+    metrics::gauge!(supervision::READY).set(u8::from(is_ready));
     if let Some(tree) = tree {
-        supervision::record(tree, is_ready);
+        supervision::record(tree);
     }
     macula_infra::metrics::record(mesh);
     let mut text = handle.render();

@@ -129,9 +129,8 @@ fn place(path: &Path) -> String {
     parts.collect::<Vec<_>>().join("/")
 }
 
-/// Records how many actors there are, and whether the node does its work.
-pub(super) fn record(tree: &TreeNode, is_ready: bool) {
-    metrics::gauge!(READY).set(if is_ready { 1.0 } else { 0.0 });
+/// Records how many actors there are.
+pub(super) fn record(tree: &TreeNode) {
     for tier in TIERS {
         let mut counts = BTreeMap::new();
         let node = tree.children.iter().find(|child| child.path.name() == tier);

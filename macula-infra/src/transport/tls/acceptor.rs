@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::io::{Error, Result};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject;
@@ -11,9 +12,14 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
+use super::credentials::earliest_end;
+
 /// Server side of TLS 1.2 and 1.3 over TCP, without client certificates.
 #[derive(Clone)]
-pub struct TcpAcceptor(tokio_rustls::TlsAcceptor);
+pub struct TcpAcceptor {
+    acceptor: tokio_rustls::TlsAcceptor,
+    valid_until: Duration,
+}
 
 impl Debug for TcpAcceptor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -30,12 +36,22 @@ impl TcpAcceptor {
     /// certificate.
     pub fn open(certificate: &Path, key: &Path) -> Result<Self> {
         let chain = certificate_chain(certificate)?;
+        // Clients may replace an expired issuer of the chain with one of their own.
+        let valid_until = earliest_end(chain.iter().take(1));
         let key: PrivateKeyDer<'static> = read(key)?.next().ok_or_else(|| empty(key))??;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .and_then(|config| config.with_no_client_auth().with_single_cert(chain, key));
-        Ok(Self(Arc::new(config.map_err(Error::other)?).into()))
+        let config =
+            config.map_err(|error| Error::other(format!("{}: {error}", certificate.display())))?;
+        Ok(Self { acceptor: Arc::new(config).into(), valid_until })
+    }
+
+    /// Returns the end of the certificate's validity, as the time since the Unix epoch.
+    #[must_use]
+    pub const fn valid_until(&self) -> Duration {
+        self.valid_until
     }
 
     /// Performs the handshake with a client.
@@ -44,7 +60,7 @@ impl TcpAcceptor {
     ///
     /// The [`Error`] with which the handshake failed.
     pub async fn accept(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>> {
-        self.0.accept(stream).await
+        self.acceptor.accept(stream).await
     }
 }
 

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio::sync::watch;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::expiry::{self, Reminder};
 use super::join_token::{JoinContext, JoinCredential, JoinToken};
@@ -241,6 +242,25 @@ impl Credentials {
         self.check_own_certificate()
     }
 
+    /// Returns the earliest end of the certificates that this node presents, as the time since the Unix epoch.
+    #[must_use]
+    pub fn valid_until(&self) -> Duration {
+        let state = self.0.state.load();
+        let authorities = state.trust.realm().map(|realm| &realm.authorities[..]);
+        // Peers accept an authority of the realm beyond its end, also if the chain repeats it.
+        let is_needed =
+            |der: &[u8]| authorities.is_some_and(|all| all.iter().all(|of| of.der() != der));
+        let chain = state.certified_key.cert.iter().enumerate();
+        earliest_end(chain.filter(|(at, der)| *at == 0 || is_needed(der)).map(|(_, der)| der))
+    }
+
+    /// Returns the earliest end of the certificates of the realm's authorities, or `None` without a realm.
+    #[must_use]
+    pub fn realm_valid_until(&self) -> Option<Duration> {
+        let state = self.0.state.load();
+        Some(earliest_end(state.trust.realm()?.authorities.iter().map(Certificate::der)))
+    }
+
     /// Logs what operators should know of the certificate and the revocation lists.
     fn log_problems(&self) {
         if let Some(refusal) = self.check_own_certificate() {
@@ -418,6 +438,15 @@ impl Credentials {
     pub(super) fn certified_key(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.0.state.load().certified_key)
     }
+}
+
+/// Returns the earliest end of some certificates, as the time since the Unix epoch. Malformed ones do not count.
+pub(super) fn earliest_end(certificates: impl Iterator<Item = impl AsRef<[u8]>>) -> Duration {
+    let ends = certificates.filter_map(|der| {
+        let (_rest, parsed) = X509Certificate::from_der(der.as_ref()).ok()?;
+        Some(u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0))
+    });
+    Duration::from_secs(ends.min().unwrap_or(u64::MAX))
 }
 
 fn reserves_operations(trust: &Trust) -> bool {

@@ -95,6 +95,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("clock", mesh::clock),
     ("voters", mesh::voters),
     ("readiness", mesh::readiness),
+    ("limits", mesh::limits),
     ("failures", failures::failures),
 ];
 
@@ -177,7 +178,8 @@ fn certificates(facts: &CheckContext) -> Vec<Finding> {
             if until > now.saturating_add(VALID_MIN) {
                 continue;
             }
-            let advice = "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`, then `kill -HUP PID`";
+            let advice =
+                "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
             let days = until.saturating_sub(now).as_secs() / 86_400;
             findings.push(match until < now {
                 true => Finding::error(

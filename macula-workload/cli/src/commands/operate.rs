@@ -1,5 +1,6 @@
 //! `macula status`, `tree`, `restart`, `drain`, `log-level` and `console`: operation of a running node.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use macula_core::escape;
@@ -8,7 +9,7 @@ use macula_workload::supervision::TreeNode;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, list, tell};
-use super::report::{count, details, number, report, span, table};
+use super::report::{count, details, number, report, span};
 use super::voters::VoterLoss;
 use super::{AnsiStyle, Color, CommandFailure, load, print, print_json, print_styled, some_time};
 use crate::output::{clear, is_terminal};
@@ -79,6 +80,30 @@ pub(super) fn name(node: &Value) -> String {
     }
 }
 
+/// Returns the voters that do not respond. A node whose certificate is refused knows nothing of them.
+pub(super) fn voter_loss(status: &Value) -> Option<VoterLoss> {
+    let is_refused = |finding: &Value| text(finding, "kind").starts_with("certificate_");
+    VoterLoss::of(status).filter(|_loss| !list(status, "findings").iter().any(is_refused))
+}
+
+/// Returns true for a warning that repeats what [`voter_loss`] describes.
+pub(super) fn is_voter_loss(warning: &Value) -> bool {
+    matches!(text(warning, "kind"), "voters_lost" | "store_without_quorum")
+}
+
+/// Formats the problems and the warnings of a status, each with its remedy.
+fn findings(status: &Value, has_loss: bool) -> String {
+    let problems = list(status, "findings").iter().map(|finding| ("not ready", finding));
+    let warnings = list(status, "warnings").iter().filter(|of| !(has_loss && is_voter_loss(of)));
+    let lines = problems.chain(warnings.map(|finding| ("warning", finding))).map(|(level, of)| {
+        let [subsystem, reason, remedy] =
+            ["subsystem", "reason", "remedy"].map(|name| text(of, name));
+        // Nodes of earlier releases name no remedy.
+        format!("{level}: {subsystem}: {reason}\n  {remedy}").trim_end().to_owned()
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
 /// Fails if the node is not ready, so that scripts need only the exit code.
 pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
     let status = ask(&args.whom, &Request::Status {})?;
@@ -87,7 +112,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
         let up = span(Duration::from_secs(number(status, "up_s")));
         let leader = status.get("leader").filter(|leader| !leader.is_null());
         let leader = leader.map(|leader| format!(", leader {}", name(leader))).unwrap_or_default();
-        let loss = VoterLoss::of(status);
+        let loss = voter_loss(status);
         let state = match (is_ready, &loss) {
             (true, None) => "ready".to_owned(),
             (true, Some(loss)) => format!("ready, but {}", loss.headline),
@@ -98,8 +123,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
         let links = count(number(status, "connections"), "connection", "connections");
         let verdict = format!("{} is {state}: {others}, {links}{leader}, up {up}", name(status));
         let facts = details(status, &["node", "version", "listening", "endpoint", "clocks"]);
-        let shown =
-            report(&verdict, &facts, &table(&["subsystem", "reason"], list(status, "findings")));
+        let shown = report(&verdict, &facts, &findings(status, loss.is_some()));
         match loss {
             Some(VoterLoss { headline, details, advice, .. }) => {
                 format!("{shown}\n\n{headline}: {details}\n  {advice}")
@@ -180,6 +204,11 @@ pub(super) fn console(args: &ConsoleArgs) -> Result<(), CommandFailure> {
         let why = "this node has no admin endpoint: set admin.listen, and restart the node";
         return Err(CommandFailure::Ran(anyhow::anyhow!(why)));
     };
+    let plain = endpoint.strip_prefix("http://").and_then(|address| address.parse().ok());
+    if plain.is_some_and(|address: SocketAddr| !address.ip().is_loopback()) {
+        let why = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
+        return Err(CommandFailure::Ran(anyhow::anyhow!(why)));
+    }
     let home = args.whom.configuration()?;
     let config = load(home.as_deref(), &[])?;
     let token = config.admin_token_file().and_then(|path| std::fs::read_to_string(path).ok());

@@ -161,8 +161,8 @@ fn header(status: &Value) -> StyledRow {
         false => (Style::WHITE_ON_RED, " not ready "),
     };
     let up = span(Duration::from_secs(number(status, "up_s")));
-    let findings =
-        list(status, "findings").first().map(|finding| text(finding, "reason")).unwrap_or_default();
+    let first = list(status, "findings").iter().chain(list(status, "warnings")).next();
+    let findings = first.map(|finding| text(finding, "reason")).unwrap_or_default();
     StyledRow::new(Style::BOLD, format!(" {} ", name(status)))
         .and(style, state)
         .and(Style::PLAIN, format!(" up {up}  {findings}"))

@@ -118,6 +118,8 @@ fn doctor_finds_disks_that_are_full_or_cannot_be_written() {
         run_tool("mount", &["-t", "tmpfs", "-o", "size=16m", "tmpfs", &small]);
         run_tool("cp", &["-r", &format!("{own}/."), &small]);
         finds(doctor(&folders, "small", &[]), "disk", "MB are free");
+        run_tool("mount", &["-o", "remount,size=1g", &small]);
+        assert_eq!(found(doctor(&folders, "small", &[])), [], "an empty volume of 1 GiB");
         run_tool("umount", &[&small]);
         run_tool("mount", &["--bind", &own, &own]);
         run_tool("mount", &["-o", "remount,bind,ro", &own]);

@@ -1,6 +1,6 @@
 //! The admin endpoint of a node: who is refused, what is reported, and what operators can do.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,6 +11,7 @@ use macula_workload::topic::Topic;
 use macula_workload::{Config, Node};
 use serde_json::{Value, json};
 
+use super::health::until_found;
 use super::http::{self, Answer};
 use super::{Folders, Running, SILENT, agreement, macula, text, told};
 
@@ -45,7 +46,7 @@ impl Endpoint {
         self.ask(method, path, &[("authorization", &token)], &body.to_string())
     }
 
-    fn until_ready(&self) {
+    pub(super) fn until_ready(&self) {
         let until = TokioClock.now() + SILENT;
         loop {
             let answer = self.get("/readyz");
@@ -108,6 +109,77 @@ fn endpoint_refuses_unauthorized_foreign_oversized_and_slow_requests() {
     assert_eq!(restarted.json()["incarnation"], 2, "{}", restarted.body);
     assert!(slow.join().unwrap(), "a request that was never finished was answered");
     a.stop();
+}
+
+/// Sends the head of a request, and returns the status code with the open connection.
+fn send_head(endpoint: &Endpoint, head: &str) -> (u16, TcpStream) {
+    let mut client = TcpStream::connect(&endpoint.address).unwrap();
+    client.set_read_timeout(Some(SILENT)).unwrap();
+    client.write_all(format!("{head}\r\n\r\n").as_bytes()).unwrap();
+    let mut start = [0; 12];
+    client.read_exact(&mut start).unwrap();
+    (text(&start[9..]).parse().unwrap(), client)
+}
+
+#[test]
+fn endpoint_at_its_limits_serves_probes_and_operators_and_leaves_files_to_the_node() {
+    let folders = Folders::new("endpoint-limits");
+    let a = folders.init("a", None);
+    let mut command = Command::new("sh");
+    command.args(["-c", "ulimit -n 256; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_macula")]);
+    command.args(["run", &folders.at("a"), "--set", "admin.streams_max=70"]);
+    let node = Running::run(command, a);
+    let endpoint = Endpoint::of(&folders, "a");
+    endpoint.until_ready();
+    let stream =
+        |path: &str| send_head(&endpoint, &format!("GET {path} HTTP/1.1\r\nhost: localhost"));
+    let watch = || stream("/api/v1/watch/kv?prefix=w");
+    let mut watches: Vec<_> = (0..70).map(|_| watch()).collect();
+    assert!(watches.iter().all(|(status, _)| *status == 200));
+    let refused = endpoint.get("/api/v1/watch/kv?prefix=w");
+    assert!(
+        refused.status == 503 && refused.body.contains("admin.streams_max"),
+        "{}",
+        refused.body
+    );
+
+    let _idle: Vec<_> = (0..300).map(|_| TcpStream::connect(&endpoint.address).unwrap()).collect();
+    for head in ["GET /readyz HTTP/1.0", "OPTIONS /healthz HTTP/1.0", "GET /metrics HTTP/1.0"] {
+        assert_eq!(send_head(&endpoint, head).0, 200, "{head}");
+    }
+    let open = std::fs::read_dir(format!("/proc/{}/fd", node.process.id())).unwrap().count();
+    assert!(open < 200, "{open} files are open");
+    assert_eq!(stream("/api/v1/events").0, 200);
+    told(&["kv", "put", "w", "1", "--json", "--config", &folders.at("a")]);
+    let mut command = macula(&["kv", "watch", "w", "--after", "0", "--count", "1"]);
+    let watched = command.args(["--config", &folders.at("a")]).output().unwrap();
+    assert!(watched.status.success(), "{watched:?}");
+    // The oldest connection is a stream, and is still open.
+    let mut lines = BufReader::new(&mut watches[0].1).lines();
+    assert!(lines.any(|line| line.unwrap() == "event: message"));
+
+    assert_eq!(until_found(&endpoint, "admin_limit", || drop(watch())), 200);
+    node.stop();
+}
+
+#[test]
+fn public_metrics_over_plain_http_expose_nothing_else() {
+    let folders = Folders::new("endpoint-public");
+    let a = folders.init("a", None);
+    let sets = ["admin.listen=0.0.0.0:0", "admin.public_metrics=true"];
+    let node = Running::start_with(&folders, "a", a, &sets);
+    let mut endpoint = Endpoint::of(&folders, "a");
+    endpoint.address = endpoint.address.replace("0.0.0.0", "127.0.0.1");
+    endpoint.until_ready();
+    assert_eq!(endpoint.get("/readyz").body, r#"{"ready":true}"#);
+    assert!(endpoint.get("/metrics").body.contains("macula_node_ready 1"));
+    for (method, path) in [("GET", "/console"), ("GET", "/api/v1/peers"), ("PUT", "/api/v1/kv/a")] {
+        let answer = endpoint.change(method, path, &json!({}));
+        assert_eq!(answer.status, 403, "{path}: {}", answer.body);
+    }
+    let console = macula(&["console", "--config", &folders.at("a")]).output().unwrap();
+    assert!(text(&console.stderr).contains("only metrics and probes"), "{console:?}");
+    node.stop();
 }
 
 #[test]

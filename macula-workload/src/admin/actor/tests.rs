@@ -6,9 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
-use tokio::sync::Semaphore;
 
-use super::{CLIENTS_MAX, LINE_LEN_MAX, State, bound, listen, serve};
+use super::{CLIENTS_MAX, LINE_LEN_MAX, QUEUED_MAX, RequestQueue, State, bound, listen, serve};
 
 /// A folder that goes with its test.
 struct Folder(PathBuf);
@@ -31,14 +30,13 @@ impl Drop for Folder {
     }
 }
 
-/// The turn of a client.
-fn turns() -> Semaphore {
-    Semaphore::new(1)
-}
-
 /// Returns the response of a node that is not up to some bytes, after which the client closes its
 /// side.
 async fn told(bytes: &[u8]) -> String {
+    told_with(bytes, &RequestQueue::new()).await
+}
+
+async fn told_with(bytes: &[u8], turns: &RequestQueue) -> String {
     let (mut client, server) = UnixStream::pair().unwrap();
     let bytes = bytes.to_vec();
     let talk = async move {
@@ -49,8 +47,8 @@ async fn told(bytes: &[u8]) -> String {
         client.read_to_string(&mut answer).await.unwrap();
         answer
     };
-    let (nobody, turns) = (OnceLock::new(), turns());
-    let (served, answer) = tokio::join!(serve(server, &nobody, (), &turns), talk);
+    let nobody = OnceLock::new();
+    let (served, answer) = tokio::join!(serve(server, &nobody, (), turns), talk);
     served.unwrap();
     assert!(answer.ends_with('\n'), "{answer:?}");
     answer.trim_end().to_owned()
@@ -92,7 +90,7 @@ async fn admin_socket_refuses_request_above_maximum_length() {
 #[tokio::test(start_paused = true)]
 async fn admin_socket_times_out_client_without_request() {
     let (_client, server) = UnixStream::pair().unwrap();
-    let error = serve(server, &OnceLock::new(), (), &turns()).await.unwrap_err();
+    let error = serve(server, &OnceLock::new(), (), &RequestQueue::new()).await.unwrap_err();
     assert_eq!(error.to_string(), "the client sent no request in time");
 }
 
@@ -103,6 +101,11 @@ async fn admin_socket_is_private_and_replaces_stale_socket() {
     // An ended process has left a socket behind.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(UnixStream::connect(&path).await.is_err());
+    // Others were killed before they renamed theirs, one of them with the id of this process.
+    for id in [std::process::id(), 7] {
+        let beside = folder.0.join(format!("admin.sock.{id}.new"));
+        drop(std::os::unix::net::UnixListener::bind(beside).unwrap());
+    }
     let (_listener, _owner) = bound(&path).unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(UnixStream::connect(&path).await.is_ok());
@@ -111,6 +114,18 @@ async fn admin_socket_is_private_and_replaces_stale_socket() {
     // The socket is removed with its state.
     drop(State { path: Some(path.clone()), _listening: tokio::task::JoinSet::new() });
     assert!(!path.exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn admin_socket_answers_operators_while_other_requests_hang() {
+    let turns = RequestQueue::new();
+    let _answered =
+        turns.answered.try_acquire_many(super::ANSWERED_MAX.try_into().unwrap()).unwrap();
+    let _queued = turns.queued.try_acquire_many(QUEUED_MAX.try_into().unwrap()).unwrap();
+    let status = told_with(b"{\"command\":\"status\"}\n", &turns).await;
+    assert!(status.contains("not up yet"), "{status}");
+    let other = told_with(b"{\"command\":\"dht_table\"}\n", &turns).await;
+    assert!(other.contains("too many concurrent requests"), "{other}");
 }
 
 #[test]

@@ -3,6 +3,9 @@
 //! On a loopback address reading needs nothing, and changes need the token. On any other address everything
 //! but `/healthz` and the answer of `/readyz` needs it. A page of another site gets nothing: its requests have
 //! another `Origin`, or, after DNS rebinding, another `Host`.
+//!
+//! Public metrics need no token on any address. An endpoint that other machines reach without TLS serves only probes
+//! and metrics, so that no client sends the token in plain text.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,6 +20,8 @@ use super::token::BearerDigest;
 pub(super) enum RequestEffect {
     /// The response contains only liveness and readiness.
     Probe,
+    /// The request reads the metrics.
+    Metrics,
     /// The request reads.
     Read,
     /// The request changes something.
@@ -40,12 +45,27 @@ pub(super) enum HttpDenyReason {
         "the node has no admin token: set admin.token_file to a path that the node may write to"
     )]
     ReadOnly,
+    #[error(
+        "this endpoint has no certificate, and serves only /metrics, /healthz and /readyz: use the `macula` command, or set admin.certificate and admin.key"
+    )]
+    MetricsOnly,
+}
+
+/// Requests that an endpoint serves without the token, beside those that its address allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PublicAccess {
+    /// Probes.
+    Probes,
+    /// Probes and metrics.
+    Metrics,
+    /// Probes and metrics. The endpoint serves nothing else, even with the token.
+    MetricsOnly,
 }
 
 impl HttpDenyReason {
     pub(super) const fn status(self) -> StatusCode {
         match self {
-            Self::Host | Self::Origin | Self::ReadOnly => StatusCode::FORBIDDEN,
+            Self::Host | Self::Origin | Self::ReadOnly | Self::MetricsOnly => StatusCode::FORBIDDEN,
             Self::NoToken | Self::WrongToken => StatusCode::UNAUTHORIZED,
         }
     }
@@ -59,11 +79,24 @@ pub(super) struct Guard(Arc<Inner>);
 struct Inner {
     address: SocketAddr,
     token: Option<BearerDigest>,
+    public: PublicAccess,
 }
 
 impl Guard {
-    pub(super) fn new(address: SocketAddr, token: Option<BearerDigest>) -> Self {
-        Self(Arc::new(Inner { address, token }))
+    pub(super) fn new(
+        address: SocketAddr,
+        token: Option<BearerDigest>,
+        public: PublicAccess,
+    ) -> Self {
+        Self(Arc::new(Inner { address, token, public }))
+    }
+
+    /// Checks that the endpoint serves more than probes and metrics.
+    pub(super) fn serves_all_paths(&self) -> Result<(), HttpDenyReason> {
+        match self.0.public {
+            PublicAccess::Probes | PublicAccess::Metrics => Ok(()),
+            PublicAccess::MetricsOnly => Err(HttpDenyReason::MetricsOnly),
+        }
     }
 
     /// Checks the headers of a request.
@@ -77,10 +110,21 @@ impl Guard {
         access: RequestEffect,
     ) -> Result<(), HttpDenyReason> {
         let is_local = self.0.address.ip().is_loopback();
-        let host = text(headers, HOST).ok_or(HttpDenyReason::Host)?;
-        if is_local && !is_loopback(host) {
-            return Err(HttpDenyReason::Host);
+        let is_monitoring = matches!(access, RequestEffect::Probe | RequestEffect::Metrics);
+        if !is_monitoring {
+            self.serves_all_paths()?;
         }
+        let host = match text(headers, HOST) {
+            Some(host) if !is_local || is_loopback(host) => host,
+            // Load balancers probe by HTTP/1.0, which needs no `Host`. Browsers always send one.
+            None if is_monitoring
+                && !headers.contains_key(HOST)
+                && !headers.contains_key(ORIGIN) =>
+            {
+                ""
+            }
+            Some(_) | None => return Err(HttpDenyReason::Host),
+        };
         if let Some(origin) = headers.get(ORIGIN) {
             let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
             if !origin.is_some_and(|(_scheme, origin)| origin.eq_ignore_ascii_case(host)) {
@@ -89,6 +133,7 @@ impl Guard {
         }
         let needs_token = match access {
             RequestEffect::Probe => false,
+            RequestEffect::Metrics => !is_local && self.0.public == PublicAccess::Probes,
             RequestEffect::Read => !is_local,
             RequestEffect::Change => true,
         };
@@ -132,7 +177,7 @@ mod tests {
     use http::{HeaderMap, HeaderName, HeaderValue};
 
     use super::super::token::BearerDigest;
-    use super::{Guard, HttpDenyReason, RequestEffect, is_loopback};
+    use super::{Guard, HttpDenyReason, PublicAccess, RequestEffect, is_loopback};
 
     fn headers(all: &[(&'static str, &str)]) -> HeaderMap {
         let header = |(name, value): &(&'static str, &str)| {
@@ -168,8 +213,11 @@ mod tests {
 
     #[test]
     fn guard_on_loopback_requires_token_for_changes_only() {
-        let guard =
-            Guard::new("127.0.0.1:9464".parse().unwrap(), Some(BearerDigest::new("secret")));
+        let guard = Guard::new(
+            "127.0.0.1:9464".parse().unwrap(),
+            Some(BearerDigest::new("secret")),
+            PublicAccess::Probes,
+        );
         let host = ("host", "127.0.0.1:9464");
         let check = |all: &[_], access| guard.check(&headers(all), access);
         assert_eq!(check(&[host], RequestEffect::Read), Ok(()));
@@ -198,11 +246,34 @@ mod tests {
             Err(HttpDenyReason::Host)
         );
         assert_eq!(check(&[], RequestEffect::Read), Err(HttpDenyReason::Host));
+        assert_eq!(check(&[], RequestEffect::Probe), Ok(()));
+    }
+
+    #[test]
+    fn public_metrics_open_nothing_else_and_plain_http_takes_no_token() {
+        let check = |public, all: &[_], access| {
+            let token = Some(BearerDigest::new("secret"));
+            Guard::new("10.0.0.1:9464".parse().unwrap(), token, public).check(&headers(all), access)
+        };
+        let (host, token) = (("host", "10.0.0.1:9464"), ("authorization", "Bearer secret"));
+        let no_token = Err(HttpDenyReason::NoToken);
+        assert_eq!(check(PublicAccess::Probes, &[host], RequestEffect::Metrics), no_token);
+        assert_eq!(check(PublicAccess::Metrics, &[host], RequestEffect::Metrics), Ok(()));
+        assert_eq!(check(PublicAccess::Metrics, &[host], RequestEffect::Read), no_token);
+        assert_eq!(check(PublicAccess::MetricsOnly, &[host], RequestEffect::Metrics), Ok(()));
+        for access in [RequestEffect::Read, RequestEffect::Change] {
+            let refused = check(PublicAccess::MetricsOnly, &[host, token], access);
+            assert_eq!(refused, Err(HttpDenyReason::MetricsOnly));
+        }
     }
 
     #[test]
     fn guard_on_other_addresses_requires_token_except_for_probes() {
-        let guard = Guard::new("10.0.0.1:9464".parse().unwrap(), Some(BearerDigest::new("secret")));
+        let guard = Guard::new(
+            "10.0.0.1:9464".parse().unwrap(),
+            Some(BearerDigest::new("secret")),
+            PublicAccess::Probes,
+        );
         let host = ("host", "node.example.org");
         assert_eq!(guard.check(&headers(&[host]), RequestEffect::Probe), Ok(()));
         assert_eq!(
@@ -211,7 +282,7 @@ mod tests {
         );
         let with_token = headers(&[host, ("authorization", "bearer secret")]);
         assert_eq!(guard.check(&with_token, RequestEffect::Read), Ok(()));
-        let none = Guard::new("127.0.0.1:9464".parse().unwrap(), None);
+        let none = Guard::new("127.0.0.1:9464".parse().unwrap(), None, PublicAccess::Probes);
         assert_eq!(
             none.check(&headers(&[("host", "localhost")]), RequestEffect::Change),
             Err(HttpDenyReason::ReadOnly)

@@ -18,13 +18,15 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::super::context::NodeContext;
-use super::super::handlers::{self, status};
-use super::super::limits::StreamPermit;
+use super::super::handlers;
+use super::super::limits::AdminLimits;
 use super::super::request::{RequestFailure, with};
 use super::super::streams::EventStream;
 use super::api::{AdminRoute, Method, ROUTES};
+use super::clients::ClientActivity;
 use super::guard::{Guard, HttpDenyReason, RequestEffect};
 use super::{console, openapi, sse};
+use crate::health::Health;
 
 /// Time limit for a client to send a request.
 pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(10);
@@ -32,8 +34,8 @@ pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(10);
 /// The longest body of a request, in bytes.
 const BODY_LEN_MAX: usize = 8 << 20;
 
-/// Maximum number of concurrent requests below `/api`. Further ones are refused.
-const ANSWERED_MAX: usize = 64;
+/// Maximum number of readiness probes that are answered concurrently, and of requests for metrics. Further ones wait.
+const MONITORING_MAX: usize = 4;
 
 /// The media type of the text format of Prometheus.
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -111,21 +113,31 @@ fn add_headers(headers: &mut HeaderMap) {
 pub(super) struct Router {
     about: Arc<OnceLock<NodeContext>>,
     guard: Guard,
-    turns: Semaphore,
+    limits: AdminLimits,
+    probes: Semaphore,
+    scrapes: Semaphore,
 }
 
 impl Router {
-    pub(super) fn new(about: Arc<OnceLock<NodeContext>>, guard: Guard) -> Self {
-        Self { about, guard, turns: Semaphore::new(ANSWERED_MAX) }
+    pub(super) fn new(
+        about: Arc<OnceLock<NodeContext>>,
+        guard: Guard,
+        limits: AdminLimits,
+    ) -> Self {
+        let (probes, scrapes) = (Semaphore::new(MONITORING_MAX), Semaphore::new(MONITORING_MAX));
+        Self { about, guard, limits, probes, scrapes }
     }
 
     /// Answers a request.
     pub(super) async fn answer(
         &self,
         from: SocketAddr,
+        client: &ClientActivity,
         request: Request<Incoming>,
     ) -> Response<Body> {
-        let answered = Box::pin(self.route(from, request)).await;
+        client.touch();
+        let answered = Box::pin(self.route(from, client, request)).await;
+        client.touch();
         let mut response = answered.unwrap_or_else(ApiFailure::into_response);
         add_headers(response.headers_mut());
         response
@@ -134,17 +146,22 @@ impl Router {
     async fn route(
         &self,
         from: SocketAddr,
+        client: &ClientActivity,
         request: Request<Incoming>,
     ) -> Result<Response<Body>, ApiFailure> {
         let path = request.uri().path().to_owned();
         // A response to `HEAD` is that to `GET` without its body.
-        let name =
-            if request.method() == http::Method::HEAD { "GET" } else { request.method().as_str() };
+        let name = match request.method().as_str() {
+            "HEAD" => "GET",
+            // HAProxy probes with this method, unless it is configured otherwise.
+            "OPTIONS" if matches!(&*path, "/healthz" | "/readyz") => "GET",
+            name => name,
+        };
         let mut allowed = Vec::new();
         for route in ROUTES {
             let Some(parameters) = path_parameters(route.path, &path) else { continue };
             if route.method.name() == name {
-                return self.api(route, &parameters, from, request).await;
+                return self.api(route, &parameters, from, client, request).await;
             }
             allowed.push(route.method.name());
         }
@@ -175,10 +192,13 @@ impl Router {
                 self.guard.check(headers, RequestEffect::Read)?;
                 Ok(json_response(StatusCode::OK, &openapi::document()))
             }
-            _ => console::file(path).ok_or_else(|| {
-                let why = "unknown path: see /console and /api/v1/openapi.json";
-                ApiFailure::Other(StatusCode::NOT_FOUND, why.to_owned())
-            }),
+            _ => {
+                self.guard.serves_all_paths()?;
+                console::file(path).ok_or_else(|| {
+                    let why = "unknown path: see /console and /api/v1/openapi.json";
+                    ApiFailure::Other(StatusCode::NOT_FOUND, why.to_owned())
+                })
+            }
         }
     }
 
@@ -186,24 +206,29 @@ impl Router {
         self.about.get().ok_or_else(|| RequestFailure::failed("the node is starting").into())
     }
 
-    /// Returns the readiness of the node. The problems are included only for clients that may read.
+    /// Returns the readiness of the node. The findings are included only for clients that may read.
     async fn readyz(&self, headers: &HeaderMap) -> Result<Response<Body>, ApiFailure> {
         self.guard.check(headers, RequestEffect::Probe)?;
-        let findings = match self.about.get() {
-            Some(about) => status::findings(about).await,
-            None => vec![status::ReadinessProblem::starting()],
+        let _turn = self.probes.acquire().await;
+        let health = match self.about.get() {
+            Some(about) => about.health.now().await,
+            None => Health::starting(),
         };
-        let status = match findings.is_empty() {
+        let status = match health.is_ready() {
             true => StatusCode::OK,
             false => StatusCode::SERVICE_UNAVAILABLE,
         };
-        let answer = json!({ "ready": findings.is_empty() });
-        let told = self.guard.may_read(headers).then(|| json!(findings));
-        Ok(json_response(status, &with(answer, "findings", told)))
+        let mut answer = json!({ "ready": health.is_ready() });
+        if self.guard.may_read(headers) {
+            answer = with(answer, "findings", Some(json!(health.problems().collect::<Vec<_>>())));
+            answer = with(answer, "warnings", Some(json!(health.warnings().collect::<Vec<_>>())));
+        }
+        Ok(json_response(status, &answer))
     }
 
     async fn metrics(&self, headers: &HeaderMap) -> Result<Response<Body>, ApiFailure> {
-        self.guard.check(headers, RequestEffect::Read)?;
+        self.guard.check(headers, RequestEffect::Metrics)?;
+        let _turn = self.scrapes.acquire().await;
         match handlers::metrics(self.about()?).await {
             Some(text) => Ok(response(StatusCode::OK, PROMETHEUS, text)),
             None => {
@@ -218,6 +243,7 @@ impl Router {
         route: &'static AdminRoute,
         path: &[(&str, &str)],
         from: SocketAddr,
+        client: &ClientActivity,
         request: Request<Incoming>,
     ) -> Result<Response<Body>, ApiFailure> {
         let access =
@@ -229,6 +255,12 @@ impl Router {
             }
             return Err(refused.into());
         }
+        // The permit also limits the memory of bodies.
+        let _turn = self
+            .limits
+            .http_request(route.command)
+            .map_err(|why| ApiFailure::Other(StatusCode::TOO_MANY_REQUESTS, why))?;
+        let _busy = client.busy();
         let path = decoded(path)?;
         let query = request.uri().query().unwrap_or_default().as_bytes();
         let mut query: Vec<(String, String)> = form_urlencoded::parse(query).into_owned().collect();
@@ -237,16 +269,10 @@ impl Router {
         let request = route.request(&path, &query, body).map_err(RequestFailure::Wrong)?;
         let about = self.about()?;
         if route.is_stream {
-            let permit = StreamPermit::acquire()?;
+            let permit = self.limits.http_stream(route.command, client.busy())?;
             let (first, events) = Box::pin(EventStream::open(about, request, permit)).await?;
             return Ok(sse::stream(&first, events));
         }
-        let _turn = self.turns.try_acquire().map_err(|_none| {
-            ApiFailure::Other(
-                StatusCode::TOO_MANY_REQUESTS,
-                format!("too many concurrent requests (at most {ANSWERED_MAX}): try again later"),
-            )
-        })?;
         let answer = Box::pin(handlers::answer(about, &by, request)).await?;
         Ok(json_response(StatusCode::OK, &answer))
     }

@@ -1,8 +1,8 @@
 //! The token that changes over HTTP need.
 
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use macula_core::identity::file::write_secret;
 
 /// The name of the token's file in the folder of a node's identity.
 pub(crate) const FILE: &str = "admin.token";
@@ -50,9 +50,8 @@ fn read_or_make(path: &Path) -> std::io::Result<String> {
     let mut bytes = [0_u8; 32];
     getrandom::fill(&mut bytes).map_err(|error| std::io::Error::other(error.to_string()))?;
     let text = data_encoding::HEXLOWER.encode(&bytes);
-    let mut file =
-        std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "{text}")?;
+    // A crash or a full disk leaves no empty file, which would disable changes for good.
+    write_secret(path, &format!("{text}\n")).map_err(std::io::Error::other)?;
     Ok(text)
 }
 

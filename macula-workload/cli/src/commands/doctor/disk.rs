@@ -1,14 +1,15 @@
 //! Checks of the disk: free space, and the latency of synchronous writes.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::health::DiskSpace;
 
 use super::{CheckContext, Finding, existing};
-
-/// The least free space, in bytes.
-const FREE_MIN: u64 = 1 << 30;
 
 /// Number of measured writes.
 const ROUNDS: usize = 15;
@@ -19,24 +20,33 @@ const SYNC_SLOW: Duration = Duration::from_millis(30);
 /// From here on a voter loses its leadership now and then.
 const SYNC_BAD: Duration = Duration::from_millis(300);
 
-/// Checks that the disk of the node's data has free space, and that the node may write there.
+/// Returns a folder on each file system with data of the node.
+fn folders(facts: &CheckContext) -> Vec<PathBuf> {
+    let config = &facts.config;
+    let folders = [config.data_folder(), config.consensus().folder, config.crdt().folder];
+    let mut devices = BTreeSet::new();
+    let folders = folders.iter().flatten().filter_map(|folder| existing(folder));
+    let is_new = |folder: &&Path| devices.insert(folder.metadata().map_or(0, |of| of.dev()));
+    folders.filter(is_new).map(Path::to_owned).collect()
+}
+
+/// Checks that the disks of the node's data have free space.
 pub(super) fn space(facts: &CheckContext) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let Some(folder) = facts.folder.as_deref().and_then(existing) else { return findings };
-    if let Ok(disk) = rustix::fs::statvfs(folder) {
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if free < FREE_MIN {
-            let found = format!("{} MB are free at {}", free >> 20, folder.display());
-            let advice = "free space, or move consensus.folder and crdt.folder to another disk: writes fail when the disk is full";
-            findings.push(Finding::error("disk", found, advice));
-        }
-    }
-    findings
+    let low = folders(facts).into_iter().filter_map(|folder| {
+        let free = DiskSpace::of(&folder).filter(DiskSpace::is_low)?.free_bytes;
+        let found = format!("{} MB are free at {}", free >> 20, folder.display());
+        let advice = "free space, or move consensus.folder and crdt.folder to another disk: writes fail when the disk is full";
+        Some(Finding::error("disk", found, advice))
+    });
+    low.collect()
 }
 
 /// Storing a page takes few milliseconds.
 pub(super) fn sync(facts: &CheckContext) -> Vec<Finding> {
-    let Some(folder) = facts.folder.as_deref().and_then(existing) else { return Vec::new() };
+    folders(facts).iter().flat_map(|folder| sync_in(folder)).collect()
+}
+
+fn sync_in(folder: &Path) -> Vec<Finding> {
     let path = folder.join(format!(".doctor-{}", std::process::id()));
     let stored = measure(&path);
     drop(std::fs::remove_file(&path));
@@ -44,7 +54,7 @@ pub(super) fn sync(facts: &CheckContext) -> Vec<Finding> {
         Ok(took) => took,
         Err(error) => {
             let found = format!("{} cannot be written: {error}", folder.display());
-            let advice = "give the node's user write access, or move consensus.folder, crdt.folder and node.counters_file";
+            let advice = "give the node's user write access, or set node.data_folder to a folder with that access";
             return vec![Finding::error("disk sync", found, advice)];
         }
     };
@@ -59,7 +69,7 @@ pub(super) fn sync(facts: &CheckContext) -> Vec<Finding> {
 }
 
 /// The median time to store a page.
-fn measure(path: &std::path::Path) -> std::io::Result<Duration> {
+fn measure(path: &Path) -> std::io::Result<Duration> {
     let mut file = std::fs::File::create(path)?;
     let mut times = Vec::with_capacity(ROUNDS);
     for _ in 0..ROUNDS {

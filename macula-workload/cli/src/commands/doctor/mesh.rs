@@ -7,6 +7,7 @@ use macula_workload::{Config, Node};
 use serde_json::Value;
 
 use super::super::ask::list;
+use super::super::operate::{is_voter_loss, text, voter_loss};
 use super::super::runtime;
 use super::super::voters::VoterLoss;
 use super::{CheckContext, Finding};
@@ -101,7 +102,7 @@ pub(super) fn clock(facts: &CheckContext) -> Vec<Finding> {
 
 /// All voters of the key-value store respond.
 pub(super) fn voters(facts: &CheckContext) -> Vec<Finding> {
-    let loss = facts.status.as_ref().and_then(VoterLoss::of);
+    let loss = facts.status.as_ref().and_then(voter_loss);
     let finding = loss.map(|VoterLoss { headline, details, advice, has_majority }| Finding {
         is_error: !has_majority,
         ..Finding::error("voters", format!("{headline}: {details}"), advice)
@@ -112,16 +113,29 @@ pub(super) fn voters(facts: &CheckContext) -> Vec<Finding> {
 /// A node that runs does its work.
 pub(super) fn readiness(facts: &CheckContext) -> Vec<Finding> {
     let findings = facts.status.as_ref().map_or(&[][..], |status| list(status, "findings"));
-    let text = |finding: &Value, name: &str| {
-        finding.get(name).and_then(Value::as_str).unwrap_or_default().to_owned()
+    findings.iter().map(|finding| reported("readiness", finding)).collect()
+}
+
+/// A node that runs has no warnings, beside those that other checks find.
+pub(super) fn limits(facts: &CheckContext) -> Vec<Finding> {
+    let Some(status) = &facts.status else { return Vec::new() };
+    let has_loss = voter_loss(status).is_some();
+    let warnings = list(status, "warnings").iter().filter(|warning| {
+        let has_check = ["certificate_expiring", "disk_low", "clock_skew", "no_peers"];
+        !(has_check.contains(&text(warning, "kind")) || has_loss && is_voter_loss(warning))
+    });
+    warnings.map(|warning| Finding { is_error: false, ..reported("limits", warning) }).collect()
+}
+
+/// Converts a finding that the node reports.
+fn reported(check: &'static str, finding: &Value) -> Finding {
+    let found = format!("{}: {}", text(finding, "subsystem"), text(finding, "reason"));
+    let advice = match text(finding, "remedy") {
+        // Nodes of earlier releases name no remedy.
+        "" => {
+            "see `macula events --failures`, `macula tree` and `macula raft status` for the cause"
+        }
+        remedy => remedy,
     };
-    let error = |finding: &Value| {
-        let found = format!("{}: {}", text(finding, "subsystem"), text(finding, "reason"));
-        Finding::error(
-            "readiness",
-            found,
-            "see `macula events --failures`, `macula tree` and `macula raft status` for the cause",
-        )
-    };
-    findings.iter().map(error).collect()
+    Finding::error(check, found, advice)
 }

@@ -29,7 +29,8 @@ const duration = (seconds) => {
   return more ? `${whole} ${unit} ${more} ${rest[0]}` : `${whole} ${unit}`;
 };
 
-const notice = (text) => {
+const notice = (text, isWarning = false) => {
+  $("notice").classList.toggle("warn", isWarning);
   $("notice").hidden = !text;
   $("notice").textContent = text ?? "";
 };
@@ -154,7 +155,8 @@ async function refreshStatus() {
   $("ready").textContent = status.ready ? "ready" : "not ready";
   $("ready").className = `badge ${status.ready ? "good" : "bad"}`;
   $("facts").textContent = `up ${duration(status.up_s)} · version ${status.version}`;
-  notice(status.ready ? undefined : status.findings.map((finding) => `${finding.subsystem}: ${finding.reason}`).join("\n"));
+  const findings = [...status.findings, ...status.warnings];
+  notice(findings.map((finding) => `${finding.subsystem}: ${finding.reason}. Remedy: ${finding.remedy}`).join("\n"), status.ready);
   return status;
 }
 

@@ -1,0 +1,132 @@
+//! Connections of the endpoint. At their limit, an idle one is closed for each new one.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use parking_lot::Mutex;
+use tokio::task::{AbortHandle, Id, JoinSet};
+
+use crate::telemetry::admin as metrics;
+
+/// Use of one connection.
+#[derive(Debug)]
+pub(super) struct ClientActivity {
+    connected_at: Instant,
+    /// Time of the latest request or response.
+    used_at: Mutex<Option<Instant>>,
+    /// Each request or stream with a permit holds a clone.
+    busy: Arc<()>,
+}
+
+impl ClientActivity {
+    pub(super) fn touch(&self) {
+        *self.used_at.lock() = Some(TokioClock.now());
+    }
+
+    /// Returns a guard that keeps the connection from being closed as idle.
+    pub(super) fn busy(&self) -> Arc<()> {
+        Arc::clone(&self.busy)
+    }
+}
+
+/// Tasks of the open connections, which end with the table.
+#[derive(Debug, Default)]
+pub(super) struct ClientTable {
+    tasks: JoinSet<()>,
+    clients: HashMap<Id, (AbortHandle, Arc<ClientActivity>)>,
+}
+
+impl ClientTable {
+    /// Starts the task of a connection.
+    pub(super) fn spawn<F>(&mut self, serve: impl FnOnce(Arc<ClientActivity>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (connected_at, used_at) = (TokioClock.now(), Mutex::default());
+        let activity = Arc::new(ClientActivity { connected_at, used_at, busy: Arc::default() });
+        let task = self.tasks.spawn(serve(Arc::clone(&activity)));
+        self.clients.insert(task.id(), (task, activity));
+        metrics::record_connections(self.clients.len());
+    }
+
+    /// Waits until a connection has ended. Returns `None` if there is none.
+    pub(super) async fn remove_ended(&mut self) -> Option<()> {
+        let ended = self.tasks.join_next_with_id().await?;
+        self.clients.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+        metrics::record_connections(self.clients.len());
+        Some(())
+    }
+
+    /// Closes idle connections until fewer than `max` are open. Returns false if too many are busy.
+    pub(super) async fn make_capacity(&mut self, max: usize) -> bool {
+        while self.clients.len() >= max {
+            let Some(idle) = self.least_needed(max) else { return false };
+            idle.abort();
+            metrics::count_eviction();
+            self.remove_ended().await;
+        }
+        true
+    }
+
+    /// Returns the idle connection that was unused for the longest time. Those without any request come first, unless
+    /// they are few: a probe that has just connected is one of them.
+    fn least_needed(&self, max: usize) -> Option<&AbortHandle> {
+        let idle = || self.clients.values().filter(|(_, of)| Arc::strong_count(&of.busy) == 1);
+        let silent = idle().filter(|(_, of)| of.used_at.lock().is_none()).count();
+        let oldest = idle().min_by_key(|(_, of)| {
+            let used_at = *of.used_at.lock();
+            (silent > max / 8 && used_at.is_some(), used_at.unwrap_or(of.connected_at))
+        });
+        oldest.map(|(task, _)| task)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::sync::{Arc, Weak};
+    use std::time::Duration;
+
+    use super::{ClientActivity, ClientTable};
+
+    const MAX: usize = 32;
+
+    async fn connect(table: &mut ClientTable) -> Weak<ClientActivity> {
+        tokio::time::advance(Duration::from_millis(1)).await;
+        assert!(table.make_capacity(MAX).await);
+        let mut client = Weak::new();
+        table.spawn(|activity| {
+            client = Arc::downgrade(&activity);
+            pending()
+        });
+        client
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_connections_displace_neither_streams_nor_clients_with_requests() {
+        let mut table = ClientTable::default();
+        let (stream, client) = (connect(&mut table).await, connect(&mut table).await);
+        let _busy = stream.upgrade().unwrap().busy();
+        client.upgrade().unwrap().touch();
+        for _ in 0..4 * MAX {
+            connect(&mut table).await;
+        }
+        assert_eq!((table.clients.len(), table.tasks.len()), (MAX, MAX));
+        assert!(stream.upgrade().is_some() && client.upgrade().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_probe_outlasts_old_idle_clients() {
+        let mut table = ClientTable::default();
+        for _ in 0..MAX {
+            connect(&mut table).await.upgrade().unwrap().touch();
+        }
+        let probe = connect(&mut table).await;
+        for _ in 0..MAX / 2 {
+            connect(&mut table).await.upgrade().unwrap().touch();
+        }
+        assert!(probe.upgrade().is_some());
+    }
+}

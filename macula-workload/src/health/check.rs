@@ -1,0 +1,129 @@
+//! Check of a node's health, from its current state and the reports of background tasks.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::supervision::{ChildState, Observer, TreeNode};
+use macula_infra::mesh::Mesh;
+use macula_platform::consensus::{Consensus, VoterHandles};
+
+use super::finding::{Health, NodeFinding, ReportedFindings};
+use super::kind::FindingKind;
+use super::{certificates, metrics};
+
+/// The tiers without which a node does not do its work. A workload may fail alone.
+const NEEDED: [&str; 2] = ["infrastructure", "platform"];
+
+/// Minimum interval of periodic checks.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// Ratio of the pause after a periodic check to its duration, which grows with the supervision tree.
+const PAUSE_RATIO: u32 = 100;
+
+/// Maximum pause after a periodic check.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Source of a node's health. Clones check the same node.
+#[derive(Debug, Clone)]
+pub(crate) struct HealthCheck {
+    pub(crate) mesh: Mesh,
+    pub(crate) consensus: Consensus,
+    /// The node's supervision tree, once it has started.
+    pub(crate) tree: Arc<OnceLock<Observer>>,
+    pub(crate) reported: ReportedFindings,
+}
+
+impl HealthCheck {
+    /// Returns the state of the supervision tree, or `None` if the node is starting or has stopped.
+    pub(crate) async fn snapshot(&self) -> Option<TreeNode> {
+        self.tree.get()?.snapshot().await
+    }
+
+    /// Returns the current health, and records it in the metrics.
+    pub(crate) async fn now(&self) -> Health {
+        self.with_tree(self.snapshot().await.as_ref())
+    }
+
+    /// As [`now`](Self::now), with this state of the supervision tree.
+    pub(crate) fn with_tree(&self, tree: Option<&TreeNode>) -> Health {
+        let health = tree.map_or_else(Health::starting, |tree| Health::new(self.findings(tree)));
+        metrics::record_findings(&health);
+        health
+    }
+
+    /// Passes the health to `each` every few seconds, until the future is dropped.
+    pub(crate) async fn periodically(&self, mut each: impl FnMut(&Health)) {
+        loop {
+            let began = TokioClock.now();
+            each(&self.now().await);
+            let took = TokioClock.now().saturating_duration_since(began);
+            tokio::time::sleep(took.saturating_mul(PAUSE_RATIO).clamp(CHECK_EVERY, PAUSE_MAX))
+                .await;
+        }
+    }
+
+    fn findings(&self, tree: &TreeNode) -> Vec<NodeFinding> {
+        let mut findings = self.reported.all();
+        if self.mesh.is_draining() {
+            let reason = "the node is drained and refuses new calls";
+            findings.push(NodeFinding::new(FindingKind::Draining, reason));
+        }
+        for tier in &tree.children {
+            match NEEDED.contains(&tier.path.name()) {
+                true => add_stopped_actors(tier, &mut findings),
+                false => findings.extend(failing_workload(tier)),
+            }
+        }
+        if !*self.mesh.membership().is_known().borrow() {
+            let reason = "the node has not found its mesh yet";
+            findings.push(NodeFinding::new(FindingKind::MeshNotFound, reason));
+        }
+        findings.extend(self.consensus.voter.as_ref().and_then(voter_finding));
+        findings.extend(certificates::findings(&self.mesh));
+        findings
+    }
+}
+
+/// Returns the condition that keeps the node's voter from its work.
+fn voter_finding(voter: &VoterHandles) -> Option<NodeFinding> {
+    let (kind, reason) = match voter.service.status() {
+        None => (FindingKind::VoterNotRunning, "this voter is not running"),
+        Some(status) if status.group.is_none() || status.is_in_touch => return None,
+        Some(status) if status.members.contains(&status.member) => {
+            (FindingKind::VoterWithoutLeader, "this voter has no leader with a quorum")
+        }
+        Some(_) => (
+            FindingKind::VoterNotMember,
+            "this voter has no leader, and its log does not list it as a member",
+        ),
+    };
+    Some(NodeFinding::new(kind, reason))
+}
+
+/// Adds the actors at and below a node of the tree that do not run.
+fn add_stopped_actors(node: &TreeNode, findings: &mut Vec<NodeFinding>) {
+    if node.state != ChildState::Running {
+        let finding = NodeFinding::new(FindingKind::SubsystemDown, state_of(node));
+        findings.push(NodeFinding { subsystem: node.path.name().to_owned(), ..finding });
+    } else if !node.dynamic {
+        // The children of dynamic supervisors are connections and calls, which come and go.
+        node.children.iter().for_each(|child| add_stopped_actors(child, findings));
+    }
+}
+
+/// Returns a finding for the first actor at or below a node of the tree that waits for its restart.
+fn failing_workload(node: &TreeNode) -> Option<NodeFinding> {
+    match node.state {
+        ChildState::Restarting => {
+            Some(NodeFinding::new(FindingKind::WorkloadFailing, state_of(node)))
+        }
+        _ => node.children.iter().find_map(failing_workload),
+    }
+}
+
+fn state_of(node: &TreeNode) -> String {
+    let state = format!("{:?}", node.state).to_lowercase();
+    let last = node.last_exit.as_ref().map(|reason| format!(", last exit: {reason}"));
+    format!("{} is {state}{}", node.path, last.unwrap_or_default())
+}

@@ -1,0 +1,92 @@
+//! Findings about the key-value store as a whole. None of them affects readiness.
+
+use std::time::Duration;
+
+use macula_platform::consensus::VoterHandles;
+use macula_platform::kv::VoterHealth;
+use macula_platform::kv::limits::{ALL_LEN_MAX, LEASES_MAX};
+
+use super::check::HealthCheck;
+use super::finding::NodeFinding;
+use super::kind::FindingKind;
+
+/// Minimum interval at which a node asks for the state of the voters.
+const ASK_EVERY: Duration = Duration::from_secs(5);
+
+/// Interval for each member of the mesh, so that all members together ask at most 20 times a second.
+const PER_MEMBER: Duration = Duration::from_millis(50);
+
+/// Maximum interval while the node has never found a cluster. A realm may have none.
+const SEARCH_EVERY_MAX: Duration = Duration::from_secs(300);
+
+/// Time limit for the answers of the voters.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+/// Share of a limit from which the node warns, in percent. A single node gets seven eighths of the leases.
+const WARN_FROM_PERCENT: u8 = 80;
+
+/// Reports the voters that do not respond, until the future is dropped.
+pub(super) async fn watch_voters(check: HealthCheck) {
+    let (mut pause, mut has_found_cluster) = (ASK_EVERY, false);
+    loop {
+        let members = u32::try_from(check.mesh.membership().members().len()).unwrap_or(u32::MAX);
+        tokio::time::sleep(pause.max(PER_MEMBER.saturating_mul(members))).await;
+        let operator = check.consensus.kv.operator();
+        let voters = tokio::time::timeout(ANSWER_WITHIN, operator.health()).await.ok().flatten();
+        has_found_cluster |= voters.is_some();
+        if has_found_cluster {
+            check.reported.set("voters", lost_voters(voters.as_ref()));
+            pause = ASK_EVERY;
+        } else {
+            pause = pause.saturating_mul(2).min(SEARCH_EVERY_MAX);
+        }
+    }
+}
+
+fn lost_voters(health: Option<&VoterHealth>) -> Option<NodeFinding> {
+    let Some(VoterHealth { voters, lost }) = health else {
+        let reason = "no voter of the key-value store responds";
+        return Some(NodeFinding::new(FindingKind::StoreWithoutQuorum, reason));
+    };
+    let responding = voters.saturating_sub(lost.len());
+    let has_quorum = responding > voters / 2;
+    let kind = if has_quorum { FindingKind::VotersLost } else { FindingKind::StoreWithoutQuorum };
+    let reason = format!("{responding} of {voters} voters of the key-value store respond");
+    (!lost.is_empty()).then(|| NodeFinding::new(kind, reason))
+}
+
+/// Returns the limits of the store that are nearly reached, by the data of this node's voter.
+pub(super) fn near_limits(voter: &VoterHandles) -> Vec<NodeFinding> {
+    let Some(member) = voter.group.member() else { return Vec::new() };
+    let (len, leases) = {
+        let state = member.state();
+        (state.len(), state.leases().count())
+    };
+    usage(len, leases)
+}
+
+fn usage(len: u64, leases: usize) -> Vec<NodeFinding> {
+    let mut findings = Vec::new();
+    if len >= ALL_LEN_MAX / 100 * u64::from(WARN_FROM_PERCENT) {
+        let reason = format!("keys and values take {} of {} MiB", len >> 20, ALL_LEN_MAX >> 20);
+        findings.push(NodeFinding::new(FindingKind::StoreSizeLimit, reason));
+    }
+    if leases >= LEASES_MAX / 100 * usize::from(WARN_FROM_PERCENT) {
+        let reason = format!("the store has {leases} of at most {LEASES_MAX} leases");
+        findings.push(NodeFinding::new(FindingKind::LeaseLimit, reason));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ALL_LEN_MAX, FindingKind as Kind, LEASES_MAX, usage};
+
+    #[test]
+    fn store_warns_before_one_node_reaches_a_limit() {
+        let kinds = |len, leases| usage(len, leases).iter().map(|of| of.kind).collect::<Vec<_>>();
+        assert_eq!(kinds(ALL_LEN_MAX / 2, LEASES_MAX / 2), []);
+        assert_eq!(kinds(ALL_LEN_MAX / 8 * 7, 0), [Kind::StoreSizeLimit]);
+        assert_eq!(kinds(0, LEASES_MAX / 8 * 7), [Kind::LeaseLimit]);
+    }
+}

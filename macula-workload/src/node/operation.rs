@@ -1,0 +1,165 @@
+//! Parts of a node that serve its operators: admin interfaces, health checks and reloads.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use macula_core::identity::file::{create_private_folder, remove_temporary_files};
+use macula_core::supervision::ChildSpec;
+use macula_infra::membership::update::MemberRole;
+use macula_infra::mesh::Mesh;
+use macula_platform::crdt::Crdts;
+use macula_platform::tier::Platform;
+use tokio::task::JoinSet;
+
+use super::error::Error;
+use super::reload::{CertificateFiles, ConfigReader, Reloader};
+use super::signals::Hangups;
+use crate::admin::{self, AdminEndpointAddress, AdminLimits, NodeContext, http};
+use crate::config::{Config, DataPath};
+use crate::health::{self, HealthCheck, NodeLimits, ReportedFindings, WatchedFolder};
+use crate::telemetry::EventLog;
+
+/// State that the admin socket and the admin endpoint share with their node.
+#[derive(Debug)]
+pub(super) struct AdminInterfaces {
+    /// Parts of the node, once it has been built.
+    about: Arc<OnceLock<NodeContext>>,
+    address: AdminEndpointAddress,
+    limits: AdminLimits,
+    certificate: Option<http::EndpointCertificate>,
+    reported: ReportedFindings,
+}
+
+impl AdminInterfaces {
+    pub(super) fn new(config: &Config) -> Self {
+        let files = config.admin_endpoint().and_then(|endpoint| endpoint.tls);
+        Self {
+            about: Arc::default(),
+            address: AdminEndpointAddress::default(),
+            limits: AdminLimits::new(config.endpoint.connections_max, config.endpoint.streams_max),
+            certificate: files.map(|(chain, key)| http::EndpointCertificate::new(chain, key)),
+            reported: ReportedFindings::default(),
+        }
+    }
+
+    /// Returns the actors that answer operators.
+    pub(super) fn workers(&self, config: &Config) -> Result<Vec<ChildSpec>, Error> {
+        let mut children = Vec::new();
+        if let Some(path) = config.admin_socket() {
+            children.push(admin::worker(path, Arc::clone(&self.about))?.into());
+        }
+        if let Some(settings) = config.admin_endpoint() {
+            let parts = http::AdminEndpointParts {
+                settings,
+                reached: self.address.clone(),
+                about: Arc::clone(&self.about),
+                limits: self.limits.clone(),
+                certificate: self.certificate.clone(),
+                reported: self.reported.clone(),
+            };
+            children.push(http::worker(parts)?.into());
+        }
+        Ok(children)
+    }
+
+    /// Gives the interfaces access to the parts of their node, and returns these parts.
+    pub(super) fn connect(
+        &self,
+        config: &Config,
+        mesh: &Mesh,
+        platform: &Platform,
+        started_at: Instant,
+    ) -> NodeContext {
+        let (tree, consensus) = (Arc::default(), &platform.agreement);
+        let health = HealthCheck {
+            mesh: mesh.clone(),
+            consensus: consensus.clone(),
+            tree: Arc::clone(&tree),
+            reported: self.reported.clone(),
+        };
+        let about = NodeContext {
+            mesh: mesh.clone(),
+            agreement: consensus.clone(),
+            crdts: platform.types.crdts.clone(),
+            tree,
+            health,
+            limits: self.limits.clone(),
+            events: EventLog::default(),
+            endpoint: self.address.clone(),
+            settings: config.settings().clone(),
+            started_at,
+        };
+        self.about.get_or_init(|| about).clone()
+    }
+
+    pub(super) fn reloader(
+        &self,
+        mesh: &Mesh,
+        config: &Arc<Config>,
+        reader: Option<ConfigReader>,
+        files: CertificateFiles,
+    ) -> Reloader {
+        Reloader {
+            mesh: mesh.clone(),
+            started_with: Arc::clone(config),
+            reader,
+            endpoint: self.certificate.clone(),
+            files: files.into(),
+            reported: self.reported.clone(),
+        }
+    }
+
+    /// Starts the background tasks of a node, which end when the set is dropped.
+    pub(super) fn start_tasks(
+        &self,
+        reloader: &Arc<Reloader>,
+        hangups: Hangups,
+        check: &HealthCheck,
+        crdts: &Crdts,
+    ) -> JoinSet<()> {
+        let (config, mut tasks) = (&*reloader.started_with, JoinSet::new());
+        if !reloader.files.lock().is_empty() {
+            tasks.spawn(Arc::clone(reloader).watch_files());
+        }
+        tasks.spawn(Arc::clone(reloader).follow_hangups(hangups));
+        let has_operator = config.admin_socket().is_some() || config.admin_endpoint().is_some();
+        if has_operator || config.data_folder().is_some() {
+            let limits = NodeLimits {
+                has_seeds: !config.mesh.bootstrap.seeds.is_empty(),
+                connections_max: config.transport.admission.connections_max,
+                relay: config.relay,
+                crdts: crdts.clone(),
+                buckets_max: config.crdt.settings.buckets_max,
+                admin_refusals: self.limits.refusals(),
+            };
+            let folders = watched_folders(config, check.consensus.voter.is_some());
+            let uses_store = config.mesh.role != MemberRole::Bootstrap;
+            health::monitor(&mut tasks, check, folders, limits, uses_store);
+        }
+        tasks
+    }
+}
+
+/// Returns the folders in which a node stores data.
+fn watched_folders(config: &Config, is_voter: bool) -> Vec<WatchedFolder> {
+    let folders = [
+        ("consensus", config.consensus().folder.filter(|_folder| is_voter), false),
+        ("crdt", config.crdt().folder, false),
+        ("data", config.data_folder(), true),
+    ];
+    let watched = folders.into_iter().filter_map(|(name, path, may_be_read_only)| {
+        Some(WatchedFolder { name, path: path?, may_be_read_only })
+    });
+    watched.collect()
+}
+
+/// Creates the data folder, and removes the temporary files that killed processes have left. Call this with the lock of
+/// the identity.
+pub(super) fn prepare_data_folder(config: &Config) -> Result<(), Error> {
+    if let DataPath::At(folder) = &config.data_folder {
+        create_private_folder(folder).map_err(Error::DataFolder)?;
+    }
+    let files = [config.counters_file(), config.table_file(), config.admin_token_file()];
+    files.iter().flatten().for_each(|path| remove_temporary_files(path));
+    Ok(())
+}

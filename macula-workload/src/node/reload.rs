@@ -1,0 +1,221 @@
+//! Reload of certificates and access rules: on request, and when a certificate file has changed.
+
+use std::fmt::{self, Debug, Display};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_infra::mesh::Mesh;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::error::Error;
+use super::signals::Hangups;
+use crate::admin::http::EndpointCertificate;
+use crate::config::{self, Config, Tls};
+use crate::health::{self, FindingKind, NodeFinding, ReportedFindings};
+
+/// Interval at which the files are compared with those in use.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Function that reads the configuration again.
+pub(super) struct ConfigReader(
+    pub(super) Box<dyn Fn() -> Result<Config, config::Error> + Send + Sync>,
+);
+
+impl Debug for ConfigReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConfigReader").finish_non_exhaustive()
+    }
+}
+
+/// Versions of some files, each `None` if the file is missing: inode, length, and time of the last change.
+type FileVersions = Vec<Option<(u64, u64, i64, i64)>>;
+
+/// Files that are loaded together.
+#[derive(Debug)]
+struct WatchedFiles {
+    /// Name in the log, and among the reported findings.
+    name: &'static str,
+    paths: Vec<PathBuf>,
+    /// Versions that are in use.
+    loaded: FileVersions,
+    /// Versions at the latest comparison.
+    seen: FileVersions,
+    /// Error of the latest attempt to load the files.
+    error: Option<String>,
+}
+
+impl WatchedFiles {
+    fn new(name: &'static str, paths: Vec<PathBuf>) -> Self {
+        // The metadata is that of a link's target: Kubernetes renews a Secret by replacing a link.
+        let version = |path: &PathBuf| {
+            let file = std::fs::metadata(path).ok()?;
+            Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+        };
+        let loaded: FileVersions = paths.iter().map(version).collect();
+        Self { name, paths, seen: loaded.clone(), loaded, error: None }
+    }
+
+    /// Loads the files if they have changed, and then stayed the same for two comparisons. A file that is still being
+    /// written may be valid, and lack an authority.
+    fn load_if_changed<E: Display>(&mut self, load: impl FnOnce() -> Result<(), E>) {
+        let current = Self::new(self.name, self.paths.clone()).loaded;
+        let is_stable = std::mem::replace(&mut self.seen, current) == self.seen;
+        if self.seen == self.loaded {
+            self.error = None;
+        } else if is_stable {
+            self.load(load);
+        }
+    }
+
+    /// Loads the files, and logs the result. The same error is logged once.
+    fn load<E: Display>(&mut self, load: impl FnOnce() -> Result<(), E>) {
+        let (name, current) = (self.name, Self::new(self.name, self.paths.clone()));
+        match load().map_err(|error| error.to_string()) {
+            Ok(()) => {
+                tracing::info!("loaded the files of {name}");
+                *self = current;
+            }
+            Err(error) if self.error.as_ref() == Some(&error) => {}
+            Err(error) => {
+                tracing::error!(%error, "cannot load the files of {name}; the previous ones stay in use");
+                self.error = Some(error);
+            }
+        }
+    }
+
+    fn report(&self, reported: &ReportedFindings) {
+        reported.set(self.name, self.error.as_ref().map(|error| failure(self.name, error)));
+    }
+}
+
+fn failure(what: &str, error: &impl Display) -> NodeFinding {
+    NodeFinding::new(FindingKind::ReloadFailed, format!("cannot reload {what}: {error}"))
+}
+
+/// Certificate files of a node, with the versions that are in use.
+#[derive(Debug)]
+pub(super) struct CertificateFiles {
+    /// Current settings of the identity. `None` if the program has supplied the credentials.
+    tls: Option<Tls>,
+    identity: WatchedFiles,
+    endpoint: WatchedFiles,
+}
+
+impl CertificateFiles {
+    /// Notes the versions of the files. Call this before they are read, so that no change is missed.
+    pub(super) fn new(config: &Config, has_own_credentials: bool) -> Self {
+        let tls = (!has_own_credentials).then(|| config.tls.clone());
+        let endpoint = config.admin.certificate.iter().chain(&config.admin.key).cloned().collect();
+        Self {
+            identity: identity_files(tls.as_ref()),
+            endpoint: WatchedFiles::new("the admin endpoint's certificate", endpoint),
+            tls,
+        }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.identity.paths.is_empty() && self.endpoint.paths.is_empty()
+    }
+}
+
+fn identity_files(tls: Option<&Tls>) -> WatchedFiles {
+    WatchedFiles::new("the node's identity", tls.map(Tls::files).unwrap_or_default())
+}
+
+/// Loader of all that a running node can replace. Its methods wait for the disk.
+#[derive(Debug)]
+pub(super) struct Reloader {
+    pub(super) mesh: Mesh,
+    /// Configuration with which the node has started.
+    pub(super) started_with: Arc<Config>,
+    pub(super) reader: Option<ConfigReader>,
+    pub(super) endpoint: Option<EndpointCertificate>,
+    pub(super) files: Mutex<CertificateFiles>,
+    pub(super) reported: ReportedFindings,
+}
+
+impl Reloader {
+    /// Loads all certificates, and the access rules of `config` or else of the node's reader.
+    pub(super) fn reload(&self, config: Option<Config>) -> Result<(), Error> {
+        let mut files = self.files.lock();
+        // A failure here must not delay a revocation, so the two are independent.
+        if let Some(endpoint) = &self.endpoint {
+            files.endpoint.load(|| endpoint.load());
+        }
+        let config = config.map(Ok).or_else(|| self.reader.as_ref().map(|read| read.0()));
+        let config = config.transpose().map_err(Error::from);
+        let done = config.and_then(|config| self.apply(&mut files, config));
+        let finding = done.as_ref().err().map(|error| failure("identity and access rules", error));
+        self.reported.set("reload", finding);
+        self.report(&files);
+        done
+    }
+
+    fn apply(&self, files: &mut CertificateFiles, config: Option<Config>) -> Result<(), Error> {
+        if let Some(current) = &mut files.tls {
+            let tls = config.as_ref().map_or(&*current, |config| &config.tls).clone();
+            let loaded = identity_files(Some(&tls));
+            tls.reload(self.mesh.credentials())?;
+            (*current, files.identity) = (tls, loaded);
+        }
+        let Some(mut config) = config else { return Ok(()) };
+        self.mesh.access().replace(std::mem::take(&mut config.access));
+        config.tls.clone_from(&self.started_with.tls);
+        config.access.clone_from(&self.started_with.access);
+        if !config.same_values(&self.started_with) {
+            tracing::warn!(
+                "ignored configuration changes outside of [tls] and [access]: restart the node to apply them"
+            );
+        }
+        Ok(())
+    }
+
+    fn load_changed_files(&self) {
+        let mut files = self.files.lock();
+        let CertificateFiles { tls, identity, endpoint } = &mut *files;
+        if let Some(tls) = tls {
+            identity.load_if_changed(|| tls.reload(self.mesh.credentials()));
+        }
+        if let Some(certificate) = &self.endpoint {
+            endpoint.load_if_changed(|| certificate.load());
+        }
+        self.report(&files);
+    }
+
+    fn report(&self, files: &CertificateFiles) {
+        files.identity.report(&self.reported);
+        files.endpoint.report(&self.reported);
+        let until = self.endpoint.as_ref().and_then(EndpointCertificate::valid_until);
+        let now = self.mesh.credentials().now();
+        let expiring = until.and_then(|until| health::endpoint_certificate(until, now));
+        self.reported.set("admin certificate", expiring);
+    }
+
+    /// Loads changed certificate files, until the future is dropped.
+    pub(super) async fn watch_files(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let reloader = Arc::clone(&self);
+            drop(spawn_blocking(move || reloader.load_changed_files()).await);
+        }
+    }
+
+    /// Reloads at each SIGHUP, until the future is dropped.
+    pub(super) async fn follow_hangups(self: Arc<Self>, mut hangups: Hangups) {
+        loop {
+            hangups.next().await;
+            let reloader = Arc::clone(&self);
+            match spawn_blocking(move || reloader.reload(None)).await {
+                Ok(Ok(())) => tracing::info!("reloaded identity and access rules"),
+                Ok(Err(error)) => tracing::error!(
+                    %error,
+                    "failed to reload identity and access rules; the previous ones stay in use"
+                ),
+                Err(_panic) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Signals of the process. A thread of its own receives them, so they work while a disk holds up all other threads.
+//!
+//! A stop signal stays pending until [`Node::run_until_signal`](super::Node::run_until_signal) has handled it. A handler
+//! cannot be removed again. So this thread also ends a process whose program never calls that method.
+
+use std::future::pending;
+use std::io;
+use std::sync::LazyLock;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Time before the thread ends the process, in which the program can report why and the log is written.
+const EXIT_AFTER: Duration = Duration::from_millis(300);
+
+/// Minimum time for a program to handle a stop signal.
+const GRACE_MIN: Duration = Duration::from_secs(2);
+
+static STATE: LazyLock<watch::Sender<SignalState>> = LazyLock::new(watch::Sender::default);
+
+/// True once the thread runs.
+static IS_LISTENING: Mutex<bool> = Mutex::new(false);
+
+/// Signal that stops a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StopSignal {
+    Terminate,
+    Interrupt,
+}
+
+impl StopSignal {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Terminate => "SIGTERM",
+            Self::Interrupt => "SIGINT",
+        }
+    }
+
+    /// Returns the exit code that shells report for a process that this signal has ended.
+    const fn exit_code(self) -> i32 {
+        match self {
+            Self::Terminate => 128 + 15,
+            Self::Interrupt => 128 + 2,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct SignalState {
+    /// Number of SIGHUPs so far.
+    hangups: u64,
+    /// Stop signal that has not been handled to its end.
+    first: Option<StopSignal>,
+    /// Stop signal that followed it.
+    second: Option<StopSignal>,
+    /// Number of [`SignalHandler`]s.
+    handlers: usize,
+    /// Number of [`UnattendedStop`]s.
+    unattended: usize,
+    /// Time for the program to create a handler after a stop signal. Without it, the signal stays pending.
+    grace: Option<Duration>,
+    /// True once that time has passed.
+    is_overdue: bool,
+}
+
+/// Waits until `get` returns a value for the state.
+async fn until<T>(get: impl Fn(&SignalState) -> Option<T>) -> T {
+    let mut state = STATE.subscribe();
+    loop {
+        let found = get(&state.borrow_and_update());
+        match found {
+            Some(found) => return found,
+            // The sender is never dropped.
+            None => drop(state.changed().await),
+        }
+    }
+}
+
+/// Makes the process receive signals. If the program does not handle a stop signal within `grace`, the process ends.
+pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
+    let grace = grace.map(|grace| grace.max(GRACE_MIN));
+    STATE.send_modify(|state| state.grace = state.grace.max(grace));
+    let mut is_listening = IS_LISTENING.lock();
+    if *is_listening {
+        return Ok(());
+    }
+    let (started, result) = sync_channel(1);
+    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let Err(error) = runtime.and_then(|runtime| {
+            runtime.block_on(async {
+                let receivers = SignalReceivers::new()?;
+                drop(started.send(Ok(())));
+                Ok(receivers.run().await)
+            })
+        });
+        drop(started.send(Err(error)));
+    })?;
+    result.recv().map_err(io::Error::other)??;
+    *is_listening = true;
+    Ok(())
+}
+
+/// Waits for a stop signal, and leaves it pending.
+pub(super) async fn stop_requested() -> StopSignal {
+    until(|state| state.first).await
+}
+
+/// Receiver of the SIGHUPs since its creation.
+#[derive(Debug)]
+pub(super) struct Hangups(u64);
+
+impl Hangups {
+    pub(super) fn from_now() -> Self {
+        Self(STATE.borrow().hangups)
+    }
+
+    pub(super) async fn next(&mut self) {
+        let seen = self.0;
+        self.0 = until(|state| (state.hangups > seen).then_some(state.hangups)).await;
+    }
+}
+
+/// Promise to handle stop signals. The drop of the last handler completes a signal that it has received.
+#[derive(Debug)]
+pub(super) struct SignalHandler {
+    has_received: bool,
+}
+
+impl SignalHandler {
+    pub(super) fn new() -> Self {
+        STATE.send_modify(|state| state.handlers += 1);
+        Self { has_received: false }
+    }
+
+    pub(super) async fn first(&mut self) -> StopSignal {
+        let signal = stop_requested().await;
+        self.has_received = true;
+        signal
+    }
+
+    pub(super) async fn second(&self) -> StopSignal {
+        until(|state| state.second).await
+    }
+}
+
+impl Drop for SignalHandler {
+    fn drop(&mut self) {
+        STATE.send_modify(|state| {
+            state.handlers -= 1;
+            if state.handlers == 0 && self.has_received {
+                (state.first, state.is_overdue) = (None, false);
+            }
+        });
+    }
+}
+
+/// Promise to stop a node if its program does not. The process ends after the drop of the last one.
+#[derive(Debug)]
+pub(super) struct UnattendedStop(());
+
+impl UnattendedStop {
+    pub(super) fn new() -> Self {
+        STATE.send_modify(|state| state.unattended += 1);
+        Self(())
+    }
+
+    /// Waits for a stop signal that the program has not handled in time.
+    pub(super) async fn due(&self) -> StopSignal {
+        until(|state| state.first.filter(|_signal| state.is_overdue)).await
+    }
+}
+
+impl Drop for UnattendedStop {
+    fn drop(&mut self) {
+        STATE.send_modify(|state| state.unattended -= 1);
+    }
+}
+
+struct SignalReceivers {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+impl SignalReceivers {
+    fn new() -> io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: signal(SignalKind::hangup())?,
+        })
+    }
+
+    /// Waits for a stop signal, and counts SIGHUPs meanwhile.
+    async fn next_stop(&mut self) -> StopSignal {
+        loop {
+            tokio::select! {
+                _ = self.terminate.recv() => return StopSignal::Terminate,
+                _ = self.interrupt.recv() => return StopSignal::Interrupt,
+                _ = self.hangup.recv() => STATE.send_modify(|state| state.hangups += 1),
+            }
+        }
+    }
+
+    async fn run(mut self) -> std::convert::Infallible {
+        let code = loop {
+            let first = self.next_stop().await;
+            STATE.send_modify(|state| state.first = Some(first));
+            tokio::select! {
+                biased;
+                () = until(|state| state.first.is_none().then_some(())) => {}
+                second = self.next_stop() => {
+                    STATE.send_modify(|state| state.second = Some(second));
+                    break 1;
+                }
+                () = stop_unattended_nodes(first) => break first.exit_code(),
+            }
+        };
+        sleep(EXIT_AFTER).await;
+        std::process::exit(code)
+    }
+}
+
+/// Returns after the nodes have stopped, if the program creates no handler in time. Otherwise never returns.
+async fn stop_unattended_nodes(signal: StopSignal) {
+    let grace = until(|state| state.grace).await;
+    if timeout(grace, until(|state| (state.handlers > 0).then_some(()))).await.is_ok() {
+        return pending().await;
+    }
+    tracing::warn!(
+        signal = signal.name(),
+        "the program has neither ended nor called Node::run_until_signal within node.drain: stopping its nodes and the process"
+    );
+    STATE.send_modify(|state| state.is_overdue = true);
+    until(|state| (state.unattended == 0).then_some(())).await;
+}

@@ -372,7 +372,7 @@ impl ClusterAdmin {
         loop {
             match self.change(change.clone()).await {
                 Err(Error::Changing) if timer::now() < until => {
-                    tokio::time::sleep(TURN_EVERY).await
+                    tokio::time::sleep(TURN_EVERY).await;
                 }
                 changed => return changed,
             }

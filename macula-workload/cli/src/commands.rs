@@ -13,6 +13,7 @@ mod doctor;
 mod election;
 mod events;
 mod follow;
+mod force;
 mod foreign;
 mod home;
 mod identity;

@@ -29,6 +29,8 @@ mod home;
 mod host;
 #[path = "processes/http.rs"]
 mod http;
+#[path = "processes/kubernetes.rs"]
+mod kubernetes;
 #[path = "processes/log.rs"]
 mod log;
 #[path = "processes/manual.rs"]

@@ -253,6 +253,8 @@ impl RequestQueue {
 #[derive(Default, serde::Deserialize)]
 struct CommandName {
     command: String,
+    /// Request that this one wraps, whose command counts.
+    request: Option<Box<Self>>,
 }
 
 async fn serve(
@@ -269,7 +271,8 @@ async fn serve(
     let len =
         asked.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
     let is_cut = !line.ends_with(b"\n") && u64::try_from(len).unwrap_or(u64::MAX) >= LINE_LEN_MAX;
-    let CommandName { command } = serde_json::from_slice(&line).unwrap_or_default();
+    let CommandName { command, request } = serde_json::from_slice(&line).unwrap_or_default();
+    let command = request.map_or(command, |wrapped| wrapped.command);
     if let (Ok(request), Some(about)) = (AdminRequest::parse(&line), about.get())
         && request.is_followed()
     {

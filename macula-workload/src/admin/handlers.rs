@@ -39,13 +39,22 @@ pub(super) async fn answer(
     by: &str,
     request: AdminRequest,
 ) -> Result<Value, RequestFailure> {
-    let request = match request {
-        AdminRequest::Basic(request) => {
-            AdminRequest::Basic(Box::pin(naming::resolved(about, request)).await?)
+    let (request, is_forced) = match request {
+        AdminRequest::Basic(request) => (request, false),
+        AdminRequest::Extended(ExtendedRequest::Forced { request }) => (request, true),
+        AdminRequest::Extended(extended) => {
+            let action = action_of(&AdminRequest::Extended(extended.clone()));
+            let kv = about.agreement.kv.for_new_user();
+            let answer = audited(about, by, action, Box::pin(kv::answer_extended(&kv, extended)));
+            return Ok(naming::named(about, answer.await?));
         }
-        extended @ AdminRequest::Extended(_) => extended,
     };
-    audited(about, by, action_of(&request), respond(about, request)).await
+    let request = Box::pin(naming::resolved(about, request)).await?;
+    let action = request.action().map(|action| {
+        let fields = serde_json::to_value(&request).unwrap_or_default();
+        (action, with(fields, "force", is_forced.then_some(true)))
+    });
+    audited(about, by, action, respond(about, request, is_forced)).await
 }
 
 /// Handles a request for a backup or its restore, whose bytes follow the response or the request.
@@ -117,21 +126,22 @@ fn parameters(fields: &Value) -> String {
     fields.map(|(name, value)| format!("{name}={}", text(value))).collect::<Vec<_>>().join(" ")
 }
 
-async fn respond(about: &NodeContext, request: AdminRequest) -> Result<Value, RequestFailure> {
-    let request = match request {
-        AdminRequest::Basic(request) => request,
-        AdminRequest::Extended(request) => {
-            let kv = about.agreement.kv.for_new_user();
-            return Ok(naming::named(about, Box::pin(kv::answer_extended(&kv, request)).await?));
-        }
-    };
+async fn respond(
+    about: &NodeContext,
+    request: Request,
+    is_forced: bool,
+) -> Result<Value, RequestFailure> {
     // Responses of procedures and CRDT values are user data, to which no node names are added.
     let is_own = matches!(request, Request::RpcCall { .. } | Request::CrdtGet { .. });
-    let answer = Box::pin(answered(about, request)).await?;
+    let answer = Box::pin(answered(about, request, is_forced)).await?;
     Ok(if is_own { answer } else { naming::named(about, answer) })
 }
 
-async fn answered(about: &NodeContext, request: Request) -> Result<Value, RequestFailure> {
+async fn answered(
+    about: &NodeContext,
+    request: Request,
+    is_forced: bool,
+) -> Result<Value, RequestFailure> {
     let NodeContext { mesh, agreement, crdts, .. } = about;
     let Consensus { kv, elections, .. } = agreement;
     match request {
@@ -186,10 +196,11 @@ async fn answered(about: &NodeContext, request: Request) -> Result<Value, Reques
             election::resign(elections, &name, waited(within_ms)?).await
         }
         Request::RaftStatus { node } => raft::status(kv, node).await,
+        Request::Drain { within_ms } => tree::drain(about, within_ms, is_forced).await,
         Request::RaftRebuild {} => raft::rebuild(agreement).await,
         Request::RaftRecover { confirmed } => raft::recover(agreement, confirmed).await,
         request => match cluster_operation(request) {
-            Ok(operation) => raft::operate(agreement, operation).await,
+            Ok(operation) => raft::operate(agreement, operation, is_forced).await,
             Err(request) => operate(about, *request).await,
         },
     }
@@ -219,7 +230,6 @@ async fn operate(about: &NodeContext, request: Request) -> Result<Value, Request
         Request::Metrics {} => Ok(json!({ "text": metrics(about).await })),
         Request::RecentEvents {} => Ok(json!({ "events": about.events.after(0) })),
         Request::RestartActor { path } => tree::restart(about, &path).await,
-        Request::Drain { within_ms } => tree::drain(about, within_ms).await,
         Request::StopActor { path } => tree::stop(about, &path).await,
         Request::Config {} => Ok(json!({ "settings": about.settings })),
         Request::LogLevel { filter } => log_level(&filter),

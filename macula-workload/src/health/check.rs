@@ -6,7 +6,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::{ChildState, Observer, TreeNode};
 use macula_infra::mesh::Mesh;
-use macula_platform::consensus::{Consensus, VoterHandles};
+use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
 
 use super::finding::{Health, NodeFinding, ReportedFindings};
 use super::kind::FindingKind;
@@ -87,18 +87,19 @@ impl HealthCheck {
 
 /// Returns the condition that keeps the node's voter from its work.
 fn voter_finding(voter: &VoterHandles) -> Option<NodeFinding> {
-    let (kind, reason) = match voter.service.status() {
-        None => (FindingKind::VoterNotRunning, "this voter is not running"),
-        Some(status) if status.group.is_none() || status.is_in_touch => return None,
-        Some(status) if status.members.contains(&status.member) => {
-            (FindingKind::VoterWithoutLeader, "this voter has no leader with a quorum")
-        }
-        Some(_) => (
-            FindingKind::VoterNotMember,
-            "this voter has no leader, and its log does not list it as a member",
-        ),
+    let problem = voter.problem()?;
+    let kind = match problem {
+        VoterProblem::NotRunning | VoterProblem::Damaged(_) => FindingKind::VoterNotRunning,
+        VoterProblem::WithoutCluster(_) => FindingKind::VoterWithoutCluster,
+        VoterProblem::Removed => FindingKind::VoterNotMember,
+        VoterProblem::Restored | VoterProblem::NoLeader => FindingKind::VoterWithoutLeader,
+        VoterProblem::Behind => FindingKind::VoterBehind,
+        VoterProblem::DiskFull(_) => FindingKind::DiskFull,
     };
-    Some(NodeFinding::new(kind, reason))
+    Some(NodeFinding {
+        remedy: problem.remedy().to_owned(),
+        ..NodeFinding::new(kind, problem.to_string())
+    })
 }
 
 /// Adds the actors at and below a node of the tree that do not run.

@@ -98,7 +98,12 @@ pub(super) fn open(
     let files = LogFiles::open(medium, &numbers, |record| replay.add(record))?;
     let (member, tail) = replay.end().map_err(damaged)?;
     if member != MemberId::new(node, member.life()) {
-        let (what, why) = ("the member id".to_owned(), format!("the log belongs to {member}"));
+        let (what, why) = (
+            "the member id".to_owned(),
+            format!(
+                "the log belongs to {member}, which is another node. To move data between nodes or realms, use `macula backup save` and `macula backup restore`"
+            ),
+        );
         return Err(damaged(Damage::Meaning { what, why }));
     }
     Ok((files, member, tail))

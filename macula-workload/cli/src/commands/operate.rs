@@ -9,6 +9,7 @@ use macula_workload::supervision::TreeNode;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, list, tell};
+use super::force::ForceArgs;
 use super::report::{count, details, number, report, span};
 use super::voters::VoterLoss;
 use super::{AnsiStyle, Color, CommandFailure, load, print, print_json, print_styled, some_time};
@@ -49,6 +50,8 @@ pub(super) struct DrainArgs {
     /// Time limit for open calls and messages to finish: at most 50 s.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = some_time)]
     within: Duration,
+    #[command(flatten)]
+    force: ForceArgs,
     #[command(flatten)]
     whom: TargetArgs,
 }
@@ -172,7 +175,7 @@ pub(super) fn restart(args: &RestartArgs) -> Result<(), CommandFailure> {
 /// Fails if calls or messages are left.
 pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
     let within_ms = u64::try_from(args.within.as_millis()).unwrap_or(u64::MAX);
-    let done = ask(&args.whom, &Request::Drain { within_ms })?;
+    let done = args.force.ask(&args.whom, &Request::Drain { within_ms })?;
     let (calls, messages) = (number(&done, "calls"), number(&done, "messages"));
     tell(&args.whom, &done, |_done| match (calls, messages) {
         (0, 0) => "the node accepts no new calls, and can be stopped".to_owned(),

@@ -8,6 +8,7 @@ use macula_workload::admin::Request;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, len, list, tell};
+use super::force::ForceArgs;
 use super::operate::text;
 use super::report::{as_u64, count, details, number, report, span, table};
 use super::{CommandFailure, escaped, print, say};
@@ -20,6 +21,15 @@ pub(super) struct NodeArgs {
     node: String,
     #[command(flatten)]
     whom: TargetArgs,
+}
+
+/// A node, in a change that is checked.
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct ChangeArgs {
+    #[command(flatten)]
+    force: ForceArgs,
+    #[command(flatten)]
+    of: NodeArgs,
 }
 
 /// A node, or the default one.
@@ -43,16 +53,19 @@ pub(super) enum RaftCommand {
     ///
     /// The configuration of the node needs `consensus.role = "voter"`, which `macula init --voter` writes.
     #[command(after_help = "Example:\n  macula raft add-voter two")]
-    AddVoter(NodeArgs),
+    AddVoter(ChangeArgs),
     /// Make a node a learner, which has all data and does not vote.
     #[command(after_help = "Example:\n  macula raft add-learner two")]
     AddLearner(NodeArgs),
     /// Remove a voter or learner. A leader first transfers its leadership.
+    ///
+    /// The command refuses if no majority of the remaining voters responds, is up to date and is not drained.
     #[command(after_help = "Example:\n  macula raft remove-voter two")]
-    RemoveVoter(NodeArgs),
+    RemoveVoter(ChangeArgs),
     /// Replace one voter by another.
     ///
-    /// If both are the same node, whose files were lost, the node gets all data from the other voters.
+    /// If both are the same node, whose files were lost, the node gets all data from the other voters. Nodes of this
+    /// version do that by themselves.
     #[command(
         after_help = "Examples:\n  macula raft replace two four\n  macula raft replace two two"
     )]
@@ -63,6 +76,8 @@ pub(super) enum RaftCommand {
         /// Voter to add.
         #[arg(value_name = "NEW_NODE")]
         new: String,
+        #[command(flatten)]
+        force: ForceArgs,
         #[command(flatten)]
         whom: TargetArgs,
     },
@@ -92,7 +107,7 @@ pub(super) enum RaftCommand {
     },
     /// Transfer the leadership to a voter.
     #[command(after_help = "Example:\n  macula raft transfer two")]
-    Transfer(NodeArgs),
+    Transfer(ChangeArgs),
     /// Take a snapshot of the data on a voter or learner [default: the node that gets the request].
     #[command(after_help = "Example:\n  macula raft snapshot --node two")]
     Snapshot(OptionalNodeArgs),
@@ -116,7 +131,13 @@ pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
         confirm(whom, *yes)?;
     }
     let (whom, asked) = command.question();
-    let status = ask(whom, &asked)?;
+    let status = match command {
+        RaftCommand::AddVoter(ChangeArgs { force, .. })
+        | RaftCommand::RemoveVoter(ChangeArgs { force, .. })
+        | RaftCommand::Transfer(ChangeArgs { force, .. })
+        | RaftCommand::Replace { force, .. } => force.ask(whom, &asked)?,
+        _ => ask(whom, &asked)?,
+    };
     tell(whom, &status, |status| {
         let done = command.done().map(|done| format!("{done}\n")).unwrap_or_default();
         format!("{done}{}", described(status))
@@ -144,7 +165,7 @@ fn described(status: &Value) -> String {
             "THERE IS NO MAJORITY: {responding} of {voters} voters respond, and writes fail until more do. If the silent voters are lost for good, run `macula raft recover` on a remaining voter."
         ),
         None => {
-            "This voter is in no cluster yet: add the node with `macula raft add-voter`.".to_owned()
+            "This voter is in no cluster yet: `macula status` shows what it waits for.".to_owned()
         }
     };
     let columns = [
@@ -224,13 +245,13 @@ impl RaftCommand {
     fn done(&self) -> Option<String> {
         Some(match self {
             Self::Status(_) => return None,
-            Self::AddVoter(NodeArgs { node, .. }) => format!("{node:?} is a voter"),
+            Self::AddVoter(change) => format!("{:?} is a voter", change.of.node),
             Self::AddLearner(NodeArgs { node, .. }) => format!("{node:?} is a learner"),
-            Self::RemoveVoter(NodeArgs { node, .. }) => format!("removed {node:?}"),
+            Self::RemoveVoter(change) => format!("removed {:?}", change.of.node),
             Self::Replace { old, new, .. } => format!("replaced {old:?} by {new:?}"),
             Self::Rebuild { .. } => "rebuilt the voter of this node".to_owned(),
             Self::Recover { .. } => "the voter of this node continues in a new cluster".to_owned(),
-            Self::Transfer(NodeArgs { node, .. }) => format!("{node:?} leads"),
+            Self::Transfer(change) => format!("{:?} leads", change.of.node),
             Self::Snapshot(_) => "took a snapshot".to_owned(),
         })
     }
@@ -244,21 +265,21 @@ impl RaftCommand {
             Self::Snapshot(OptionalNodeArgs { node, whom }) => {
                 (whom, Request::RaftSnapshot { node: node.clone() })
             }
-            Self::AddVoter(NodeArgs { node, whom }) => {
+            Self::AddVoter(ChangeArgs { of: NodeArgs { node, whom }, .. }) => {
                 (whom, Request::RaftAddVoter { node: node.clone() })
             }
             Self::AddLearner(NodeArgs { node, whom }) => {
                 (whom, Request::RaftAddLearner { node: node.clone() })
             }
-            Self::RemoveVoter(NodeArgs { node, whom }) => {
+            Self::RemoveVoter(ChangeArgs { of: NodeArgs { node, whom }, .. }) => {
                 (whom, Request::RaftRemove { node: node.clone() })
             }
             Self::Rebuild { whom } => (whom, Request::RaftRebuild {}),
             Self::Recover { whom, .. } => (whom, Request::RaftRecover { confirmed: true }),
-            Self::Transfer(NodeArgs { node, whom }) => {
+            Self::Transfer(ChangeArgs { of: NodeArgs { node, whom }, .. }) => {
                 (whom, Request::RaftTransfer { node: node.clone() })
             }
-            Self::Replace { old, new, whom } => {
+            Self::Replace { old, new, whom, .. } => {
                 (whom, Request::RaftReplace { old: old.clone(), new: new.clone() })
             }
         }

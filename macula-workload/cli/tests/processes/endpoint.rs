@@ -238,6 +238,7 @@ fn readyz_names_each_subsystem_that_does_not_run() {
         "platform/consensus/raft",
         "platform/consensus/kv",
         "platform/consensus/election",
+        "platform/consensus/join",
         "platform/replicator/registers",
         "platform/replicator/crdt",
     ];

@@ -104,9 +104,10 @@ pub(super) enum ClusterOperation {
 pub(super) async fn operate(
     agreement: &Consensus,
     deed: ClusterOperation,
+    is_forced: bool,
 ) -> Result<Value, RequestFailure> {
     let Consensus { kv, node: own, .. } = agreement;
-    let operator = kv.operator();
+    let operator = if is_forced { kv.operator().force() } else { kv.operator() };
     match deed {
         ClusterOperation::AddVoter(node) => operator.add_voter(node_of(&node)?).await?,
         ClusterOperation::AddLearner(node) => operator.add_learner(node_of(&node)?).await?,

@@ -85,9 +85,20 @@ pub(super) async fn restart(about: &NodeContext, path: &str) -> Result<Value, Re
 }
 
 /// Prepares the node for its stop, and returns what was not finished in time.
-pub(super) async fn drain(about: &NodeContext, within_ms: u64) -> Result<Value, RequestFailure> {
+pub(super) async fn drain(
+    about: &NodeContext,
+    within_ms: u64,
+    is_forced: bool,
+) -> Result<Value, RequestFailure> {
     let within = waited(Some(within_ms))?.unwrap_or_default();
     let tree = about.tree.get().ok_or_else(|| RequestFailure::failed("the node is starting"))?;
+    if !is_forced {
+        about.agreement.try_begin_drain().await.map_err(|why| {
+            RequestFailure::Failed(format!(
+                "{why}. The node was not drained. `--force` overrides this check"
+            ))
+        })?;
+    }
     let left = drain::drain(&about.mesh, &about.agreement, tree, within).await;
     Ok(json!({ "complete": left.is_complete(), "calls": left.calls, "messages": left.messages }))
 }

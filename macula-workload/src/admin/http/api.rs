@@ -136,6 +136,12 @@ impl AdminRoute {
         let request = if self.is_stream {
             let last_id = fields.remove(LAST_EVENT_ID);
             json!({ "command": "follow", "request": fields, LAST_EVENT_ID: last_id })
+        } else if self.method == Method::Post {
+            match fields.remove("force") {
+                Some(Value::Bool(true)) => json!({ "command": "forced", "request": fields }),
+                Some(Value::Bool(false)) | None => Value::Object(fields),
+                Some(other) => return Err(format!("force: {other} is not `true` or `false`")),
+            }
         } else {
             Value::Object(fields)
         };

@@ -36,6 +36,11 @@ pub enum ExtendedRequest {
         /// If true, all keys of the store are deleted first.
         force: bool,
     },
+    /// Drains the node or changes the cluster, without a check of the state that this leads to.
+    Forced {
+        /// Request for the drain or the change.
+        request: Request,
+    },
     /// Opens the stream of a request. Its events have an `event_id`, and notices come between them.
     Follow {
         /// Request that starts a stream.
@@ -65,9 +70,10 @@ impl AdminRequest {
         serde_json::from_slice(json).map(Self::Basic).or_else(|error| {
             let name = serde_json::from_slice::<RequestName>(json).map(|name| name.command);
             match name.as_deref() {
-                Ok("kv_delete_prefix" | "kv_leases" | "kv_backup" | "kv_restore" | "follow") => {
-                    serde_json::from_slice(json).map(Self::Extended)
-                }
+                Ok(
+                    "kv_delete_prefix" | "kv_leases" | "kv_backup" | "kv_restore" | "forced"
+                    | "follow",
+                ) => serde_json::from_slice(json).map(Self::Extended),
                 _ => Err(error),
             }
         })
@@ -93,6 +99,7 @@ impl AdminRequest {
             Self::Basic(request) => request.action(),
             Self::Extended(request) => match request {
                 ExtendedRequest::KvDeletePrefix { .. } => Some("kv_delete_prefix"),
+                ExtendedRequest::Forced { request } => request.action(),
                 ExtendedRequest::KvBackup {} => Some("kv_backup"),
                 ExtendedRequest::KvRestore { .. } => Some("kv_restore"),
                 ExtendedRequest::KvLeases { .. } | ExtendedRequest::Follow { .. } => None,

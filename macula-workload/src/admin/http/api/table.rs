@@ -53,6 +53,13 @@ const SPACE: Parameter = of("space", Path, Text, Refused, "The space, such as `u
 const PREFIX: Parameter = of("prefix", Query, Text, Is("\"\""), "The prefix of the keys.");
 const NODE: Parameter =
     of("node", Body, Text, Refused, "Node id, a unique prefix of one, or a node name.");
+const FORCE: Parameter = of(
+    "force",
+    Body,
+    Boolean,
+    Omitted,
+    "Continue even if that costs the quorum, or favours a drained node.",
+);
 const PROCEDURE: Parameter = of("procedure", Path, Text, Refused, "The name of the procedure.");
 const ACTOR: Parameter = of("path", Path, Text, Refused, "The actor's path in the tree.");
 const EXPECTED: Parameter = of(
@@ -106,13 +113,16 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         "/api/v1/drain",
         "drain",
         "Drain the node: resign leaderships, refuse new calls, finish open ones",
-        &[of(
-            "within_ms",
-            Body,
-            Integer,
-            Is("10000"),
-            "Timeout for open calls, in milliseconds, at most 50000.",
-        )],
+        &[
+            of(
+                "within_ms",
+                Body,
+                Integer,
+                Is("10000"),
+                "Timeout for open calls, in milliseconds, at most 50000.",
+            ),
+            FORCE,
+        ],
     ),
     route(Get, "/api/v1/config", "config", "Keys of the configuration that are set", &[]),
     route(
@@ -271,9 +281,15 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         "State of the voters",
         &[of("node", Query, Text, Omitted, "The voter to query; by default the leader.")],
     ),
-    route(Post, "/api/v1/raft/add-voter", "raft_add_voter", "Add a voter", &[NODE]),
+    route(Post, "/api/v1/raft/add-voter", "raft_add_voter", "Add a voter", &[NODE, FORCE]),
     route(Post, "/api/v1/raft/add-learner", "raft_add_learner", "Add a learner", &[NODE]),
-    route(Post, "/api/v1/raft/remove", "raft_remove", "Remove a voter or a learner", &[NODE]),
+    route(
+        Post,
+        "/api/v1/raft/remove",
+        "raft_remove",
+        "Remove a voter or a learner",
+        &[NODE, FORCE],
+    ),
     route(
         Post,
         "/api/v1/raft/replace",
@@ -282,6 +298,7 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         &[
             of("old", Body, Text, Refused, "The voter that leaves."),
             of("new", Body, Text, Refused, "The node that replaces the old voter."),
+            FORCE,
         ],
     ),
     route(
@@ -289,7 +306,7 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         "/api/v1/raft/transfer",
         "raft_transfer",
         "Transfer the leadership of the voters",
-        &[NODE],
+        &[NODE, FORCE],
     ),
     route(
         Post,

@@ -1,6 +1,7 @@
 //! The routes below `/api/v1`, as a table: the router, the checks of parameters and the OpenAPI document
 //! follow from it.
 
+mod parts;
 mod table;
 
 use serde_json::{Map, Value, json};

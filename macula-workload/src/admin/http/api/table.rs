@@ -4,78 +4,11 @@ use super::Method::{Delete, Get, Post, Put};
 use super::ParameterDefault::{Is, Omitted, Refused};
 use super::ParameterLocation::{Body, Path, Query};
 use super::Type::{Any, Boolean, Integer, Text};
-use super::{
-    AdminRoute, LAST_EVENT_ID, Method, Parameter, ParameterDefault, ParameterLocation, Type,
+use super::parts::{
+    ACTOR, EXPECTED, KEY, LEVEL, NAME, NODE, PREFIX, PROCEDURE, REPLICAS, RESUME, SPACE, WITHIN,
+    WITHIN_IN_BODY, of, route, stream,
 };
-
-const fn of(
-    name: &'static str,
-    place: ParameterLocation,
-    kind: Type,
-    missing: ParameterDefault,
-    help: &'static str,
-) -> Parameter {
-    Parameter { name, place, kind, missing, help }
-}
-
-const fn route(
-    method: Method,
-    path: &'static str,
-    command: &'static str,
-    summary: &'static str,
-    parameters: &'static [Parameter],
-) -> AdminRoute {
-    AdminRoute { method, path, command, summary, parameters, is_stream: false }
-}
-
-const fn stream(
-    path: &'static str,
-    command: &'static str,
-    summary: &'static str,
-    parameters: &'static [Parameter],
-) -> AdminRoute {
-    AdminRoute { method: Get, path, command, summary, parameters, is_stream: true }
-}
-
-const WITHIN: Parameter =
-    of("within_ms", Query, Integer, Omitted, "Timeout in milliseconds, at most 50000.");
-const WITHIN_IN_BODY: Parameter = Parameter { place: Body, ..WITHIN };
-const RESUME: Parameter = of(
-    LAST_EVENT_ID,
-    Query,
-    Text,
-    Omitted,
-    "Id of the last event of an earlier connection. The header `Last-Event-ID` overrides it.",
-);
-const KEY: Parameter = of("key", Path, Text, Refused, "The key.");
-const NAME: Parameter = of("name", Path, Text, Refused, "The name in the space.");
-const SPACE: Parameter = of("space", Path, Text, Refused, "The space, such as `user`.");
-const PREFIX: Parameter = of("prefix", Query, Text, Is("\"\""), "The prefix of the keys.");
-const NODE: Parameter =
-    of("node", Body, Text, Refused, "Node id, a unique prefix of one, or a node name.");
-const PROCEDURE: Parameter = of("procedure", Path, Text, Refused, "The name of the procedure.");
-const ACTOR: Parameter = of("path", Path, Text, Refused, "The actor's path in the tree.");
-const EXPECTED: Parameter = of(
-    "expected",
-    Body,
-    Integer,
-    Omitted,
-    "Required revision of the key's last change; 0 if the key must not exist.",
-);
-const LEVEL: Parameter = of(
-    "level",
-    Query,
-    Text,
-    Is("\"linearizable\""),
-    "Read consistency: `linearizable`, `lease` or `stale`.",
-);
-const REPLICAS: Parameter = of(
-    "level",
-    Query,
-    Text,
-    Is("\"local\""),
-    "Members that take part: `local`, `majority`, `all` or a number.",
-);
+use super::{AdminRoute, Parameter};
 
 /// All routes. Paths with `{*name}` take names with slashes.
 pub(crate) const ROUTES: &[AdminRoute] = &[

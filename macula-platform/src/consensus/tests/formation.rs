@@ -97,13 +97,19 @@ async fn expected_voters_form_one_cluster_with_all_writes_under_faults() {
         let (mut realm, mut random) = (Realm::expecting(3), SeededRng::from_seed(seed));
         // The nodes find each other only in the directory, where a silent node is no obstacle.
         let mut pick = || u8::try_from(random.gen_range(5)).unwrap() + 1;
-        (0..5).for_each(|_| realm.wires.cut_pair(pick(), pick(), true));
+        let mut by_id = [1, 2, 3, 4, 5];
+        by_id.sort_by_key(|number| *node(*number).as_bytes());
+        realm.wires.cut_pair(by_id[0], by_id[1], true);
+        (0..seed % 4).for_each(|_| realm.wires.cut_pair(pick(), pick(), true));
+        realm.wires.isolated.lock().extend((1..=5).map(node));
         realm.wires.parted.lock().extend((1..=5).map(node));
         let mut nodes = BTreeMap::new();
         for number in 1..=5 {
             nodes.insert(number, realm.start_empty(number, &Config::default()).await);
             realm.members.send_modify(BTreeSet::clear);
         }
+        tokio::time::sleep(SETTLED).await;
+        realm.wires.isolated.lock().clear();
         tokio::time::sleep(SETTLED).await;
         let founders = nodes.values().filter(|node| !voters(node).is_empty()).count();
         seeds_with_rivals += u64::from(founders > 1);

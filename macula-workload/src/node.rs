@@ -10,6 +10,8 @@ mod saved;
 mod signals;
 mod systemd;
 mod tasks;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -55,14 +57,12 @@ use crate::config::{self, Config};
 use crate::health::{Health, HealthCheck};
 
 pub use crate::drain::Drained;
+use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
 use operation::AdminInterfaces;
 use reload::{CertificateFiles, ConfigReader, Reloader};
 use saved::{CountersSaver, RoutingTableSaver};
 use signals::Hangups;
-
-/// Error message for workloads at a bootstrap node.
-const BOOTSTRAP: &str = "a bootstrap node runs no workloads";
 
 /// The port of the members of the realm's group, as the rules of access know it.
 const RAFT: &str = "macula/raft";

@@ -79,7 +79,7 @@ kinds! {
         /// The node's voter belongs to no cluster.
         VoterWithoutCluster = "voter_without_cluster", "raft", "start the other voters; `macula raft status` shows their cluster";
         /// The cluster does not list the node's voter as a member.
-        VoterNotMember = "voter_not_member", "raft", "if the voter was removed, stop the node; otherwise run `macula raft add-voter NODE`";
+        VoterNotMember = "voter_not_member", "raft", "if it was removed, stop the node or set `consensus.role` to `client`";
         /// The node's voter has no leader with a quorum.
         VoterWithoutLeader = "voter_without_leader", "raft", "start the voters that `macula raft status` shows without a response";
         /// The node's voter lacks many entries of the log.

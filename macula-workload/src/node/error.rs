@@ -1,6 +1,5 @@
 //! Errors of a node.
 
-use super::BOOTSTRAP;
 use crate::config::{self};
 use macula_core::identity::file::FileError;
 use macula_core::path::{InvalidId, Path};
@@ -9,6 +8,9 @@ use macula_infra::remote::ServeError;
 use macula_platform::singleton::{self};
 use std::fmt::{Display, Formatter};
 use std::time::Duration;
+
+/// Error message for workloads at a bootstrap node.
+pub(super) const BOOTSTRAP: &str = "a bootstrap node runs no workloads";
 
 /// Error of starting a node. The parts that had started were stopped again.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! Sequences over several children: the first start, and the restarts of `one_for_all` and
 //! `rest_for_one`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Instant;
 
@@ -101,6 +101,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Makes a group of a failed child and the siblings that are restarted with it.
+    ///
+    /// The group also starts the children that the previous group was still to start. After a change of the strategy
+    /// or of the start order, these can come before the failed child.
     pub(super) fn form_group(&mut self, now: Instant, cause: ChildKey) {
         let Some(rank) = self.children.get(&cause).map(|child| child.rank) else { return };
         let from = match self.flags.strategy {
@@ -108,8 +111,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             Strategy::OneForOne | Strategy::RestForOne => rank,
         };
         let members: Vec<ChildKey> = self.order.range(from..).map(|(_, &key)| key).collect();
-        let starting = members
-            .iter()
+        let pending: BTreeSet<ChildKey> =
+            self.group.take().into_iter().flat_map(|group| group.starting).collect();
+        let earlier = self.order.range(..from).map(|(_, key)| key);
+        let starting = earlier
+            .filter(|key| pending.contains(key))
+            .chain(&members)
             .copied()
             .filter(|key| self.children.get(key).is_some_and(Child::may_start))
             .collect();
@@ -161,7 +168,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    /// Ends the group that was starting this failed child, so that a new one can form. Returns
+    /// Halts the group that was starting this failed child, so that a new one replaces it. Returns
     /// `false` if another group is active. Under `one_for_one`, which a reconfiguration can set
     /// meanwhile, the old group itself waits for its member.
     pub(super) fn leave_group(&mut self, failed: ChildKey) -> bool {
@@ -175,7 +182,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 true
             }
             Some(group) if group.current == Some(failed) => {
-                self.group = None;
+                group.current = None;
+                group.cause = None;
                 true
             }
             Some(_) | None => is_idle,

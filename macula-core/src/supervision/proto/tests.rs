@@ -5,11 +5,14 @@ mod script;
 mod table;
 mod world;
 
+use std::time::Duration;
+
 use proptest::prelude::{ProptestConfig, any, prop, prop_assert, prop_assert_eq, proptest};
 
 use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::Strategy;
+use crate::supervision::policy::{Backoff, Strategy, SupervisorFlags};
 
+use super::{Request, Target};
 use script::{Make, Op};
 use world::World;
 
@@ -71,7 +74,6 @@ proptest! {
 /// waits for `c2` to stop.
 #[test]
 fn group_restarts_completely_when_member_was_restarted_during_stop() {
-    use super::{Request, Target};
     let mut world = World::new(&Make::plain(3, Strategy::OneForAll), 10);
     world.settle();
     let [first, second, third] = *world.starts() else { panic!("{:?}", world.starts()) };
@@ -84,4 +86,44 @@ fn group_restarts_completely_when_member_was_restarted_during_stop() {
     world.exit(second, ExitReason::Shutdown);
     world.settle();
     assert_eq!(world.starts()[3..], [second, first, second, third]);
+}
+
+/// Returns a supervisor of three running children. The last one has a back-off.
+fn with_slow_third(strategy: Strategy) -> World {
+    let mut make = Make::plain(3, strategy);
+    make.policies[2].backoff = Backoff::exponential(Duration::from_secs(1), Duration::from_secs(8));
+    let mut world = World::new(&make, 10);
+    world.settle();
+    world
+}
+
+#[test]
+fn child_that_waits_with_group_starts_after_change_of_strategy() {
+    let reconfigure = |strategy| {
+        let flags = SupervisorFlags { strategy, intensity: 10, ..SupervisorFlags::default() };
+        Request::Reconfigure { flags, specs: Vec::new() }
+    };
+    let mut world = with_slow_third(Strategy::RestForOne);
+    let [first, second, third] = *world.starts() else { panic!("{:?}", world.starts()) };
+    world.exit(third, ExitReason::Killed);
+    world.request(reconfigure(Strategy::OneForAll));
+    // The first child waits with the third, until the failure of the second replaces their group.
+    world.exit(first, ExitReason::Killed);
+    world.request(reconfigure(Strategy::RestForOne));
+    world.exit(second, ExitReason::Killed);
+    world.heal();
+    assert_eq!(world.starts()[3..], [first, second, third]);
+}
+
+#[test]
+fn child_of_group_starts_after_change_of_order_and_failed_start() {
+    let mut world = with_slow_third(Strategy::RestForOne);
+    let [first, second, third] = *world.starts() else { panic!("{:?}", world.starts()) };
+    world.exit(first, ExitReason::Killed);
+    world.exit(third, ExitReason::Shutdown);
+    world.exit(second, ExitReason::Shutdown);
+    world.request(world.move_to_end(Some(first)));
+    world.bear(0, 1);
+    world.heal();
+    assert_eq!(world.starts()[3..], [first, second, third, first]);
 }

@@ -54,6 +54,8 @@ pub(super) struct World {
     /// Requests to terminate, and the children that such a request has taken down.
     wishes: BTreeMap<AdminRequestId, ChildKey>,
     terminated: BTreeSet<ChildKey>,
+    /// Requests to terminate that are handled after the first start.
+    held_wishes: BTreeSet<AdminRequestId>,
     starts: Vec<ChildKey>,
     stops: Vec<ChildKey>,
     ending: bool,
@@ -91,6 +93,7 @@ impl World {
             stuck: BTreeSet::new(),
             wishes: BTreeMap::new(),
             terminated: BTreeSet::new(),
+            held_wishes: BTreeSet::new(),
             starts: Vec::new(),
             stops: Vec::new(),
             ending: false,
@@ -208,7 +211,7 @@ impl World {
         let request = match what {
             0 | 1 => Request::Start(spec(self.next, ChildPolicy::worker())),
             2 | 3 => {
-                self.excuse(listed);
+                self.excuse(ticket, listed);
                 self.wishes.extend(listed.map(|key| (ticket, key)));
                 Request::Terminate(target)
             }
@@ -229,10 +232,20 @@ impl World {
                 },
                 specs: Vec::new(),
             },
+            // A request that is held could add a deleted child again, which then stays down.
+            _ if whom % 2 == 1 && self.plan.phase == Phase::Running => self.move_to_end(listed),
             _ => [Request::Which, Request::Count, Request::WhichOne(target)][usize::from(whom % 3)]
                 .clone(),
         };
         self.submit(ticket, request);
+    }
+
+    /// Returns a request that makes a child the last one in the start order.
+    pub(super) fn move_to_end(&self, key: Option<ChildKey>) -> Request<u32> {
+        let child = key.and_then(|key| self.plan.children.get(&key));
+        let child = child.filter(|child| child.policy.restart != Restart::Temporary);
+        let moved = child.map(|child| Spec { id: Some(child.id.clone()), ..spec(0, child.policy) });
+        Request::Reconfigure { flags: self.plan.flags, specs: moved.into_iter().collect() }
     }
 
     pub(super) fn request(&mut self, request: Request<u32>) {
@@ -248,14 +261,16 @@ impl World {
 
     /// A child that is terminated may stay down; one whose back-off a group waits out takes the
     /// group's other members with it. A request during the first start is handled after it, when the
-    /// child may be such a one.
-    fn excuse(&mut self, key: Option<ChildKey>) {
-        let is_held = matches!(self.plan.phase, Phase::NotStarted | Phase::Booting);
+    /// child may be such a one, and earlier requests may have added members.
+    fn excuse(&mut self, ticket: AdminRequestId, key: Option<ChildKey>) {
+        if matches!(self.plan.phase, Phase::NotStarted | Phase::Booting) {
+            self.held_wishes.insert(ticket);
+        }
         let waits = key
             .and_then(|key| self.plan.children.get(&key))
             .is_some_and(|child| child.state == State::Waiting);
         self.excused.extend(key);
-        if is_held || (waits && self.plan.group.is_some()) {
+        if waits && self.plan.group.is_some() {
             self.excused.extend(self.plan.children.keys());
         }
     }
@@ -333,6 +348,9 @@ impl World {
                 if let (Some(key), AdminReply::Done) = (self.wishes.remove(&ticket), &reply) {
                     self.terminated.insert(key);
                 }
+                if self.held_wishes.remove(&ticket) {
+                    self.excused.extend(self.plan.children.keys());
+                }
                 if let AdminReply::Started { key, .. } = reply
                     && self.plan.children.get(&key).is_some_and(|child| child.is_up())
                 {
@@ -373,7 +391,9 @@ impl World {
         }
         self.stops.push(key);
         if !self.dynamic {
-            let later = self.alive.keys().chain(self.births.keys()).filter(|other| **other > key);
+            let rank = |key| self.plan.children.get(key).map_or(u64::MAX, |child| child.rank);
+            let live = self.alive.keys().chain(self.births.keys());
+            let later = live.filter(|other| rank(other) > rank(&key));
             for other in later {
                 let id = self.plan.children.get(other).map(|child| &child.id);
                 assert!(id.is_some_and(|id| self.stuck.contains(id)), "{key:?} before {other:?}");

@@ -31,7 +31,7 @@ use super::congestion::EndpointCongestion;
 use super::connection::Connection;
 use super::error::{DialError, EndpointStartError};
 use super::event_loop::EventLoop;
-use super::events::{HandshakeSubscriber, refused_by_dialler};
+use super::events::{DialCloseSender, HandshakeSubscriber, refused_by_dialler};
 use super::handshake::{self, HelloError, LocalNode};
 use super::overlay::is_overlay;
 use super::sockets::{Io, Sockets, canonical};
@@ -258,6 +258,9 @@ impl Shared {
         let name = DialName { number, expected }.encode();
         let dialler = self.dialler(address).await?;
         let connect = Connect::new(address).with_server_name(name.as_str());
+        let mut attempt = dialler.client.connect(connect);
+        let (close_sender, mut closed) = mpsc::channel(1);
+        attempt.set_application_context(Box::new(DialCloseSender(close_sender)));
         let connected = tokio::select! {
             biased;
             () = aborted.cancelled() => return Err(DialError::GivenUp),
@@ -265,7 +268,8 @@ impl Shared {
                 let closed = Closed::Other("the dialler's event loop has ended".to_owned());
                 return Err(DialError::Unreachable { address, closed });
             }
-            connected = dialler.client.connect(connect) => connected,
+            connected = attempt => connected,
+            Some(error) = closed.recv() => Err(error),
         };
         let quic = connected.map_err(|error| self.connect_error(&error, number, address))?;
         let handle = quic.handle();

@@ -11,6 +11,7 @@ use s2n_quic::provider::event::events::{
     TlsExporterReady,
 };
 use s2n_quic::provider::event::{ConnectionInfo, ConnectionMeta, Location, Subscriber};
+use tokio::sync::mpsc;
 
 use super::admission::{HandshakeGuard, ListenerAdmission};
 use super::close::ALERT_BASE;
@@ -51,6 +52,13 @@ pub(super) fn refused_by_dialler(error: &QuicError) -> Option<PeerVerifyError> {
     refused_by_library(error, true).or_else(|| is_unproved.then_some(PeerVerifyError::NoProof))
 }
 
+/// Sender of the error with which the connection of a dial is closed.
+///
+/// The library reports a failed handshake to the dial only after the closing period of three probe timeouts (RFC 9000,
+/// section 10.2). After one slow round trip, that period is longer than the handshake timeout.
+#[derive(Debug, Clone)]
+pub(super) struct DialCloseSender(pub(super) mpsc::Sender<QuicError>);
+
 /// Subscriber to handshake events, which also counts the handshakes that peers begin.
 #[derive(Debug)]
 pub(super) struct HandshakeSubscriber(pub(super) Credentials, pub(super) Option<ListenerAdmission>);
@@ -66,6 +74,8 @@ pub(super) struct ConnectionFacts {
     address: Option<SocketAddr>,
     /// Guard that counts the handshake as unfinished.
     unfinished: Option<HandshakeGuard>,
+    /// Dial that waits for the end of the TLS handshake.
+    dial: Option<DialCloseSender>,
     /// The smoothed round-trip time, after the first measurement.
     pub(super) round_trip: Option<Duration>,
 }
@@ -76,10 +86,18 @@ impl Subscriber for HandshakeSubscriber {
     fn create_connection_context(
         &mut self,
         _: &ConnectionMeta,
-        _: &ConnectionInfo<'_>,
+        info: &ConnectionInfo<'_>,
     ) -> ConnectionFacts {
         let unfinished = self.1.as_ref().map(ListenerAdmission::begin_handshake);
-        ConnectionFacts { chain: None, binding: None, address: None, unfinished, round_trip: None }
+        let dial = info.application.and_then(|context| context.downcast_ref()).cloned();
+        ConnectionFacts {
+            chain: None,
+            binding: None,
+            address: None,
+            unfinished,
+            dial,
+            round_trip: None,
+        }
     }
 
     fn on_connection_started(
@@ -98,6 +116,7 @@ impl Subscriber for HandshakeSubscriber {
         event: &TlsExporterReady<'_>,
     ) {
         facts.unfinished = None;
+        facts.dial = None;
         facts.chain = Some(event.session.peer_cert_chain_der().unwrap_or_default().into());
         let mut binding = ChannelBinding::default();
         let exported = event.session.tls_exporter(CHANNEL_BINDING, b"", &mut binding);
@@ -133,6 +152,10 @@ impl Subscriber for HandshakeSubscriber {
         if let Some(refusal) = refused_by_library(&event.error, is_dialler) {
             let address = facts.address.map_or_else(|| "unknown".to_owned(), |at| at.to_string());
             self.0.refuse_always(&refusal, address);
+        }
+        if let Some(DialCloseSender(dial)) = facts.dial.take() {
+            // The dial may have been aborted.
+            dial.try_send(event.error).ok();
         }
     }
 }

@@ -16,6 +16,7 @@ mod pairs;
 mod peer;
 mod pki;
 mod rotation;
+mod slow_peer;
 mod tiers;
 
 use macula_infra::transport::tls::Enforcement;

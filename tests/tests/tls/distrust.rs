@@ -1,6 +1,8 @@
 //! Connections whose peer's certificate ends, or is taken back.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use macula_core::identity::{Authority, Revocation, Validity};
@@ -26,13 +28,12 @@ async fn node(showing: &KeyAndChain, seed: u8, trust: Trust, enforcement: Enforc
     Node::start(seed, credentials, Duration::from_secs(86_400)).await
 }
 
-/// Two nodes with a connection; the certificate of the second holds for some seconds.
-async fn pair(by: &Authority, seconds: u64) -> (Node, Node) {
+/// Two nodes with a connection.
+async fn pair(by: &Authority) -> (Node, Node) {
     let trust = || realm(&[by], Vec::new());
     let one = node(&showing(1, by, now(), 3_600), 1, trust(), Enforcement::Enforce).await;
-    let two = node(&showing(2, by, now(), seconds), 2, trust(), Enforcement::Enforce).await;
-    one.infra.mesh.add_address(two.infra.mesh.node(), two.infra.mesh.listening());
-    assert_eq!(one.ask(&two, 1).await, Ok(1));
+    let two = node(&showing(2, by, now(), 3_600), 2, trust(), Enforcement::Enforce).await;
+    one.connect(&two).await;
     (one, two)
 }
 
@@ -56,12 +57,23 @@ async fn closes(one: &Node, two: &Node, then: impl FnOnce()) {
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_closes_when_certificate_expires() {
     let by = authority();
-    let (one, two) = pair(&by, 2).await;
-    closes(&one, &two, || ()).await;
+    // The clock stays in the last second of the certificate until the nodes are connected, however long that takes.
+    let last = Duration::from_secs(now().as_secs());
+    let passed_s = Arc::new(AtomicU64::new(0));
+    let start = async |seed, valid_s| {
+        let passed_s = Arc::clone(&passed_s);
+        let clock = move || last + Duration::from_secs(passed_s.load(Ordering::SeqCst));
+        let (own, trust) = (showing(seed, &by, last, valid_s), realm(&[&by], Vec::new()));
+        let credentials = Credentials::new(&own, trust, Enforcement::Enforce, clock).unwrap();
+        Node::start(seed, credentials, Duration::from_secs(86_400)).await
+    };
+    let (one, two) = (start(1, 3_600).await, start(2, 0).await);
+    one.connect(&two).await;
+    closes(&one, &two, || passed_s.store(1, Ordering::SeqCst)).await;
     let refused = one.credentials().refusals();
     assert!(refused.get("expired").is_some_and(|count| *count > 0), "{refused:?}");
     // With a new certificate it is as before.
-    let renewed = showing(2, &by, now(), 3_600);
+    let renewed = showing(2, &by, last, 3_600);
     let trust = realm(&[&by], Vec::new());
     two.credentials().replace(&renewed, trust, Enforcement::Enforce).unwrap();
     let again = async { while one.ask(&two, 3).await.is_err() {} };
@@ -73,7 +85,7 @@ async fn connection_closes_when_certificate_expires() {
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_stays_when_unused_certificate_is_revoked() {
     let by = authority();
-    let (one, two) = pair(&by, 3_600).await;
+    let (one, two) = pair(&by).await;
     let leaf = showing(2, &by, now(), 3_600);
     // The second node shows this one from now on, over a connection that stays.
     let trust = realm(&[&by], Vec::new());
@@ -104,8 +116,7 @@ async fn connection_closes_when_certificate_is_revoked() {
     let shown = showing(2, &by, now(), 3_600);
     let one = node(&showing(1, &by, now(), 3_600), 1, trust(), Enforcement::Enforce).await;
     let two = node(&shown, 2, trust(), Enforcement::Enforce).await;
-    one.infra.mesh.add_address(two.infra.mesh.node(), two.infra.mesh.listening());
-    assert_eq!(one.ask(&two, 1).await, Ok(1));
+    one.connect(&two).await;
     closes(&one, &two, || {
         let serial = shown.chain.first().unwrap().parse().unwrap().serial;
         let valid = Validity::from_now(now(), Duration::from_secs(3_600));
@@ -125,8 +136,7 @@ async fn reported_peer_stays_connected_until_enforcement() {
     let trust = || realm(&[&by], Vec::new());
     let one = node(&showing(1, &by, now(), 3_600), 1, trust(), Enforcement::Report).await;
     let two = node(&showing(2, &other, now(), 3_600), 2, trust(), Enforcement::Report).await;
-    one.infra.mesh.add_address(two.infra.mesh.node(), two.infra.mesh.listening());
-    assert_eq!(one.ask(&two, 1).await, Ok(1));
+    one.connect(&two).await;
     assert!(one.credentials().refusals().get("unknown_issuer").is_some_and(|count| *count > 0));
     closes(&one, &two, || {
         let own = showing(1, &by, now(), 3_600);
@@ -154,8 +164,7 @@ async fn connection_closes_when_peer_is_removed_from_trust_list() {
         let one = node(&own, 1, before.clone(), Enforcement::Enforce).await;
         let shown = showing(2, &by, now(), 3_600);
         let two = node(&shown, 2, before, Enforcement::Enforce).await;
-        two.infra.mesh.add_address(one.infra.mesh.node(), one.infra.mesh.listening());
-        assert_eq!(two.ask(&one, 1).await, Ok(1));
+        two.connect(&one).await;
         // Only acceptors check the list, so the other node has to be the dialler.
         let link = one.infra.mesh.links().into_iter().next().unwrap();
         one.credentials().replace(&own, after, Enforcement::Enforce).unwrap();
@@ -176,8 +185,7 @@ async fn peer_with_join_token_stays_until_token_changes() {
     let before = ids("the first join token");
     let one = node(&own, 1, before.clone(), Enforcement::Enforce).await;
     let two = node(&showing(2, &by, now(), 3_600), 2, before.clone(), Enforcement::Enforce).await;
-    two.infra.mesh.add_address(one.infra.mesh.node(), one.infra.mesh.listening());
-    assert_eq!(two.ask(&one, 1).await, Ok(1));
+    two.connect(&one).await;
     let link = one.infra.mesh.links().into_iter().next().unwrap();
     one.credentials().replace(&own, before, Enforcement::Enforce).unwrap();
     assert_eq!(two.ask(&one, 2).await, Ok(2));

@@ -102,8 +102,7 @@ async fn credentials_rotate_under_load_without_failed_calls() {
         Node::start(seed, credentials.unwrap(), LIFETIME).await
     };
     let (one, two) = (start(1).await, start(2).await);
-    one.infra.mesh.add_address(two.infra.mesh.node(), two.infra.mesh.listening());
-    assert_eq!(one.ask(&two, 1).await, Ok(1));
+    one.connect(&two).await;
     let both = trust(&[&old, &new]);
     let first = [(&old, trust(&[&old])), (&old, both.clone()), (&new, both)];
     replaced(&one, &two, &first).await;

@@ -66,6 +66,19 @@ impl Node {
         self.infra.mesh.remote(other.infra.mesh.node()).handle("echo").call(&number).await
     }
 
+    /// Dials another node, and waits until one connection is left and no dial is in progress. The other node may dial
+    /// back before its pool knows of the connection. One of the two connections is then closed as `Done`.
+    pub(crate) async fn connect(&self, other: &Self) {
+        self.infra.mesh.add_address(other.infra.mesh.node(), other.infra.mesh.listening());
+        assert_eq!(self.ask(other, 1).await, Ok(1));
+        let is_settled = |node: &Self| {
+            let stats = node.infra.mesh.pool_stats();
+            (stats.dialling, stats.live) == (0, 1)
+                && matches!(&*node.infra.mesh.links(), [link] if !link.is_draining())
+        };
+        until("one connection is left", || is_settled(other) && is_settled(self)).await;
+    }
+
     pub(crate) fn credentials(&self) -> &Credentials {
         self.infra.mesh.credentials()
     }

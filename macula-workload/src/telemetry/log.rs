@@ -239,6 +239,7 @@ mod tests {
     use tracing_subscriber::registry::Registry;
 
     use super::super::log_level::set_log_level;
+    use super::format::SUBSCRIBER;
     use super::{log_layer, parse, select};
 
     #[test]
@@ -295,6 +296,7 @@ mod tests {
 
     #[test]
     fn log_level_of_program_changes_while_it_runs() {
+        let _only = SUBSCRIBER.lock();
         let (layer, _log) = log_layer::<Registry>("off").unwrap();
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             set_log_level("program=info").unwrap().unwrap();

@@ -168,6 +168,11 @@ impl Visit for Fields {
     }
 }
 
+/// Lock of tests that install a subscriber. `tracing` combines the levels of all subscribers of a process, also of
+/// those that are the default of only one thread.
+#[cfg(test)]
+pub(super) static SUBSCRIBER: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 #[cfg(test)]
 mod tests {
     use std::io;
@@ -178,7 +183,7 @@ mod tests {
     use serde_json::Value;
     use tracing_subscriber::layer::SubscriberExt as _;
 
-    use super::{Format, JsonFields};
+    use super::{Format, JsonFields, SUBSCRIBER};
 
     #[derive(Clone, Default)]
     struct Written(Arc<Mutex<Vec<u8>>>);
@@ -198,6 +203,7 @@ mod tests {
 
     /// Returns what is logged about an event with this text in all of its parts.
     fn logged(format: Format) -> String {
+        let _only = SUBSCRIBER.lock();
         let written = Written::default();
         let writer = written.clone();
         let layer = tracing_subscriber::fmt::layer()

@@ -47,6 +47,7 @@ impl From<EncodeError> for PublishError {
     fn from(error: EncodeError) -> Self {
         match error {
             EncodeError::TooLong { len, .. } => Self::TooLarge { len },
+            EncodeError::Body(reason) => Self::Encode(reason),
             error => Self::Encode(error.to_string()),
         }
     }
@@ -89,4 +90,17 @@ pub enum SubscribeError {
         /// Maximum number of subscriptions.
         max: usize,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use macula_core::wire::EncodeError;
+
+    use super::PublishError;
+
+    #[test]
+    fn publish_error_says_once_that_payload_cannot_be_encoded() {
+        let error = PublishError::from(EncodeError::Body("the time is too early".to_owned()));
+        assert_eq!(error.to_string(), "the payload cannot be encoded: the time is too early");
+    }
 }

@@ -17,8 +17,8 @@
 //! # State of a node
 //!
 //! A node signs its own [`NodeRecord`](update::NodeRecord): its node id, *incarnation*, *version*,
-//! addresses and role. A restart begins a new incarnation, and each change within it has a higher
-//! version. Other nodes can only claim that one such record is suspect or down. Only the node
+//! addresses, role and release of Macula. A restart begins a new incarnation, and each change within it has a
+//! higher version. Other nodes can only claim that one such record is suspect or down. Only the node
 //! itself can announce that it has left. States of a node have a total order (incarnation, version,
 //! alive < suspect < down < left), and the greatest wins. So all nodes converge, in whatever order
 //! updates arrive.

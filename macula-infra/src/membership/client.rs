@@ -21,7 +21,7 @@ use super::metrics;
 use super::proof::{Receiver, Sender};
 use super::proto::{Input, SEEDS_MAX};
 use super::update::{MemberRole, MemberStatus, RecordVersion, SignedNodeRecord};
-use super::wire::{MESSAGE_LEN_MAX, decode_for};
+use super::wire::{MESSAGE_LEN_MAX, RELEASE, decode_for};
 use crate::actor_inbox::ActorSender;
 use crate::contact::Contact;
 use crate::transport::tls::Credentials;
@@ -145,6 +145,18 @@ impl Membership {
     #[must_use]
     pub fn names(&self) -> BTreeMap<NodeId, Arc<str>> {
         self.0.names.iter().map(|entry| (*entry.key(), Arc::clone(entry.value()))).collect()
+    }
+
+    /// Returns the version of Macula that a member or this node runs, such as `0.2.0`.
+    ///
+    /// Members gossip their versions, so no connection to the member is needed. `None` for a node that is no member,
+    /// or whose version is invalid.
+    #[must_use]
+    pub fn version_of(&self, node: NodeId) -> Option<Arc<str>> {
+        if node == self.0.credentials.node() {
+            return Some(Arc::from(RELEASE));
+        }
+        self.0.members.get(&node).and_then(|entry| entry.value().0.release().cloned())
     }
 
     /// Stores the current name of a node. Names of departed nodes are removed when there are too

@@ -13,7 +13,7 @@ use super::client::Membership;
 use super::metrics;
 use super::update::{NodeRecord, Proof, SignedNodeRecord};
 use super::wire::certificates::{CHAIN_LEN_MAX, NodeCertificate};
-use super::wire::{KnownNodes, NodeRecordSigner, Seal};
+use super::wire::{KnownNodes, NodeRecordSigner, RELEASE, Seal};
 use crate::transport::tls::{CertificateChain, Credentials, Standing};
 
 /// Sender of a message, as its connection has proved it.
@@ -62,7 +62,7 @@ fn is_short(chain: &CertificateChain) -> bool {
     !chain.is_empty() && chain.iter().map(Vec::len).sum::<usize>() <= CHAIN_LEN_MAX
 }
 
-/// Signer that adds the certificates of this node to its records.
+/// Signer that adds the certificates of this node and its version of Macula to its records.
 #[derive(Debug)]
 pub(super) struct CertifiedSigner {
     pub(super) signer: NodeRecordSigner,
@@ -78,7 +78,7 @@ impl CertifiedSigner {
 impl Seal for CertifiedSigner {
     fn seal(&self, record: NodeRecord) -> SignedNodeRecord {
         let (standing, certificate) = (Standing::Proven, self.certificate());
-        self.signer.seal(record).proved_by(Proof { standing, certificate })
+        self.signer.seal_with(record, Some(RELEASE)).proved_by(Proof { standing, certificate })
     }
 
     fn is_current(&self, record: &SignedNodeRecord) -> bool {

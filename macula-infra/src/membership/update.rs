@@ -74,6 +74,8 @@ pub struct SignedNodeRecord {
     #[serde(skip)]
     name: Option<Arc<str>>,
     #[serde(skip)]
+    release: Option<Arc<str>>,
+    #[serde(skip)]
     proof: Proof,
 }
 
@@ -98,8 +100,14 @@ impl SignedNodeRecord {
         record: NodeRecord,
         envelope: Envelope,
         name: Option<Arc<str>>,
+        release: Option<Arc<str>>,
     ) -> Self {
-        Self { record, envelope, name, proof: Proof::NONE }
+        Self { record, envelope, name, release, proof: Proof::NONE }
+    }
+
+    /// Returns the version of Macula that the node runs. `None` if the record has an invalid one.
+    pub(super) const fn release(&self) -> Option<&Arc<str>> {
+        self.release.as_ref()
     }
 
     /// Returns the result of the check of the node.

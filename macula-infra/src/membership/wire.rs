@@ -38,6 +38,15 @@ const PRESENCE_LEN_MAX: usize = 512;
 /// Maximum length of the name of a node, in bytes.
 const NAME_LEN_MAX: usize = 128;
 
+/// Version of Macula that this node runs.
+pub(super) const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Version of the releases whose node records have none.
+const FIRST_RELEASE: &str = "0.1.0";
+
+/// Maximum length of a version of Macula, in bytes.
+const RELEASE_LEN_MAX: usize = 32;
+
 /// Reason why a node record is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -88,11 +97,19 @@ struct NodeRecordPayload {
     addresses: Vec<SocketAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     name: Option<String>,
+    /// Version of Macula that the node runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    release: Option<String>,
 }
 
 /// Signs a node record, with at most as many addresses as a contact has, and with the node's name if
 /// it fits. The key must be that of its node, or other nodes reject the record.
-fn seal(record: &NodeRecord, keypair: &Keypair, name: Option<&str>) -> Envelope {
+fn seal(
+    record: &NodeRecord,
+    keypair: &Keypair,
+    name: Option<&str>,
+    release: Option<&str>,
+) -> Envelope {
     let NodeRecord { contact, stamp, role, leaving } = record;
     let mut signed = NodeRecordPayload {
         life: stamp.life,
@@ -101,6 +118,7 @@ fn seal(record: &NodeRecord, keypair: &Keypair, name: Option<&str>) -> Envelope 
         leaving: *leaving,
         addresses: contact.addresses.iter().copied().take(ADDRESSES_MAX).collect(),
         name: name.map(str::to_owned),
+        release: release.map(str::to_owned),
     };
     let body = to_body(&signed, PRESENCE_LEN_MAX).or_else(|_too_long| {
         signed.name = None;
@@ -116,6 +134,14 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_LEN_MAX && name.chars().all(is_legal)
 }
 
+/// Returns true if a text has only the characters of a semantic version, and begins with a digit.
+fn is_release(release: &str) -> bool {
+    let is_legal = |of: char| of.is_ascii_alphanumeric() || ".-+".contains(of);
+    release.starts_with(|first: char| first.is_ascii_digit())
+        && release.len() <= RELEASE_LEN_MAX
+        && release.chars().all(is_legal)
+}
+
 /// Decodes a node record, and verifies the signature of its node.
 ///
 /// # Errors
@@ -124,14 +150,16 @@ fn is_name(name: &str) -> bool {
 pub fn open(envelope: Envelope) -> Result<SignedNodeRecord, InvalidPresence> {
     let limits = Limits { frame_len_max: PRESENCE_LEN_MAX, ..Limits::default() };
     let signed: NodeRecordPayload = from_body(envelope.verify(CONTEXT)?, &limits)?;
-    let NodeRecordPayload { life, version, role, leaving, addresses, name } = signed;
+    let NodeRecordPayload { life, version, role, leaving, addresses, name, release } = signed;
     if addresses.len() > ADDRESSES_MAX {
         return Err(InvalidPresence::Addresses { found: addresses.len() });
     }
     let contact = Contact::new(envelope.author(), addresses);
     let record = NodeRecord { contact, stamp: RecordVersion { life, version }, role, leaving };
     let name = name.filter(|name| is_name(name)).map(Arc::from);
-    Ok(SignedNodeRecord::new(record, envelope, name))
+    let release = release.as_deref().unwrap_or(FIRST_RELEASE);
+    let release = is_release(release).then(|| Arc::from(release));
+    Ok(SignedNodeRecord::new(record, envelope, name, release))
 }
 
 /// Signer of the records of a state machine's node.
@@ -154,12 +182,19 @@ pub struct NodeRecordSigner {
     pub name: Option<Arc<str>>,
 }
 
-impl Seal for NodeRecordSigner {
-    fn seal(&self, record: NodeRecord) -> SignedNodeRecord {
-        let envelope = seal(&record, &self.keypair, self.name.as_deref());
+impl NodeRecordSigner {
+    /// Signs a record together with the version of Macula that the node runs.
+    pub(super) fn seal_with(&self, record: NodeRecord, release: Option<&str>) -> SignedNodeRecord {
+        let envelope = seal(&record, &self.keypair, self.name.as_deref(), release);
         // Return the record as others will decode it: an address loses its scope in the encoding.
         open(envelope.clone())
-            .unwrap_or_else(|_invalid| SignedNodeRecord::new(record, envelope, None))
+            .unwrap_or_else(|_invalid| SignedNodeRecord::new(record, envelope, None, None))
+    }
+}
+
+impl Seal for NodeRecordSigner {
+    fn seal(&self, record: NodeRecord) -> SignedNodeRecord {
+        self.seal_with(record, None)
     }
 }
 

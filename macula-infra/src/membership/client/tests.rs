@@ -138,6 +138,21 @@ fn forwarded_record_is_proven_by_certificate_of_its_node() {
 }
 
 #[test]
+fn version_of_member_is_known_from_forwarded_record() {
+    let [sender, member] = [1, 2].map(|seed| credentials(&authority(), seed));
+    let membership = membership(&Config::default());
+    for record in [certified(&member, 0), uncertified(3, 0)] {
+        let record = forward(&membership, &sender, record);
+        membership.0.members.insert(record.node(), (record, MemberStatus::Alive));
+    }
+    let current = Some(env!("CARGO_PKG_VERSION"));
+    assert_eq!(membership.version_of(member.node()).as_deref(), current);
+    assert_eq!(membership.version_of(membership.0.credentials.node()).as_deref(), current);
+    assert_eq!(membership.version_of(key(3).node_id()).as_deref(), Some("0.1.0"));
+    assert_eq!(membership.version_of(key(4).node_id()), None);
+}
+
+#[test]
 fn connection_proves_record_of_its_peer_to_third_nodes_too() {
     let (membership, sender) = (membership(&Config::default()), credentials(&authority(), 2));
     let received = forward(&membership, &sender, uncertified(2, 0));

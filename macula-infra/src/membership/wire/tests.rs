@@ -39,7 +39,8 @@ impl Seal for Keypair {
 pub(in crate::membership) fn unsigned(record: NodeRecord) -> SignedNodeRecord {
     static INVALID: OnceLock<Envelope> = OnceLock::new();
     let make = || Envelope::sign(&Keypair::from_seed([9; 32]), "none", Bytes::new());
-    SignedNodeRecord::new(record, INVALID.get_or_init(make).clone(), None).proved_by(certificate())
+    SignedNodeRecord::new(record, INVALID.get_or_init(make).clone(), None, None)
+        .proved_by(certificate())
 }
 
 /// Returns the proof of a node with a certificate of usual length, which is none.
@@ -290,10 +291,10 @@ fn estimated_length_is_within_five_percent() {
 
 #[test]
 fn node_record_with_invalid_signature_is_rejected() {
-    let sealed = seal(&presence(1), &key(1), None);
+    let sealed = seal(&presence(1), &key(1), None, None);
     assert_eq!(*open(sealed.clone()).unwrap().presence(), presence(1));
     // Signed by another, it is the presence of that other.
-    let other = seal(&presence(1), &key(2), None);
+    let other = seal(&presence(1), &key(2), None, None);
     assert_eq!(open(other).unwrap().node(), key(2).node_id());
     let body = sealed.verify(super::CONTEXT).unwrap().clone();
     let record = Envelope::sign(&key(1), "macula record 1", body);
@@ -307,6 +308,7 @@ fn node_record_with_invalid_signature_is_rejected() {
         leaving: false,
         addresses: presence(1).contact.addresses.repeat(9),
         name: None,
+        release: None,
     };
     let body = macula_core::wire::to_body(&many, LEN_MAX).unwrap();
     let many = Envelope::sign(&key(1), super::CONTEXT, body);
@@ -319,7 +321,8 @@ fn longest_node_record_can_be_signed() {
     let contact = Contact::new(key(1).node_id(), [address; 8]);
     let stamp = RecordVersion { life: u64::MAX, version: u64::MAX };
     let presence = NodeRecord { contact, stamp, role: MemberRole::Bootstrap, leaving: true };
-    open(seal(&presence, &key(1), None)).unwrap();
+    let release = "9".repeat(super::RELEASE_LEN_MAX);
+    open(seal(&presence, &key(1), None, Some(&release))).unwrap();
     // A name that does not fit is left out, and the presence is sent all the same.
     let named = NodeRecordSigner { keypair: key(1), name: Some("n".repeat(128).into()) };
     let sealed = named.seal(presence.clone());
@@ -335,6 +338,21 @@ fn node_record_has_node_name_unless_invalid() {
     assert_eq!(said("two"), Some("two".to_owned()));
     assert_eq!(said("\u{1b}[2J"), None);
     assert_eq!(key(1).seal(presence(1)).name(), None);
+}
+
+#[test]
+fn node_record_has_release_unless_invalid() {
+    let read = |release: Option<&str>| {
+        let record = open(seal(&presence(1), &key(1), None, release)).unwrap();
+        record.release().map(ToString::to_string)
+    };
+    for valid in [super::RELEASE, "10.0.0-rc.1+build"] {
+        assert_eq!(read(Some(valid)).as_deref(), Some(valid));
+    }
+    assert_eq!(read(None).as_deref(), Some("0.1.0"));
+    for invalid in ["", "new", "1\u{1b}[2J", &"9".repeat(super::RELEASE_LEN_MAX + 1)] {
+        assert_eq!(read(Some(invalid)), None, "{invalid:?}");
+    }
 }
 
 #[test]

@@ -3,14 +3,16 @@
 //! The types are those with which that release decodes messages. The snapshot has the frames that it
 //! sends, recorded there and unchanged since.
 
+use std::net::SocketAddr;
+
 use data_encoding::HEXLOWER;
 use macula_core::identity::{Envelope, NodeId};
 use macula_core::wire::{Limits, from_body};
 use serde::Deserialize;
 
-use super::super::super::update::Accusation;
-use super::super::{MESSAGE_LEN_MAX, decode};
-use super::{certified, encode, messages};
+use super::super::super::update::{Accusation, MemberRole};
+use super::super::{CONTEXT, MESSAGE_LEN_MAX, RELEASE, decode, seal};
+use super::{certified, encode, key, messages, presence};
 
 /// Frames of release 546fc10, one for each kind of message.
 const RECORDED: &str = include_str!(
@@ -53,6 +55,15 @@ struct WireMessage {
     body: WireBody,
 }
 
+#[derive(Debug, PartialEq, Deserialize)]
+struct WireRecord {
+    life: u64,
+    version: u64,
+    role: MemberRole,
+    leaving: bool,
+    addresses: Vec<SocketAddr>,
+}
+
 /// Returns the recorded frames, in the order of [`messages`].
 fn recorded() -> Vec<Vec<u8>> {
     let frame = |line: &str| HEXLOWER.decode(line.split_once(' ')?.1.as_bytes()).ok();
@@ -80,4 +91,14 @@ fn certificates_are_a_last_field_that_release_ignores() {
         let read: WireMessage = from_body(&bytes, &limits).unwrap();
         assert_eq!(read, from_body(frame, &limits).unwrap());
     }
+}
+
+#[test]
+fn version_of_macula_is_a_field_that_release_ignores() {
+    let read = |release| {
+        let envelope = seal(&presence(1), &key(1), None, release);
+        let limits = Limits { frame_len_max: 512, ..Limits::default() };
+        from_body::<WireRecord>(envelope.verify(CONTEXT).unwrap(), &limits).unwrap()
+    };
+    assert_eq!(read(Some(RELEASE)), read(None));
 }

@@ -107,8 +107,7 @@ async fn service_hosts(
     name: &str,
     nameserver: Option<SocketAddr>,
 ) -> Result<Vec<Host>, SeedResolveError> {
-    let name = name.trim_end_matches('.');
-    let records = StubResolver::new(nameserver)?.records(name, TYPE::SRV).await?;
+    let records = StubResolver::new(nameserver)?.search(name, TYPE::SRV).await?;
     let hosts = records.into_iter().filter_map(|record| match record {
         // A root target means that the service is not available.
         RData::SRV(host) if !host.target.get_labels().is_empty() => Some(host),

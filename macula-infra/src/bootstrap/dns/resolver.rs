@@ -25,6 +25,9 @@ const RESEND_EVERY: Duration = Duration::from_secs(1);
 /// The longest response over UDP, in bytes.
 const DATAGRAM_LEN_MAX: usize = 4_096;
 
+/// Maximum of the option `ndots` in resolv.conf(5).
+const NDOTS_MAX: u32 = 15;
+
 /// Path of resolv.conf(5).
 const SYSTEM: &str = "/etc/resolv.conf";
 
@@ -45,15 +48,19 @@ pub(super) enum DnsError {
     Timeout(Duration),
 }
 
-/// Name servers, and the time limit for their responses.
+/// Name servers, the time limit for their responses, and the search list.
 #[derive(Debug)]
 pub(super) struct StubResolver {
     servers: Vec<SocketAddr>,
     within: Duration,
+    /// Domains that are appended to a relative name.
+    search: Vec<String>,
+    /// Number of dots from which on a name is tried as it is before the search list.
+    ndots: usize,
 }
 
 impl StubResolver {
-    /// Creates a resolver with a given name server, or else with those of the system.
+    /// Creates a resolver with a given name server, or else with those of the system and its search list.
     ///
     /// # Errors
     ///
@@ -66,6 +73,18 @@ impl StubResolver {
             // Lines that are malformed are ignored, as by the system's resolver.
             config = resolv_conf::Config::parse_with_errors(&text).0;
         }
+        Self::with_config(nameserver, &config)
+    }
+
+    /// Creates a resolver with the settings of a resolv.conf(5). A given name server comes before those of the file.
+    ///
+    /// # Errors
+    ///
+    /// [`DnsError::Configuration`] without a name server.
+    pub(super) fn with_config(
+        nameserver: Option<SocketAddr>,
+        config: &resolv_conf::Config,
+    ) -> Result<Self, DnsError> {
         let system = config.nameservers.iter().map(|ip| SocketAddr::new(ip.into(), DNS_PORT));
         let servers: Vec<SocketAddr> =
             nameserver.into_iter().chain(system).take(NAME_SERVERS_MAX).collect();
@@ -73,7 +92,47 @@ impl StubResolver {
             return Err(DnsError::Configuration("it names none".to_owned()));
         }
         let seconds = config.timeout.max(1).saturating_mul(config.attempts.max(1));
-        Ok(Self { servers, within: Duration::from_secs(seconds.into()) })
+        let domains = config.get_last_search_or_domain().map(|domain| domain.trim_matches('.'));
+        Ok(Self {
+            servers,
+            within: Duration::from_secs(seconds.into()),
+            search: domains.filter(|domain| !domain.is_empty()).map(str::to_owned).collect(),
+            ndots: config.ndots.min(NDOTS_MAX) as usize,
+        })
+    }
+
+    /// Returns the records of a type that a name has, as it is or in a domain of the search list.
+    ///
+    /// # Errors
+    ///
+    /// The first [`DnsError`] other than [`DnsError::NotFound`], or else that one.
+    pub(super) async fn search(
+        &self,
+        name: &str,
+        of: TYPE,
+    ) -> Result<Vec<RData<'static>>, DnsError> {
+        let mut failure = None;
+        for candidate in self.candidates(name) {
+            match self.records(&candidate, of).await {
+                Ok(records) => return Ok(records),
+                Err(DnsError::NotFound) => {}
+                // With one dead name server among several, each unknown name ends in a timeout.
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        Err(failure.unwrap_or(DnsError::NotFound))
+    }
+
+    /// Returns the absolute names that a name stands for, in the order of resolv.conf(5).
+    fn candidates(&self, name: &str) -> Vec<String> {
+        if let Some(absolute) = name.strip_suffix('.') {
+            return vec![absolute.to_owned()];
+        }
+        let mut names: Vec<String> =
+            self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
+        let is_qualified = name.matches('.').count() >= self.ndots;
+        names.insert(if is_qualified { 0 } else { names.len() }, name.to_owned());
+        names
     }
 
     /// Returns the IPv4 and IPv6 addresses of a host.
@@ -99,7 +158,7 @@ impl StubResolver {
         Ok(records.filter_map(address).collect())
     }
 
-    /// Returns the records of a name that have this type.
+    /// Returns the records of an absolute name that have this type.
     ///
     /// # Errors
     ///

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use macula_core::identity::Keypair;
+use parking_lot::Mutex;
 use simple_dns::rdata::{A, AAAA, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -109,6 +111,48 @@ async fn seed_lookup_resolves_services_and_hosts_with_name_server() {
     let seeds: Vec<Seed> = seeds.into_iter().map(|text| text.parse().unwrap()).collect();
     let expected = expected.map(|(seed, address)| (seed.to_owned(), address.parse().unwrap()));
     assert_eq!(resolved(&seeds, server).await, BTreeSet::from(expected));
+}
+
+/// Looks up a service with a resolv.conf. Returns whether the service was found, and the names that were queried.
+async fn search(resolv_conf: &str, name: &str) -> (bool, Vec<String>) {
+    let queried = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&queried);
+    let logged = move |name: &str, of| {
+        log.lock().push(name.to_owned());
+        records(name, of)
+    };
+    let config = resolv_conf::Config::parse(resolv_conf).unwrap();
+    let resolver = StubResolver::with_config(Some(name_server(logged, 1).await), &config).unwrap();
+    let is_found = resolver.search(name, TYPE::SRV).await.is_ok();
+    let mut queried = queried.lock().clone();
+    // A query with a slow response is sent again.
+    queried.dedup();
+    (is_found, queried)
+}
+
+#[tokio::test]
+async fn service_lookup_follows_search_list_and_ndots() {
+    let too_long = format!("search {} org", vec!["a".repeat(60); 4].join("."));
+    let cases: [(&str, &str, bool, &[&str]); 8] = [
+        ("search net org com\noptions ndots:5", "example", true, &["example.net", "example.org"]),
+        (
+            "search net org\noptions ndots:2",
+            "example",
+            true,
+            &["example", "example.net", "example.org"],
+        ),
+        ("search net\noptions ndots:5", "example.org", true, &["example.org.net", "example.org"]),
+        ("search net", "example.org", true, &["example.org"]),
+        ("search org\noptions ndots:5", "example.", false, &["example"]),
+        ("search net\ndomain org.", "example", true, &["example", "example.org"]),
+        ("search . net\noptions ndots:3", "example", false, &["example.net", "example"]),
+        (&too_long, "example", true, &["example", "example.org"]),
+    ];
+    let service = |domain: &str| format!("_macula._udp.{domain}");
+    for (resolv_conf, domain, is_found, queried) in cases {
+        let expected = (is_found, queried.iter().copied().map(service).collect());
+        assert_eq!(search(resolv_conf, &service(domain)).await, expected, "{resolv_conf}");
+    }
 }
 
 #[tokio::test]

@@ -1,20 +1,22 @@
 //! Export of traces over OTLP, the OpenTelemetry protocol, configured by the variables `OTEL_…`.
 
+mod client;
+
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_otlp::{
-    OTEL_EXPORTER_OTLP_ENDPOINT, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT, SpanExporter,
-};
+use opentelemetry_otlp::{SpanExporter, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::{Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::Layer;
 use tracing_subscriber::registry::LookupSpan;
+
+use client::{exporter_variable, variable};
 
 /// Time limit for the spans that are left at the end of the process.
 const SENT_WITHIN: Duration = Duration::from_secs(1);
@@ -25,11 +27,6 @@ static NODE: OnceLock<String> = OnceLock::new();
 /// Sets the name of the node in traces.
 pub(super) fn of_node(name: &str) {
     drop(NODE.set(name.to_owned()));
-}
-
-/// Returns a variable of the environment. One without a value is as if unset.
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|said| !said.trim().is_empty())
 }
 
 /// Sends the last spans when it is dropped.
@@ -47,14 +44,15 @@ pub(super) fn layer<S>() -> anyhow::Result<Option<(impl Layer<S>, TraceFlushGuar
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
-    let collectors = [OTEL_EXPORTER_OTLP_ENDPOINT, OTEL_EXPORTER_OTLP_TRACES_ENDPOINT];
     let is_disabled =
         variable("OTEL_SDK_DISABLED").is_some_and(|is| is.eq_ignore_ascii_case("true"));
-    if is_disabled || collectors.into_iter().all(|name| variable(name).is_none()) {
+    let Some((_name, endpoint)) = exporter_variable("ENDPOINT").filter(|_| !is_disabled) else {
         return Ok(None);
-    }
-    let exporter = SpanExporter::builder().with_http().build();
-    let exporter = exporter.context("cannot export traces: check OTEL_EXPORTER_OTLP_ENDPOINT")?;
+    };
+    let client = client::http_client(&endpoint).context("cannot export traces")?;
+    let exporter = SpanExporter::builder().with_http().with_http_client(client).build();
+    let exporter =
+        exporter.context("cannot export traces: check the variables OTEL_EXPORTER_OTLP_*")?;
     let mut resource = Resource::builder();
     if variable("OTEL_SERVICE_NAME").is_none() {
         resource = resource.with_service_name("macula");

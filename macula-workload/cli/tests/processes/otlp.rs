@@ -1,15 +1,20 @@
 //! Traces of calls and messages, as a collector of OpenTelemetry gets them from several processes.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::io::{BufRead as _, BufReader, Read, Write};
+use std::net::TcpListener;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use flate2::read::GzDecoder;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 
 use super::{Folders, Running, macula, text};
 
@@ -26,14 +31,20 @@ struct Collector {
 }
 
 impl Collector {
-    fn start() -> Self {
+    /// Starts a collector. With TLS, it takes only requests in gzip.
+    fn start(tls: Option<Arc<ServerConfig>>) -> Self {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", server.local_addr().unwrap());
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let endpoint = format!("{scheme}://{}", server.local_addr().unwrap());
         let (found, spans) = sync_channel(SPANS_MAX);
         std::thread::spawn(move || {
             for client in server.incoming() {
-                let found = found.clone();
-                std::thread::spawn(move || serve(client.unwrap(), &found));
+                let (client, found) = (client.unwrap(), found.clone());
+                let tls = tls.clone().map(|config| ServerConnection::new(config).unwrap());
+                std::thread::spawn(move || match tls {
+                    Some(tls) => serve(StreamOwned::new(tls, client), true, &found),
+                    None => serve(client, false, &found),
+                });
             }
         });
         Self { endpoint, spans }
@@ -43,6 +54,9 @@ impl Collector {
         let mut command = macula(arguments);
         command.env("OTEL_EXPORTER_OTLP_ENDPOINT", &self.endpoint);
         command.env("OTEL_BSP_SCHEDULE_DELAY", "50");
+        // The system has no authorities, as in a minimal container.
+        command.env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR");
+        command.env("NO_PROXY", "127.0.0.1");
         command
     }
 
@@ -69,7 +83,7 @@ impl Collector {
 }
 
 /// Answers the requests of one process.
-fn serve(client: TcpStream, found: &SyncSender<Exported>) {
+fn serve(client: impl Read + Write, is_gzip: bool, found: &SyncSender<Exported>) {
     let mut requests = BufReader::new(client);
     loop {
         let (mut len, mut head) = (0, String::new());
@@ -89,6 +103,11 @@ fn serve(client: TcpStream, found: &SyncSender<Exported>) {
         assert!(head.starts_with("POST /v1/traces "), "{head}");
         let mut body = vec![0; len];
         requests.read_exact(&mut body).unwrap();
+        assert_eq!(head.to_lowercase().contains("content-encoding: gzip"), is_gzip, "{head}");
+        if is_gzip {
+            let compressed = std::mem::take(&mut body);
+            GzDecoder::new(&*compressed).read_to_end(&mut body).unwrap();
+        }
         for of_process in ExportTraceServiceRequest::decode(&*body).unwrap().resource_spans {
             let attributes = of_process.resource.unwrap().attributes;
             let attributes =
@@ -108,7 +127,7 @@ fn serve(client: TcpStream, found: &SyncSender<Exported>) {
 
 #[test]
 fn traces_of_calls_and_messages_cross_processes() {
-    let collector = Collector::start();
+    let collector = Collector::start(None);
     let folders = Folders::new("otlp");
     let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
     folders.init("guest", Some("a"));
@@ -141,4 +160,74 @@ fn traces_of_calls_and_messages_cross_processes() {
     follower.kill().unwrap();
     follower.wait().unwrap();
     [b, a].into_iter().for_each(Running::stop);
+}
+
+/// Writes a self-signed certificate for loopback and its key, as `NAME.pem` and `NAME.key`.
+fn certificate(folders: &Folders, name: &str) -> rcgen::CertifiedKey<rcgen::KeyPair> {
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    std::fs::write(folders.at(&format!("{name}.pem")), made.cert.pem()).unwrap();
+    std::fs::write(folders.at(&format!("{name}.key")), made.signing_key.serialize_pem()).unwrap();
+    made
+}
+
+/// Starts a collector that presents `collector.pem`, and requires `client.pem` of its clients.
+fn secure_collector(folders: &Folders) -> Collector {
+    let (own, client) = (certificate(folders, "collector"), certificate(folders, "client"));
+    let mut clients = RootCertStore::empty();
+    clients.add(client.cert.der().clone()).unwrap();
+    let verifier = WebPkiClientVerifier::builder(Arc::new(clients)).build().unwrap();
+    let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+    let config = ServerConfig::builder().with_client_cert_verifier(verifier);
+    let config = config.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap();
+    Collector::start(Some(Arc::new(config)))
+}
+
+#[test]
+fn traces_are_exported_over_https_with_gzip_only_to_trusted_collector() {
+    let folders = Folders::new("otlp-https");
+    let collector = secure_collector(&folders);
+    let start = |name: &str, variable: &str, authorities: &str| {
+        let node = folders.init(name, None);
+        let mut command = collector.command(&["run", "--config", &folders.configuration(name)]);
+        command.env("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip");
+        command.env("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", folders.at("client.pem"));
+        command.env("OTEL_EXPORTER_OTLP_TRACES_CLIENT_KEY", folders.at("client.key"));
+        command.env(variable, folders.at(authorities));
+        Running::run(command, node)
+    };
+    let distrustful = start("distrustful", "OTEL_EXPORTER_OTLP_CERTIFICATE", "client.pem");
+    distrustful.says("ExportError");
+    distrustful.stop();
+    assert!(collector.spans.try_recv().is_err(), "an untrusted collector got spans");
+    for (name, variable) in [("own", "OTEL_EXPORTER_OTLP_CERTIFICATE"), ("system", "SSL_CERT_FILE")]
+    {
+        let node = start(name, variable, "collector.pem");
+        let sender = || collector.spans.recv_timeout(super::SILENT).unwrap().0;
+        while sender()["service.instance.id"] != name {}
+        node.stop();
+    }
+}
+
+#[test]
+fn node_does_not_start_with_invalid_settings_of_exporter() {
+    let folders = Folders::new("otlp-invalid");
+    let collector = secure_collector(&folders);
+    folders.init("a", None);
+    let [pem, key, missing] = ["client.pem", "client.key", "missing"].map(|name| folders.at(name));
+    let cases: [(&[(&str, &str)], &str); 5] = [
+        (&[], "the authorities of the system"),
+        (&[("CERTIFICATE", &missing)], "OTEL_EXPORTER_OTLP_CERTIFICATE: cannot read"),
+        (&[("CERTIFICATE", &key)], "has no certificate in PEM"),
+        (&[("CLIENT_KEY", &key)], "set both"),
+        (&[("CLIENT_CERTIFICATE", &pem), ("CLIENT_KEY", &pem)], "not a certificate and a key"),
+    ];
+    for (settings, expected) in cases {
+        let mut command = collector.command(&["run", "--config", &folders.configuration("a")]);
+        for (setting, value) in settings {
+            command.env(format!("OTEL_EXPORTER_OTLP_{setting}"), value);
+        }
+        let output = command.output().unwrap();
+        let said = text(&output.stderr);
+        assert!(output.status.code() == Some(2) && said.contains(expected), "{settings:?}: {said}");
+    }
 }

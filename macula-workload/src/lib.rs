@@ -93,8 +93,7 @@
 //! | `opentelemetry` | calls and messages are parts of the traces that a program records with `tracing-opentelemetry` |
 //! | `test-util` | the module `test`, for `[dev-dependencies]` |
 //!
-//! The [manual](https://github.com/macula-io/macula/tree/main/docs) describes each subject on a page, and the `macula`
-//! command.
+//! The manual in the folder `docs` of the sources describes each subject on a page, and the `macula` command.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

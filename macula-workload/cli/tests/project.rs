@@ -22,10 +22,15 @@ use library::start;
 struct Project(PathBuf);
 
 impl Project {
+    /// Returns a project whose folder does not exist yet. Each has a parent of its own, which goes with it.
+    fn named(name: &str) -> Self {
+        let parent = format!("macula-new-{}-{name}", std::process::id());
+        Self(std::env::temp_dir().join(parent).join(name))
+    }
+
     /// Runs `macula new` with these further arguments.
     fn create(name: &str, arguments: &[&str]) -> (Self, Output) {
-        let folder = std::env::temp_dir().join(format!("macula-new-{}", std::process::id()));
-        let project = Self(folder.join(name));
+        let project = Self::named(name);
         let mut command = Command::new(env!("CARGO_BIN_EXE_macula"));
         let output = command.arg("new").arg(&project.0).args(arguments).output().unwrap();
         (project, output)
@@ -38,9 +43,7 @@ impl Project {
 
 impl Drop for Project {
     fn drop(&mut self) {
-        drop(std::fs::remove_dir_all(&self.0));
-        // The last project takes the folder of all with it.
-        drop(self.0.parent().map(std::fs::remove_dir));
+        drop(self.0.parent().map(std::fs::remove_dir_all));
     }
 }
 
@@ -55,8 +58,9 @@ fn new_creates_project_with_node_and_overwrites_no_folder() {
     assert!(text(&output.stdout).starts_with("created the project word-count in "));
     let manifest = project.read("Cargo.toml");
     assert!(manifest.contains("name = \"word-count\""), "{manifest}");
-    let source = "{ git = \"https://github.com/macula-io/macula\", features = [\"log\"] }";
-    assert!(manifest.contains(source), "{manifest}");
+    let library = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap();
+    let source = format!("{{ path = {library:?}, features = [\"log\"] }}");
+    assert!(manifest.contains(&source), "{manifest}");
     assert!(
         manifest.contains("serde = { version = \"1\", features = [\"derive\"] }"),
         "{manifest}"
@@ -73,6 +77,88 @@ fn new_creates_project_with_node_and_overwrites_no_folder() {
     assert!(text(&again.stderr).contains("nothing was created"), "{}", text(&again.stderr));
     let (_none, invalid) = Project::create("7 words", &[]);
     assert_eq!(invalid.status.code(), Some(2), "{}", text(&invalid.stderr));
+}
+
+#[test]
+fn new_depends_on_named_repository_and_refuses_invalid_source() {
+    let url = "ssh://git@example.org/macula";
+    let (project, output) = Project::create("pinned", &["--git", url, "--rev", "v1", "--json"]);
+    let created: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(created["library"], serde_json::json!({ "git": url, "rev": "v1" }));
+    let manifest = project.read("Cargo.toml");
+    let source = format!("{{ git = \"{url}\", rev = \"v1\", features");
+    assert_eq!(manifest.matches(&source).count(), 2, "{manifest}");
+    let invalid: [&[&str]; 6] = [
+        &["--git", "git@example.org:macula"],
+        &["--git", url, "--rev", ""],
+        &["--git", url, "--path", "../.."],
+        &["--path", "../..", "--rev", "v1"],
+        &["--rev", "v1"],
+        &["--path", "src"],
+    ];
+    for arguments in invalid {
+        let (project, output) = Project::create("invalid", arguments);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {}", text(&output.stderr));
+        assert!(!project.0.exists(), "{arguments:?}");
+    }
+}
+
+/// Runs a program that has to succeed, and returns its output.
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
+    text(&output.stdout).trim().to_owned()
+}
+
+/// Writes a workspace whose program has the build script of the command, and prints what the script has recorded.
+fn write_recording_program(top: &Path) {
+    let program = r#"fn main() {
+        println!("{:?}", option_env!("BUILT_FROM_GIT_URL").zip(option_env!("BUILT_FROM_GIT_COMMIT")));
+    }"#;
+    std::fs::create_dir_all(top.join("library/cli/src")).unwrap();
+    for (path, text) in [
+        ("Cargo.toml", "[workspace]\nmembers = [\"library/cli\"]\nresolver = \"3\""),
+        ("library/cli/Cargo.toml", "[package]\nname = \"recorded\"\nedition = \"2024\""),
+        ("library/cli/build.rs", include_str!("../build.rs")),
+        ("library/cli/src/main.rs", program),
+    ] {
+        std::fs::write(top.join(path), text).unwrap();
+    }
+}
+
+/// The build script reads files of cargo that are not documented. This test notices when they change.
+#[test]
+fn build_records_url_and_commit_of_cargo_install_git() {
+    let is_required = std::env::var("MACULA_TOOLS").is_ok_and(|value| value == "required");
+    if !is_required && Command::new("git").arg("--version").output().is_err() {
+        return;
+    }
+    let folder = Project::named("installed");
+    let top = folder.0.join("sources.git");
+    write_recording_program(&top);
+    let git = |arguments: &[&str]| {
+        let mut git = Command::new("git");
+        git.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).current_dir(&top);
+        run(git.args(["-c", "user.name=test", "-c", "user.email=test@example.org"]).args(arguments))
+    };
+    git(&["init"]);
+    git(&["add", "."]);
+    git(&["commit", "--message=first"]);
+    git(&["branch", "stable"]);
+    git(&["commit", "--allow-empty", "--message=second"]);
+    let install = |home: &str, arguments: &[&str]| {
+        let (mut cargo, home) = (Command::new(env!("CARGO")), folder.0.join(home));
+        cargo.env("CARGO_HOME", &home).env("CARGO_NET_OFFLINE", "false").current_dir(&folder.0);
+        cargo.args(["install", "--debug", "--root"]).arg(&home).args(arguments);
+        run(cargo.arg("--target-dir").arg(home.join("target")));
+        run(&mut Command::new(home.join("bin/recorded")))
+    };
+    let url = format!("file://{}", top.display());
+    let recorded = |rev| format!("{:?}", Some((&url, git(&["rev-parse", rev]))));
+    assert_eq!(install("head", &["--git", &url]), recorded("HEAD"));
+    let with_git = ["--git", &url, "--branch=stable", "--config=net.git-fetch-with-cli=true"];
+    assert_eq!(install("branch", &with_git), recorded("stable"));
+    assert_eq!(install("checkout", &["--path", "sources.git/library/cli"]), "None");
 }
 
 /// The check of a generated project takes minutes, so it runs only with `MACULA_TOOLS=required`, as in `.ci/run`. The

@@ -1,5 +1,7 @@
 //! `macula new`: a cargo project with a program for the mesh, its test, and a node to run it on.
 
+mod library;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -7,12 +9,7 @@ use macula_core::escape;
 
 use super::report::{aligned, report};
 use super::{CommandFailure, init, print, print_json, say};
-
-/// Repository of the library, for the dependency of a project.
-const REPOSITORY: &str = env!("CARGO_PKG_REPOSITORY");
-
-/// Folder of the library in a checkout.
-const LIBRARY: &str = "macula-workload";
+use library::LibrarySource;
 
 /// Folder of the project's node.
 const NODE: &str = "node";
@@ -84,9 +81,16 @@ pub(super) struct NewArgs {
     /// Folder to create. Its name is the name of the project.
     #[arg(value_name = "NAME")]
     folder: PathBuf,
-    /// Use the library of this checkout of Macula, instead of its repository.
+    /// Use the library of this checkout of Macula. Default: the checkout, or the repository and commit, from which this
+    /// command was built.
     #[arg(long, value_name = "CHECKOUT")]
     path: Option<PathBuf>,
+    /// Use the library of this Git repository of Macula, such as `file:///srv/macula`.
+    #[arg(long, value_name = "URL", conflicts_with = "path")]
+    git: Option<String>,
+    /// Commit or tag in the repository of --git. Default: the head of its default branch.
+    #[arg(long, value_name = "REV", requires = "git", conflicts_with = "path")]
+    rev: Option<String>,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
@@ -94,7 +98,12 @@ pub(super) struct NewArgs {
 
 pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
     let name = project_name(&args.folder).map_err(CommandFailure::Usage)?;
-    let source = source(args.path.as_deref()).map_err(CommandFailure::Usage)?;
+    let source = match (&args.path, &args.git) {
+        (Some(checkout), _) => LibrarySource::checkout(checkout),
+        (None, Some(url)) => LibrarySource::repository(url, args.rev.as_deref()),
+        (None, None) => LibrarySource::of_this_build(),
+    };
+    let source = source.map_err(CommandFailure::Usage)?;
     if args.folder.symlink_metadata().is_ok() {
         let folder = args.folder.display();
         return Err(CommandFailure::Ran(anyhow::anyhow!("nothing was created: {folder} exists")));
@@ -109,10 +118,12 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         let files: Vec<PathBuf> = FILES.iter().map(|(path, _)| args.folder.join(path)).collect();
         print_json(&serde_json::json!({
             "name": name, "directory": args.folder, "files": files, "node": args.folder.join(NODE),
+            "library": source,
         }))?;
     } else {
         let detail = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let details = [
+            detail("Cargo.toml", &escape::line(&format!("depends on Macula at {source}"))),
             detail("src/lib.rs", "the program: a pool of supervised workers, and a procedure"),
             detail("src/main.rs", "runs the program on a node"),
             detail("tests/mesh.rs", "tests the program on two nodes in one process"),
@@ -145,24 +156,11 @@ fn crate_name(name: &str) -> String {
     name.replace('-', "_")
 }
 
-/// Returns where cargo finds the library, as a field of a dependency.
-fn source(checkout: Option<&Path>) -> anyhow::Result<String> {
-    let Some(checkout) = checkout else { return Ok(format!("git = \"{REPOSITORY}\"")) };
-    let library = checkout.join(LIBRARY);
-    if !library.join("Cargo.toml").is_file() {
-        bail!("{} is not a checkout of Macula: it has no {LIBRARY}/Cargo.toml", checkout.display());
-    }
-    let library = library.canonicalize().with_context(|| library.display().to_string())?;
-    let library = library.to_str().context("the path of the checkout is not valid UTF-8")?;
-    // A string of JSON is one of TOML, too.
-    Ok(format!("path = {}", serde_json::to_string(library)?))
-}
-
 /// Writes the files of a project and its node.
-fn create(folder: &Path, name: &str, source: &str) -> anyhow::Result<()> {
+fn create(folder: &Path, name: &str, source: &LibrarySource) -> anyhow::Result<()> {
     for (path, template) in FILES {
         let text = template.replace("project_name", &crate_name(name));
-        let text = text.replace("PROJECT", name).replace("SOURCE", source);
+        let text = text.replace("PROJECT", name).replace("SOURCE", &source.to_toml());
         let path = folder.join(path);
         let parent = path.parent().unwrap_or(folder);
         let written = std::fs::create_dir_all(parent).and_then(|()| std::fs::write(&path, text));
@@ -175,7 +173,7 @@ fn create(folder: &Path, name: &str, source: &str) -> anyhow::Result<()> {
 mod tests {
     use std::path::Path;
 
-    use super::{crate_name, project_name, source};
+    use super::{crate_name, project_name};
 
     #[test]
     fn project_is_named_after_its_folder() {
@@ -185,15 +183,5 @@ mod tests {
         for bad in ["", "7words", "a b", "wörter", "..", "tokio", "macula-workload", "async"] {
             assert!(name(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn project_depends_on_repository_or_on_checkout() {
-        assert_eq!(source(None).unwrap(), "git = \"https://github.com/macula-io/macula\"");
-        let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let path = top.join("macula-workload").canonicalize().unwrap();
-        assert_eq!(source(Some(&top)).unwrap(), format!("path = {path:?}"));
-        let error = source(Some(&top.join("docs"))).unwrap_err().to_string();
-        assert!(error.contains("is not a checkout of Macula"), "{error}");
     }
 }

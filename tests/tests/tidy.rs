@@ -2,6 +2,8 @@
 //!
 //! Each rule reads all tracked source files and returns a line for each violation.
 
+#[path = "tidy/packaging.rs"]
+mod packaging;
 #[path = "tidy/threats.rs"]
 mod threats;
 

@@ -123,6 +123,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is partly cut off: {{ $labels.kind }}"
           action: "`macula doctor` on that machine shows the reason and the remedy."
+      - alert: MaculaVotersMisconfigured
+        expr: macula_node_finding{kind=~"voter_unconfigured|second_cluster"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The voter of {{ $labels.instance }} needs an operator: {{ $labels.kind }}"
+          action: "`macula status` on that machine shows the reason and the remedy."
+      - alert: MaculaCandidateWithoutLease
+        expr: macula_election_blocked_candidacies > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A candidate on {{ $labels.instance }} gets no lease, and cannot be elected"
+          action: "The log of the node has the reason. `macula kv lease list` shows the leases."
       - alert: MaculaLimitReached
         expr: macula_node_finding{kind=~"disk_low|open_files_limit|store_size_limit|lease_limit|bucket_limit|connection_limit|relay_limit|admin_limit"} == 1
         for: 2m

@@ -13,6 +13,7 @@ macro_rules! pages {
 
 pages! {
     Readme "../../README.md"
+    Backup "../../docs/backup.md"
     Calls "../../docs/calls.md"
     FromErlangMacula "../../docs/from-erlang-macula.md"
     FromEtcd "../../docs/from-etcd.md"

@@ -300,3 +300,15 @@ fn sources_have_no_unbounded_channels() {
     }
     none(&violations);
 }
+
+/// After this macro, a layer whose own filter has refused the level drops the next event of the thread.
+#[test]
+fn sources_do_not_ask_tracing_for_enabled_levels() {
+    let mut violations = Vec::new();
+    for source in sources().iter().filter(|source| source.path.contains("/src/")) {
+        for (number, _) in source.code().filter(|(_, line)| line.contains("enabled!(")) {
+            violations.push(format!("{}:{number}: use LevelFilter::current()", source.path));
+        }
+    }
+    none(&violations);
+}

@@ -115,7 +115,8 @@ fn size(message: &SessionMessage, bytes: usize) -> usize {
 
 /// Records the arrival of messages in their traces.
 fn trace_arrival(message: &SessionMessage) {
-    if !tracing::enabled!(tracing::Level::DEBUG) {
+    // After `tracing::enabled!`, a layer whose filter has refused the level would drop the thread's next event.
+    if tracing::level_filters::LevelFilter::current() < tracing::Level::DEBUG {
         return;
     }
     let SessionMessage::Batch(batch) = message else { return };

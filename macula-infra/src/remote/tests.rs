@@ -142,6 +142,7 @@ async fn panic_while_decoding_request_ends_only_one_call() {
     mesh.serve("make", &hands, make).unwrap().keep();
     let remote = one.infra.mesh.remote(mesh.node());
     assert_eq!(remote.handle::<u64, u64>("counter").call_timeout(LONG, &1).await, Ok(1));
+    crate::stack::tests::one_link(&one).await;
     let link = one.infra.mesh.links().pop().unwrap();
     for name in ["trap", "make"] {
         let answer = remote.handle::<(), ()>(name).call_timeout(LONG, &()).await;

@@ -392,6 +392,7 @@ fn dht_record_is_found_after_seed_node_was_killed() {
     let config = |name: &str| folders.configuration(name);
     let peers = told(&["peers", "--config", &config("b"), "--json"]);
     assert_eq!(peers["peers"].as_array().unwrap().len(), 2, "{peers}");
+    assert_eq!(peers["peers"][1]["version"], env!("CARGO_PKG_VERSION"), "{peers}");
     let put =
         ["dht", "put", "greeting", "hello", "--quorum", "all", "--config", &config("b"), "--json"];
     let stored = told(&put);

@@ -195,12 +195,12 @@ async fn answered(
         Request::ElectionResign { name, within_ms } => {
             election::resign(elections, &name, waited(within_ms)?).await
         }
-        Request::RaftStatus { node } => raft::status(kv, node).await,
+        Request::RaftStatus { node } => raft::status(about, node).await,
         Request::Drain { within_ms } => tree::drain(about, within_ms, is_forced).await,
-        Request::RaftRebuild {} => raft::rebuild(agreement).await,
-        Request::RaftRecover { confirmed } => raft::recover(agreement, confirmed).await,
+        Request::RaftRebuild {} => raft::rebuild(about).await,
+        Request::RaftRecover { confirmed } => raft::recover(about, confirmed).await,
         request => match cluster_operation(request) {
-            Ok(operation) => raft::operate(agreement, operation, is_forced).await,
+            Ok(operation) => raft::operate(about, operation, is_forced).await,
             Err(request) => operate(about, *request).await,
         },
     }
@@ -315,6 +315,7 @@ fn peers(mesh: &Mesh) -> Value {
                 "status": format!("{:?}", member.status).to_lowercase(),
                 "role": format!("{:?}", member.role).to_lowercase(),
                 "life": member.life,
+                "version": mesh.membership().version_of(node).as_deref(),
                 "connected": is_connected,
                 "via": mesh.relay_of(node).map(|relay| relay.to_string()),
                 "addresses": member.contact.addresses,
@@ -325,6 +326,7 @@ fn peers(mesh: &Mesh) -> Value {
     let places: Vec<String> = mesh.relay().places().iter().map(ToString::to_string).collect();
     json!({
         "node": mesh.node().to_string(),
+        "version": mesh.membership().version_of(mesh.node()).as_deref(),
         "known": *mesh.membership().is_known().borrow(),
         "peers": peers,
         "relays": places,

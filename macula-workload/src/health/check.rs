@@ -79,7 +79,10 @@ impl HealthCheck {
             let reason = "the node has not found its mesh yet";
             findings.push(NodeFinding::new(FindingKind::MeshNotFound, reason));
         }
-        findings.extend(self.consensus.voter.as_ref().and_then(voter_finding));
+        if let Some(voter) = &self.consensus.voter {
+            findings.extend(voter_finding(voter));
+            findings.extend(voter_warnings(voter));
+        }
         findings.extend(certificates::findings(&self.mesh));
         findings
     }
@@ -100,6 +103,23 @@ fn voter_finding(voter: &VoterHandles) -> Option<NodeFinding> {
         remedy: problem.remedy().to_owned(),
         ..NodeFinding::new(kind, problem.to_string())
     })
+}
+
+/// Returns the conditions of a working voter that need an operator.
+fn voter_warnings(voter: &VoterHandles) -> impl Iterator<Item = NodeFinding> {
+    let unconfigured = voter.contradicts_configuration().then(|| {
+        NodeFinding::new(
+            FindingKind::VoterUnconfigured,
+            "this node is configured as a client, and has the files of a voter",
+        )
+    });
+    let second = voter.service.knows_other_cluster().then(|| {
+        NodeFinding::new(
+            FindingKind::SecondCluster,
+            "this realm has another cluster, with data of its own",
+        )
+    });
+    unconfigured.into_iter().chain(second)
 }
 
 /// Adds the actors at and below a node of the tree that do not run.

@@ -105,6 +105,11 @@ kinds! {
         StoreWithoutQuorum = "store_without_quorum", "kv", "start the voters that `macula raft status` shows without a response";
         /// Some voters do not respond, while a quorum does.
         VotersLost = "voters_lost", "kv", "start these nodes, or replace their voters: `macula raft replace OLD NEW`";
+        /// The node is configured as a client, and runs the voter whose files it has.
+        VoterUnconfigured = "voter_unconfigured", "raft",
+            "set consensus.role to \"voter\", or remove the voter: `macula raft remove-voter NODE`";
+        /// Voters of another cluster are in the realm.
+        SecondCluster = "second_cluster", "raft", "`macula raft status` names the nodes of the other cluster; merge the clusters";
         /// The key-value store is near its maximum size.
         StoreSizeLimit = "store_size_limit", "kv", "delete keys that are no longer needed";
         /// The key-value store is near its maximum number of leases.

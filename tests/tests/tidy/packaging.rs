@@ -106,3 +106,12 @@ fn image_is_built_from_whole_workspace_without_builds_and_keys() {
     let dockerfile = read("examples/services/Dockerfile");
     assert!(after(&dockerfile, "FROM rust:").starts_with(&format!("{rust}-")), "{dockerfile}");
 }
+
+/// The project has no public address. An address in a manifest would lead users to another project.
+#[test]
+fn manifests_name_no_address() {
+    let manifest = read("Cargo.toml");
+    for member in quoted(after(&manifest, "members = ")).chain(["."]) {
+        assert!(!read(&format!("{member}/Cargo.toml")).contains("://"), "{member}/Cargo.toml");
+    }
+}

@@ -31,6 +31,12 @@ impl StoreServer {
         self.0.intent.is_draining.load(Ordering::Relaxed)
     }
 
+    /// Returns true if voters of another cluster were found in the realm.
+    #[must_use]
+    pub fn knows_other_cluster(&self) -> bool {
+        !self.0.foreign_voters.lock().is_empty()
+    }
+
     /// Returns a message if the member's cluster has no data, and lacks some of the expected voters.
     pub(crate) fn awaited_voters(&self, member: &ConsensusNode<State>) -> Option<String> {
         let expected = self.0.intent.expected_voters.load(Ordering::Relaxed);

@@ -148,8 +148,9 @@ const LISTS: [&str; 16] = [
 ];
 
 /// Fields of responses with text.
-const TEXTS: [&str; 38] = [
+const TEXTS: [&str; 39] = [
     "node",
+    "version",
     "node_name",
     "status",
     "role",

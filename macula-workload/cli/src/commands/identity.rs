@@ -34,7 +34,7 @@ pub(super) enum IdentityCommand {
     Show(ShowArgs),
     /// Issue a new certificate for the node of a folder.
     ///
-    /// A running node loads a new certificate when it receives SIGHUP. A new key means a new node id, and a node loads it
+    /// A running node loads a new certificate within three seconds. A new key means a new node id, and a node loads it
     /// only at a restart.
     #[command(
         after_help = "Examples:\n  macula identity rotate --dir mesh/one\n  macula identity rotate --dir mesh/two --authority mesh/one --role operator"
@@ -42,7 +42,7 @@ pub(super) enum IdentityCommand {
     Rotate(RotateArgs),
     /// Revoke all certificates of a node, in the folder that holds the realm's key.
     ///
-    /// The revocation takes effect on a node once it has the new revoked.pem and receives SIGHUP.
+    /// The revocation takes effect on a node once it has the new revoked.pem.
     #[command(after_help = "Example:\n  macula identity revoke --dir mesh/one --node two")]
     Revoke(revoke::RevokeArgs),
     /// Move the realm's key out of the folder of a node, and encrypt it on request.

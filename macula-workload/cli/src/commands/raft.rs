@@ -172,6 +172,7 @@ fn described(status: &Value) -> String {
         "node",
         "life",
         "role",
+        "version",
         "leads",
         "answers",
         "in_touch",

@@ -62,8 +62,8 @@ fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     let why = "the realm reserves this for nodes with the role \"operator\"";
     assert!(text(&forbidden.stderr).contains(why), "{}", text(&forbidden.stderr));
     until_done(&folders, "a", &["raft", "remove-voter", "b"]);
-    second.says("its log does not list it as a member");
-    until_failed(&folders, "b", &["status"], "if it was removed, stop the node");
+    second.says("this voter was removed from its cluster");
+    until_failed(&folders, "b", &["status"], "was removed from its cluster");
     second.stop();
     let second = start(&folders, "b", &b);
     second.says("joined node=");

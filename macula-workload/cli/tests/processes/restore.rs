@@ -59,5 +59,29 @@ fn voter_restored_from_backup_follows_again_while_leader_stays() {
         let read = run(&folders, "c", &["kv", "get", key]);
         assert!(read.status.success(), "{key}: {}", text(&read.stderr));
     }
+    assert_eq!(after["members"][0]["version"], env!("CARGO_PKG_VERSION"), "{after}");
+
+    // Each of the two that remain is needed for the quorum.
+    for words in [&["raft", "remove-voter", &ids[2]][..], &["drain"]] {
+        let refused = run(&folders, "c", words);
+        assert_eq!(refused.status.code(), Some(1), "{words:?}");
+        assert!(
+            text(&refused.stderr).contains("would lose its quorum"),
+            "{}",
+            text(&refused.stderr)
+        );
+    }
+    until_done(&folders, "c", &["status"]);
+    until_done(&folders, "c", &["drain", "--force"]);
     c.stop();
+
+    // No setting makes the node forget its voter.
+    for set in ["consensus.folder=none", "mesh.role=bootstrap"] {
+        let refused = run(&folders, "c", &["run", "--set", set]);
+        assert!(
+            text(&refused.stderr).contains("has the files of a voter"),
+            "{}",
+            text(&refused.stderr)
+        );
+    }
 }

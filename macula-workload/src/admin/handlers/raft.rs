@@ -7,6 +7,7 @@ use macula_platform::kv::{Kv, VoterHealth};
 use macula_platform::raft::types::MemberId;
 use serde_json::{Value, json};
 
+use super::super::context::NodeContext;
 use super::super::request::{RequestFailure, node_of};
 
 /// Time limit for finding the voters that do not respond: a second for a leader that is gone, and then one for
@@ -36,7 +37,11 @@ fn node(member: &MemberId) -> String {
 
 /// Returns the status of the cluster as one member or the leader sees it, with the state that each
 /// member reports.
-pub(super) async fn status(kv: &Kv, of: Option<String>) -> Result<Value, RequestFailure> {
+pub(super) async fn status(
+    about: &NodeContext,
+    of: Option<String>,
+) -> Result<Value, RequestFailure> {
+    let kv = &about.agreement.kv;
     let of = of.map(|of| node_of(&of)).transpose()?;
     let status = kv.operator().status(of).await?;
     let said = kv.operator().status_all(&status.members).await;
@@ -54,6 +59,7 @@ pub(super) async fn status(kv: &Kv, of: Option<String>) -> Result<Value, Request
                 "node": node(of),
                 "life": of.life(),
                 "role": role,
+                "version": of.node().ok().and_then(|node| about.mesh.membership().version_of(node)).as_deref(),
                 "leads": leader == Some(*of),
                 "answers": said.is_some(),
                 "in_touch": said.map(|said| said.is_in_touch),
@@ -102,11 +108,11 @@ pub(super) enum ClusterOperation {
 
 /// Carries out an operation, and returns the status afterwards.
 pub(super) async fn operate(
-    agreement: &Consensus,
+    about: &NodeContext,
     deed: ClusterOperation,
     is_forced: bool,
 ) -> Result<Value, RequestFailure> {
-    let Consensus { kv, node: own, .. } = agreement;
+    let Consensus { kv, node: own, .. } = &about.agreement;
     let operator = if is_forced { kv.operator().force() } else { kv.operator() };
     match deed {
         ClusterOperation::AddVoter(node) => operator.add_voter(node_of(&node)?).await?,
@@ -119,27 +125,26 @@ pub(super) async fn operate(
         ClusterOperation::Snapshot(node) => {
             let node = node.map(|node| node_of(&node)).transpose()?;
             operator.snapshot(node).await?;
-            return status(kv, Some(node.unwrap_or(*own).to_string())).await;
+            return status(about, Some(node.unwrap_or(*own).to_string())).await;
         }
     }
-    status(kv, None).await
+    status(about, None).await
 }
 
 /// Rebuilds this node's member from the others, and returns the status afterwards.
-pub(super) async fn rebuild(agreement: &Consensus) -> Result<Value, RequestFailure> {
+pub(super) async fn rebuild(about: &NodeContext) -> Result<Value, RequestFailure> {
+    let agreement = &about.agreement;
     agreement.rebuild().await.map_err(RequestFailure::failed)?;
-    status(&agreement.kv, Some(agreement.node.to_string())).await
+    status(about, Some(agreement.node.to_string())).await
 }
 
 /// Continues with this node's voter alone, and returns the status afterwards. Without `confirmed`
 /// returns only the state that the voter would continue with.
-pub(super) async fn recover(
-    agreement: &Consensus,
-    confirmed: bool,
-) -> Result<Value, RequestFailure> {
+pub(super) async fn recover(about: &NodeContext, confirmed: bool) -> Result<Value, RequestFailure> {
+    let agreement = &about.agreement;
     if confirmed {
         agreement.recover().await.map_err(RequestFailure::failed)?;
-        return status(&agreement.kv, Some(agreement.node.to_string())).await;
+        return status(about, Some(agreement.node.to_string())).await;
     }
     let found = agreement.recovery().await.map_err(RequestFailure::failed)?;
     let voters = found.voters.iter().map(

@@ -47,6 +47,7 @@ function eventText(event) {
     return `${command.replaceAll("_", " ")} ${Object.values(rest).join(" ")}`;
   }
   if (event.kind === "membership") return `${event.node_name ?? event.node.slice(0, 8)} ${event.change}`;
+  if (event.kind === "missed" && event.restarted) return "the node has restarted, and events may have been missed";
   if (event.kind === "missed") return `${event.events} events were missed`;
   const what = event.what ?? {};
   if (what.life) return what.life.reason ? `${what.life.change}, ${reasonText(what.life.reason)}` : what.life.change.replaceAll("_", " ");

@@ -82,9 +82,9 @@ impl RaftCounters {
         Beginning { index, unknown_ttl_ms: is_copy.then(|| self.longest_ttl_ms()) }
     }
 
-    /// Returns true if a voter of this node has run before.
+    /// Returns true if a voter of this node has applied entries before. An empty one only reserves indexes.
     pub(super) fn has_run(&self) -> bool {
-        self.counters.last(INDEX) > 0
+        self.counters.last(INDEX) > 2 * AHEAD
     }
 
     fn longest_ttl_ms(&self) -> u64 {

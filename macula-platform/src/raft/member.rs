@@ -142,7 +142,13 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let files = opened.await.map_err(|panic| failed(&panic))??;
         let MemberFiles { log, machine, generations, is_copy } = files;
         if let Some(counters) = counters {
-            machine.skip_if_alone(&log, move |last| counters.resuming(last, is_copy)).await?;
+            match machine.skip_if_alone(&log, move |last| counters.resuming(last, is_copy)).await {
+                // A full disk must not keep the rest of the node from starting.
+                Err(error) if error.is_full() && !is_copy => tracing::warn!(
+                    %error, "this single voter continues with its last revision: if its folder was restored, free space and restart the node before any write"
+                ),
+                skipped => skipped?,
+            }
         }
         let (own, elections) = (log.member(), config.elections);
         let network = RaftPeerClientFactory::new(

@@ -243,10 +243,12 @@ fn add_voter(
         config: config.member(),
         timer: Arc::new(Ticking),
     };
-    // A node that knows no other one has no need to ask first.
-    let founds_at_once =
-        plan.expected_voters == 1 && !parts.has_seeds && parts.mesh.contacts.is_empty();
     let counters = RaftCounters::new(parts.counters.clone(), new_life);
+    // A node that knows no other one has no need to ask first.
+    let founds_at_once = plan.expected_voters == 1
+        && !parts.has_seeds
+        && parts.mesh.contacts.is_empty()
+        && !counters.has_other_voters();
     let (worker, group) = actor::worker(member, founds_at_once, counters)?;
     let service = StoreServer::new(&config.kv, group.clone(), node, Arc::clone(&parts.kv));
     let service = service.map_err(InvalidClusterConfig::Kv)?;

@@ -51,6 +51,7 @@ pub use crate::setting::Setting;
 pub use address::{dialled, listened};
 pub use error::{Diagnostic, Error, FAULTS_MAX, NoChildrenReason, Problem, SourceLocation};
 pub use layers::FILE_LEN_MAX;
+pub(crate) use sections::CONSENSUS;
 pub use sections::{
     AdminEndpointSection, AdminSection, Config, ConsensusSection, CrdtSection, DataPath,
     DhtSection, Listen, MeshSection, NodeSection,

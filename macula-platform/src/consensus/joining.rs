@@ -129,6 +129,7 @@ impl JoinTask {
             self.announce_waiting(member, &mut is_announced).await;
             if self.is_settled(member) {
                 *self.state.progress.lock() = JoinProgress::Proceeding;
+                self.record_voters(member).await;
                 self.hand_over_if_draining(member).await;
                 tokio::time::sleep(CHECK_EVERY).await;
                 continue;
@@ -165,6 +166,16 @@ impl JoinTask {
             && member.leader_in_contact().is_some()
             && !self.state.awaits_vote(member)
             && self.service.awaited_voters(member).is_none()
+    }
+
+    /// Records outside the member's files whether its cluster has other voters.
+    async fn record_voters(&self, member: &ConsensusNode<State>) {
+        let has_others = member.members().voters.iter().any(|voter| *voter != member.id());
+        let counters = self.slot.counters().clone();
+        if counters.has_other_voters() != has_others {
+            // After a panic, the next check tries again.
+            drop(tokio::task::spawn_blocking(move || counters.set_other_voters(has_others)).await);
+        }
     }
 
     /// Transfers the leadership of a drained node, which may have won an election since its drain.
@@ -218,7 +229,8 @@ impl JoinTask {
                 Err(NoReport::Silent | NoReport::NoVoter) => {}
             }
         }
-        ClusterSurvey { own, others, silent, is_complete }
+        let had_other_voters = self.slot.counters().has_other_voters();
+        ClusterSurvey { own, others, silent, is_complete, had_other_voters }
     }
 
     /// Returns the nodes that announce a name; `None` if the directory does not respond.
@@ -233,6 +245,10 @@ impl JoinTask {
             JoinStep::Stay => return Some(JoinProgress::Proceeding),
             JoinStep::Wait(why) => return Some(JoinProgress::Waiting(why)),
             JoinStep::Removed => return Some(JoinProgress::Removed),
+            // The cluster may have been completed since the survey.
+            JoinStep::Yield if self.service.awaited_voters(member).is_none() => {
+                return Some(JoinProgress::Proceeding);
+            }
             JoinStep::Yield => {
                 let counters = self.slot.counters().clone();
                 let life = tokio::task::spawn_blocking(move || counters.life()).await.ok()?;

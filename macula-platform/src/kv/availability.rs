@@ -115,8 +115,11 @@ impl AvailabilityCheck<'_> {
         let needed = (all / 2 + 1 - added).min(remaining.len());
         let missing = self.unavailable(&remaining, needed).await;
         let available = remaining.len() - missing.len();
-        // A voter that does not respond is no loss.
-        if available >= needed || self.report(*leaving).await.is_none() {
+        let silent = missing.values().filter(|why| **why == Unavailable::Silent).count();
+        // A voter that does not respond is no loss, if enough others do.
+        if available >= needed
+            || (remaining.len() - silent >= needed && self.report(*leaving).await.is_none())
+        {
             return Ok(());
         }
         Err(no_quorum(available + added, all, &missing))

@@ -101,6 +101,7 @@ impl ClusterChanger {
         let check =
             async || self.voters(member, Some(own)).change(&change).await.map_err(no_change);
         check().await?;
+        check_expected(member, &change, own.expected_voters)?;
         let unforced =
             if let ClusterChange::Forced(change) = &change { &**change } else { &change };
         match *unforced {
@@ -271,4 +272,21 @@ impl ClusterChanger {
         member.transfer(heir, TRANSFER_WITHIN).await?;
         Ok(KvErrorResponse::NotLeader(Some(heir.into())))
     }
+}
+
+/// Checks that a cluster without data keeps its expected voters. With fewer it would accept no request.
+fn check_expected(
+    member: &LeadingMember,
+    change: &ClusterChange,
+    expected: usize,
+) -> Result<(), KvErrorResponse> {
+    let ClusterChange::Remove(node) = *change else { return Ok(()) };
+    let voters = member.members().voters;
+    let is_voter = voters.iter().any(|voter| RawNodeId::from(*voter) == node);
+    if is_voter && expected > 1 && voters.len() == expected && member.state().is_unused() {
+        return Err(no_change(format!(
+            "a cluster without data needs its {expected} expected voters. Nothing was changed. Lower `consensus.expected_voters` first"
+        )));
+    }
+    Ok(())
 }

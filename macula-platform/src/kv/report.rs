@@ -6,7 +6,7 @@ use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 
 pub(crate) use super::wire::VoterReport;
-use super::wire::{self, ClusterMemberStatus, KvRequest, KvResponse};
+use super::wire::{self, ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse};
 
 impl VoterReport {
     /// Returns the report of a member of release 0.1.0.
@@ -21,6 +21,9 @@ impl VoterReport {
         self.status.is_in_touch && self.status.leader == Some(self.status.member)
     }
 }
+
+/// Response of a node whose voter was retired.
+pub(super) const RETIRED: &str = "the node is a client, and its voter was retired";
 
 /// Reason why a node has sent no report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +52,9 @@ pub(crate) async fn report_of(
         Ok(Some(KvResponse::Report(report))) => *report,
         Ok(Some(KvResponse::Status(status))) => VoterReport::legacy(*status),
         Err(RequestClientError::NotServed(_) | RequestClientError::Forbidden(_)) => {
+            return Err(NoReport::NoVoter);
+        }
+        Ok(Some(KvResponse::Declined(KvErrorResponse::Away(why)))) if why == RETIRED => {
             return Err(NoReport::NoVoter);
         }
         _ => return Err(NoReport::Silent),

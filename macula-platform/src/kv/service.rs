@@ -24,6 +24,7 @@ use super::metrics;
 use super::permissions;
 use super::rates::NodeRateLimiter;
 use super::reconfigure::{ClusterChanger, SNAPSHOT_WITHIN};
+use super::report::RETIRED;
 use super::shares::{CapacityInUse, SharedCapacity};
 use super::state::{Events, State};
 use super::validate::{self, event_len, item_len};
@@ -189,7 +190,9 @@ impl StoreServer {
         let member = match &*self.0.group.standing() {
             RaftNodeStatus::Here(member) => Arc::clone(member),
             RaftNodeStatus::Away => {
-                return Err(KvErrorResponse::Away("the member is not running".to_owned()));
+                let why =
+                    if self.0.group.is_retired() { RETIRED } else { "the member is not running" };
+                return Err(KvErrorResponse::Away(why.to_owned()));
             }
             RaftNodeStatus::Damaged(error) => return Err(KvErrorResponse::Away(error.to_string())),
         };

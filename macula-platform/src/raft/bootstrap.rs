@@ -33,6 +33,9 @@ const LEASE: &str = "lease_ttl_ms";
 /// The counter of rebuilding: odd while a member's files are set aside and it does not know its cluster again.
 const REBUILDING: &str = "raft_rebuilding";
 
+/// Counter that is odd while the cluster of this node has other voters.
+const SHARED: &str = "raft_shared";
+
 /// Number of indexes that are reserved in advance, so that little is written.
 const AHEAD: u64 = 1 << 32;
 
@@ -125,6 +128,18 @@ impl RaftCounters {
     pub fn rebuilds(&self, is_rebuilding: bool) {
         if self.is_rebuilding() != is_rebuilding {
             let _stored = self.counters.next(REBUILDING, 0);
+        }
+    }
+
+    /// Returns true if the last cluster of this node had other voters, which may still have its data.
+    pub(crate) fn has_other_voters(&self) -> bool {
+        self.counters.last(SHARED) % 2 == 1
+    }
+
+    /// Records whether the cluster of this node has other voters. Waits for the disk on a change.
+    pub(crate) fn set_other_voters(&self, has_others: bool) {
+        if self.has_other_voters() != has_others {
+            let _stored = self.counters.next(SHARED, 0);
         }
     }
 

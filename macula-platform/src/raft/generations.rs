@@ -44,6 +44,8 @@ pub(super) struct GenerationPair {
 struct GenerationTable {
     /// True from the detection of a restore until the voter has all that it has promised.
     is_restored: bool,
+    /// Incarnation of the voter's log, and the last index that it had applied when it raised a generation.
+    applied: (u64, u64),
     /// Generations by the [key](Generations::key) of the other voter, the last changed one last.
     peers: VecDeque<(u64, GenerationPair)>,
 }
@@ -124,10 +126,18 @@ impl Generations {
         self.table.lock().is_restored
     }
 
-    /// Raises the generation of this member's files for other voters.
-    pub(super) async fn raise(&self, peers: &BTreeSet<MemberId>) -> Result<()> {
+    /// Returns true if a log that ends at this index is older than this file. A backup without the file
+    /// was then copied over the folder.
+    pub(super) fn is_ahead_of(&self, last: u64) -> bool {
+        let (life, applied) = self.table.lock().applied;
+        life == self.member.life() && last < applied
+    }
+
+    /// Raises the generation of this member's files for other voters. The files have the entries up to `applied`.
+    pub(super) async fn raise(&self, peers: &BTreeSet<MemberId>, applied: u64) -> Result<()> {
         self.store(|table| {
             for peer in peers {
+                table.applied = (self.member.life(), applied);
                 table.update(self.key(*peer), |pair| pair.own = pair.own.saturating_add(1));
             }
         })
@@ -152,9 +162,19 @@ impl Generations {
         .await
     }
 
+    /// Records a restore that the member has detected by itself.
+    pub(super) async fn set_restored(&self) -> Result<()> {
+        self.store(|table| table.is_restored = true).await
+    }
+
     /// Records that the member has all that it has promised.
     pub(super) async fn end_restore(&self) -> Result<()> {
-        self.store(|table| table.is_restored = false).await
+        self.store(|table| {
+            if std::mem::take(&mut table.is_restored) {
+                table.applied = (0, 0);
+            }
+        })
+        .await
     }
 
     /// Waits for a pending write, and refuses further ones.
@@ -188,19 +208,21 @@ mod tests {
 
     #[tokio::test]
     async fn generations_of_latest_voters_fit_into_file_and_belong_to_one_log() {
-        let (medium, own, last) = (Memory::default(), MemberId::from(100), PEERS_MAX as u64);
+        let (medium, own, last) = (Memory::default(), MemberId::from(u64::MAX), PEERS_MAX as u64);
         let generations = Generations::open(&medium, own);
         for peer in (0..=last).map(MemberId::from) {
             generations.record(peer, u64::MAX).await.unwrap();
-            generations.begin_restore(peer, u64::MAX - 1).await.unwrap();
+            generations.begin_restore(peer, u64::MAX - 2).await.unwrap();
+            generations.raise(&[peer].into(), u64::MAX).await.unwrap();
         }
         let read = Generations::open(&medium, own);
-        assert!(read.is_restored());
+        assert!(read.is_restored() && read.is_ahead_of(7));
         assert_eq!(read.with(0.into()), GenerationPair::default(), "the oldest was not evicted");
         for peer in (1..=last).map(MemberId::from) {
             assert_eq!(read.with(peer), GenerationPair { own: u64::MAX - 1, seen: u64::MAX });
         }
         let next_log = Generations::open(&medium, MemberId::from(101));
+        assert!(!next_log.is_ahead_of(7));
         assert_eq!(next_log.with(1.into()), GenerationPair::default());
     }
 }

@@ -1,5 +1,6 @@
 //! Raft member, in one incarnation of its actor.
 
+mod files;
 mod membership;
 mod recovery;
 
@@ -18,7 +19,6 @@ use tokio::task::JoinSet;
 
 use super::admission::RaftSenderFilter;
 use super::bootstrap::RaftCounters;
-use super::checksummed::Damage;
 use super::compaction;
 use super::config::{Config, openraft_config};
 use super::election::election_driver::{self, ElectionDriver};
@@ -26,18 +26,17 @@ use super::election::election_timer::ElectionTimer;
 use super::election::leader_lease::minus_drift;
 use super::election::read_index::ReadIndexBatch;
 use super::error::{ConsensusStartError, ProposeError};
-use super::generations::Generations;
-use super::log::{self, LogStore};
+use super::log::LogStore;
 use super::machine::{ReplicatedState, StateMachineStore};
-use super::media::{FileStorage, StoreError};
+use super::media::FileStorage;
 use super::metrics::{self, real};
 use super::network::RaftPeerClientFactory;
 use super::restored::{RestoredVoter, exchange};
 use super::service::RaftServer;
-use super::snapshots::Snapshots;
 use super::timer::{self, Timer};
 use super::types::{Command, MemberId, Types, Vote};
 
+use files::MemberFiles;
 pub use membership::ClusterMembers;
 
 /// Number of leases without progress of the disk, though writes wait for it, after which the member fails.
@@ -88,37 +87,6 @@ impl<R> Debug for ConsensusNode<R> {
     }
 }
 
-/// Open files of a member.
-struct MemberFiles<R> {
-    log: LogStore,
-    machine: StateMachineStore<R>,
-    generations: Generations,
-    /// True if the member knows by itself that the files are a copy.
-    is_copy: bool,
-}
-
-/// Opens the files of a member.
-fn open<R: ReplicatedState>(
-    medium: &dyn FileStorage,
-    node: NodeId,
-    new_life: u64,
-) -> Result<MemberFiles<R>, StoreError> {
-    let logs = log::names(medium).map_err(|error| StoreError::from(error).in_file(log::FILE))?;
-    let snapshots = Snapshots::open(medium)?;
-    if logs.is_empty() && snapshots.current().is_some() {
-        // The member has voted, and its promises are lost.
-        let damage =
-            Damage::Missing { what: "the log, to which the existing snapshots belong,".to_owned() };
-        return Err(StoreError::Damaged { file: log::FILE, damage });
-    }
-    let log = log::open(medium, node, new_life)?;
-    log.attach_snapshots(&snapshots)?;
-    let machine = StateMachineStore::open(snapshots, Some(log.clone()))?;
-    let generations = Generations::open(medium, log.member());
-    let is_copy = RestoredVoter::is_copy(&log, medium.copies().as_deref(), &generations);
-    Ok(MemberFiles { log, machine, generations, is_copy })
-}
-
 impl<R: ReplicatedState> ConsensusNode<R> {
     /// Opens the files, and takes part in the cluster that they name.
     ///
@@ -138,18 +106,10 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let ConsensusNodeParts { medium, node, new_life, call, seed, config, timer } = parts;
         let failed = |error: &dyn Display| ConsensusStartError::Raft(error.to_string());
         let copies = medium.copies();
-        let opened = tokio::task::spawn_blocking(move || open(&*medium, node, new_life));
-        let files = opened.await.map_err(|panic| failed(&panic))??;
+        let opened = tokio::task::spawn_blocking(move || files::open(&*medium, node, new_life));
+        let files: MemberFiles<R> = opened.await.map_err(|panic| failed(&panic))??;
+        files.prepare(counters).await?;
         let MemberFiles { log, machine, generations, is_copy } = files;
-        if let Some(counters) = counters {
-            match machine.skip_if_alone(&log, move |last| counters.resuming(last, is_copy)).await {
-                // A full disk must not keep the rest of the node from starting.
-                Err(error) if error.is_full() && !is_copy => tracing::warn!(
-                    %error, "this single voter continues with its last revision: if its folder was restored, free space and restart the node before any write"
-                ),
-                skipped => skipped?,
-            }
-        }
         let (own, elections) = (log.member(), config.elections);
         let network = RaftPeerClientFactory::new(
             log.clone(),
@@ -188,7 +148,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             elections.ask_within,
         ));
         tasks.spawn(restored.clone().resume(raft.clone(), network.clone(), elections.ask_within));
-        tasks.spawn(exchange::run(restored.clone(), raft.clone(), network.clone()));
+        tasks.spawn(exchange::run(
+            restored.clone(),
+            raft.clone(),
+            network.clone(),
+            machine.applied(),
+        ));
         let read_index = ReadIndexBatch::new(raft.clone(), Arc::clone(&network.acks));
         let transfer_to = Mutex::default();
         Ok(Self {

@@ -88,9 +88,12 @@ impl RestoredVoter {
         log: &LogStore,
         copies: Option<&dyn CopyDetector>,
         generations: &Generations,
+        applied: u64,
     ) -> bool {
         let has_promised = log.vote().is_some() || log.last().is_some();
-        has_promised && (generations.is_restored() || copies.is_some_and(CopyDetector::is_copy))
+        let last = log.last().map_or(applied, |last| last.index.max(applied));
+        let is_older = generations.is_restored() || generations.is_ahead_of(last);
+        has_promised && (is_older || copies.is_some_and(CopyDetector::is_copy))
     }
 
     pub(super) fn new(

@@ -20,7 +20,7 @@ use crate::identity::Tls;
 use crate::setting::Setting;
 
 /// Name of the Raft folder in the data folder.
-const CONSENSUS: &str = "consensus";
+pub(crate) const CONSENSUS: &str = "consensus";
 
 /// Name of the file of counters in that folder.
 const COUNTERS: &str = "counters.json";

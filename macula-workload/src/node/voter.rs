@@ -8,7 +8,7 @@ use macula_infra::dht::proto::table::RoutingSnapshot;
 use macula_infra::membership::update::MemberRole;
 use macula_platform::consensus::has_voter_files;
 
-use crate::config::Config;
+use crate::config::{CONSENSUS, Config};
 
 /// Configuration that would leave the files of a voter unused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -25,11 +25,18 @@ pub struct UnusedVoterFiles {
 pub(super) fn check_files(config: &Config) -> Result<(), UnusedVoterFiles> {
     let used = config.consensus().folder.filter(|folder| has_voter_files(folder));
     let usual = config.usual_consensus_folder().filter(|folder| has_voter_files(folder));
-    match (used, usual) {
+    let beside_identity = config.tls.directory.as_ref().map(|folder| folder.join(CONSENSUS));
+    let unused = match usual {
+        Some(folder) => Some((folder, "consensus.folder")),
+        None => beside_identity
+            .filter(|folder| has_voter_files(folder))
+            .map(|folder| (folder, "node.data_folder")),
+    };
+    match (used, unused) {
         (Some(folder), _) if config.mesh.role == MemberRole::Bootstrap => {
             Err(UnusedVoterFiles { folder, key: "mesh.role" })
         }
-        (None, Some(folder)) => Err(UnusedVoterFiles { folder, key: "consensus.folder" }),
+        (None, Some((folder, key))) => Err(UnusedVoterFiles { folder, key }),
         _ => Ok(()),
     }
 }

@@ -24,6 +24,8 @@ pub(super) struct ClusterSurvey {
     pub(super) silent: BTreeSet<NodeId>,
     /// True if this node knows its mesh, and the directory has responded.
     pub(super) is_complete: bool,
+    /// True if the last cluster of this node had other voters.
+    pub(super) had_other_voters: bool,
 }
 
 /// Action of a voter.
@@ -93,12 +95,9 @@ impl ClusterSurvey {
         let leaders = self.others.iter().chain([&self.own]).filter(|report| report.leads());
         leaders.filter(is_allowed).max_by_key(|leader| {
             let voters = &leader.status.members.voters;
-            (
-                !leader.is_forming,
-                has_node(voters, own.member),
-                voters.len(),
-                Reverse(leader.status.group),
-            )
+            // Of two clusters without data, the one with the lower id remains.
+            let size = if leader.is_forming { 0 } else { voters.len() };
+            (!leader.is_forming, has_node(voters, own.member), size, Reverse(leader.status.group))
         })
     }
 
@@ -139,6 +138,10 @@ impl ClusterSurvey {
             )
         } else if let Some(silent) = self.silent.first() {
             wait(format!("{} does not respond, and may be a voter of a cluster", silent.short()))
+        } else if self.had_other_voters && self.others.is_empty() {
+            wait(
+                "the cluster of this node had other voters, and none responds: if they are lost for good, remove `raft_shared` from `counters.json`",
+            )
         } else if count < expected {
             wait(format!(
                 "{count} of {expected} nodes with `consensus.expected_voters = {expected}` respond"

@@ -26,6 +26,7 @@ async fn removal_or_drain_that_costs_quorum_is_refused_unless_forced() {
     let nodes = realm.form().await;
     let [leader, healthy, down] = roles(&nodes).await;
     let kv = &nodes[&leader].consensus.kv;
+    assert_refused(kv.operator().remove(node(down)).await, "needs its 3 expected voters");
     kv.put("a", "1").await.unwrap();
     realm.wires.isolated.lock().insert(node(down));
     for needed in [leader, healthy] {

@@ -180,6 +180,23 @@ async fn founder_with_empty_disk_founds_no_cluster_beside_existing_one() {
     stop(nodes).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn first_node_without_seeds_and_files_waits_for_voters_that_it_had() {
+    let mut realm = Realm::default();
+    let (counters, founder) =
+        (realm.counters.clone(), realm.start(1, &Config::default(), false).await);
+    let joins = Config { role: ClusterRole::Voter, join: true, ..Config::default() };
+    let nodes = BTreeMap::from([(1, founder), (2, realm.start_empty(2, &joins).await)]);
+    formed(&nodes).await;
+    tokio::time::sleep(SETTLED).await;
+    stop(nodes).await;
+    let realm = Realm { life: 9, counters, ..Realm::default() };
+    let founder = realm.start(1, &Config::default(), false).await;
+    assert!(!is_written(&founder, "split").await);
+    assert!(problem(&founder).unwrap().to_string().contains("had other voters"));
+    founder.root.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn voter_with_files_stays_voter_as_client_until_it_is_removed() {
     let files = Files::new("role");

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::Raft;
+use tokio::sync::watch;
 
 use super::RestoredVoter;
 use crate::raft::generations::PEERS_MAX;
@@ -37,6 +38,7 @@ pub(in crate::raft) async fn run(
     voter: RestoredVoter,
     raft: Raft<Types>,
     network: RaftPeerClientFactory,
+    applied: watch::Receiver<u64>,
 ) {
     let mut peers = BTreeMap::<MemberId, PeerExchange>::new();
     let generations = &network.generations;
@@ -53,8 +55,9 @@ pub(in crate::raft) async fn run(
             .iter()
             .filter(|(peer, state)| is_confirmed(**peer, state) && state.raised_at != position);
         let due: BTreeSet<MemberId> = due.map(|(peer, _)| *peer).collect();
+        let index = *applied.borrow();
         // After an error, the next round tries again.
-        if generations.raise(&due).await.is_ok() {
+        if generations.raise(&due, index).await.is_ok() {
             let raised = peers.iter_mut().filter(|(peer, _)| due.contains(peer));
             raised.for_each(|(_, state)| state.raised_at = position);
         }

@@ -37,7 +37,12 @@ enum RestoreTool {
     NewFolder,
     /// Only the other voters know that the files are old.
     FileSystemSnapshot,
+    /// A backup of release 0.1.0 is copied over the folder, whose generations stay.
+    OverFolder,
 }
+
+const TOOLS: [RestoreTool; 3] =
+    [RestoreTool::NewFolder, RestoreTool::FileSystemSnapshot, RestoreTool::OverFolder];
 
 async fn restore_by(
     tool: RestoreTool,
@@ -46,8 +51,12 @@ async fn restore_by(
     backup: &BTreeMap<String, Vec<u8>>,
 ) {
     group.kill(member).await;
-    group.disks[&member].restore(backup);
-    if tool == RestoreTool::FileSystemSnapshot {
+    let mut backup = backup.clone();
+    if tool == RestoreTool::OverFolder {
+        backup.extend(group.disks[&member].backup().remove_entry("generations"));
+    }
+    group.disks[&member].restore(&backup);
+    if tool != RestoreTool::NewFolder {
         group.disks[&member].accept();
     }
     group.start(member).await;
@@ -129,7 +138,7 @@ async fn elected_without_entry(
 
 #[tokio::test(start_paused = true)]
 async fn restored_voter_elects_no_leader_without_entry_that_it_acknowledged() {
-    for tool in [RestoreTool::NewFolder, RestoreTool::FileSystemSnapshot] {
+    for tool in TOOLS {
         let (group, elected) = elected_without_entry(tool, None).await;
         assert_eq!(elected, None, "{tool:?}");
         group.wires.isolated.lock().clear();
@@ -190,7 +199,7 @@ async fn cluster_whose_voters_are_all_restored_continues_from_latest_backup() {
 
 #[tokio::test(start_paused = true)]
 async fn single_restored_voter_continues_unless_cluster_has_grown() {
-    for tool in [RestoreTool::NewFolder, RestoreTool::FileSystemSnapshot] {
+    for tool in TOOLS {
         restore_single_voter(tool).await;
     }
 }

@@ -76,7 +76,7 @@ fn voter_restored_from_backup_follows_again_while_leader_stays() {
     c.stop();
 
     // No setting makes the node forget its voter.
-    for set in ["consensus.folder=none", "mesh.role=bootstrap"] {
+    for set in ["consensus.folder=none", "node.data_folder=none", "mesh.role=bootstrap"] {
         let refused = run(&folders, "c", &["run", "--set", set]);
         assert!(
             text(&refused.stderr).contains("has the files of a voter"),

@@ -20,6 +20,7 @@ mod repair;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use macula_core::audit::ChangeRecorder;
@@ -117,10 +118,12 @@ impl Consensus {
     pub fn begin_drain(&self) {
         if let Some(voter) = &self.voter {
             voter.service.set_draining(true);
+            voter.joining.is_drained.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Marks this node as about to stop, if the other voters have a quorum without it.
+    /// Tells other voters that this node is about to stop, if they have a quorum without it.
+    /// [`begin_drain`](Self::begin_drain) follows on success.
     ///
     /// # Errors
     ///

@@ -64,11 +64,13 @@ pub(super) struct JoinState {
     progress: Mutex<JoinProgress>,
     /// True once the member has been a voter. An operator may make it a learner then.
     has_voted: AtomicBool,
+    /// True once the node is drained. A drain that is still being checked does not count.
+    pub(super) is_drained: AtomicBool,
 }
 
 impl JoinState {
     pub(super) fn new(plan: VoterPlan) -> Self {
-        Self { plan, progress: Mutex::default(), has_voted: AtomicBool::new(false) }
+        Self { plan, progress: Mutex::default(), has_voted: false.into(), is_drained: false.into() }
     }
 
     pub(super) fn progress(&self) -> JoinProgress {
@@ -180,7 +182,7 @@ impl JoinTask {
 
     /// Transfers the leadership of a drained node, which may have won an election since its drain.
     async fn hand_over_if_draining(&self, member: &ConsensusNode<State>) {
-        if self.service.is_draining() && member.leader() == Some(member.id()) {
+        if self.state.is_drained.load(Ordering::Relaxed) && member.leader() == Some(member.id()) {
             // The next check tries again.
             drop(self.kv.operator().resign().await);
         }

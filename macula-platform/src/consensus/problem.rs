@@ -49,7 +49,9 @@ impl VoterProblem {
                 "stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
             }
             Self::Restored => "start all other voters, and read the log of this node",
-            Self::NoLeader => "start the voters that `macula raft status` lists as silent",
+            Self::NoLeader => {
+                "start the voters that `macula raft status` lists as silent; if most have lost their data for good, run `macula raft recover`"
+            }
             Self::Behind => "wait; if the lag lasts, check the disk and the network of this node",
             Self::DiskFull(_) => "free space on the disk of `consensus.folder`",
         }

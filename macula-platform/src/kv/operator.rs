@@ -106,6 +106,10 @@ impl ClusterAdmin {
             let leader = status.leader.filter(|leader| *leader != status.member);
             let Some(Ok(leader)) = leader.map(|leader| leader.node()) else { break };
             let Some(next) = self.voters().status_of(leader, ANSWER_WITHIN).await else { break };
+            // After the loss of its files, the node is another member, which knows nothing.
+            if Some(next.member) != status.leader {
+                break;
+            }
             status = next;
         }
         status

@@ -275,7 +275,7 @@ impl VoterRouter {
     /// Returns a message if the voters that answer are no majority.
     async fn no_majority(&self) -> Option<String> {
         let answered = self.voters.answering().await;
-        let voters = &furthest(&answered)?.members.voters;
+        let voters = Some(&furthest(&answered)?.members.voters).filter(|all| !all.is_empty())?;
         let there = answered.iter().filter(|status| voters.contains(&status.member)).count();
         no_majority(there, voters.len())
     }

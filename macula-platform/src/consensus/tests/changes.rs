@@ -14,8 +14,8 @@ fn assert_refused(result: Result<(), Error>, reason: &str) {
 }
 
 /// Returns the leader and the two other voters.
-async fn roles(nodes: &BTreeMap<u8, Node>) -> [u8; 3] {
-    let leader = nodes[&1].consensus.kv.operator().status(None).await.unwrap().leader.unwrap();
+async fn roles(nodes: &BTreeMap<u8, Node>, asked: u8) -> [u8; 3] {
+    let leader = nodes[&asked].consensus.kv.operator().status(None).await.unwrap().leader.unwrap();
     let leader = (1..=3).find(|number| leader.node() == Ok(node(*number))).unwrap();
     [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
 }
@@ -24,7 +24,7 @@ async fn roles(nodes: &BTreeMap<u8, Node>) -> [u8; 3] {
 async fn removal_or_drain_that_costs_quorum_is_refused_unless_forced() {
     let realm = &mut Realm::expecting(3);
     let nodes = realm.form().await;
-    let [leader, healthy, down] = roles(&nodes).await;
+    let [leader, healthy, down] = roles(&nodes, 1).await;
     let kv = &nodes[&leader].consensus.kv;
     assert_refused(kv.operator().remove(node(down)).await, "needs its 3 expected voters");
     kv.put("a", "1").await.unwrap();
@@ -34,6 +34,7 @@ async fn removal_or_drain_that_costs_quorum_is_refused_unless_forced() {
         assert_refused(nodes[&needed].consensus.try_begin_drain().await, "would lose its quorum");
     }
     kv.put("a", "2").await.unwrap();
+    assert_eq!(roles(&nodes, leader).await[0], leader, "a refused drain has moved the leadership");
     realm.wires.mend();
     formed(&nodes).await;
     nodes[&down].consensus.try_begin_drain().await.unwrap();
@@ -51,7 +52,7 @@ async fn removal_or_drain_that_costs_quorum_is_refused_unless_forced() {
 async fn drained_node_gets_neither_leadership_nor_vote() {
     let realm = &mut Realm::expecting(3);
     let mut nodes = realm.form().await;
-    let [leader, staying, drained] = roles(&nodes).await;
+    let [leader, staying, drained] = roles(&nodes, 1).await;
     nodes[&drained].consensus.begin_drain();
     let operator = nodes[&leader].consensus.kv.operator();
     assert_refused(operator.transfer(node(drained)).await, "is drained");
@@ -60,7 +61,7 @@ async fn drained_node_gets_neither_leadership_nor_vote() {
     // A drained node that leads nevertheless hands over again.
     operator.clone().force().transfer(node(drained)).await.unwrap();
     tokio::time::sleep(SETTLED).await;
-    assert_ne!(roles(&nodes).await[0], drained);
+    assert_ne!(roles(&nodes, 1).await[0], drained);
 
     realm.formation.expected_voters = 0;
     let waits = Config { role: crate::consensus::ClusterRole::Voter, ..Config::default() };

@@ -145,6 +145,7 @@ async fn voter_with_empty_disk_replaces_its_earlier_member_only_with_quorum() {
         assert!(nodes[&number].consensus.kv.get("kept").await.unwrap().is_some());
     }
     // Two empty voters and a new node are as many as expected, but one voter knows the cluster.
+    nodes[&3].consensus.kv.operator().transfer(node(1)).await.unwrap();
     for number in [1, 2] {
         nodes.remove(&number).unwrap().root.stop().await;
     }
@@ -156,6 +157,8 @@ async fn voter_with_empty_disk_replaces_its_earlier_member_only_with_quorum() {
         assert_eq!(voters(&nodes[&number]), BTreeSet::new(), "a second cluster was founded");
         assert!(matches!(problem(&nodes[&number]), Some(VoterProblem::WithoutCluster(_))));
     }
+    let status = nodes[&3].consensus.kv.operator().status(None).await.unwrap();
+    assert_eq!(status.member.node(), Ok(node(3)), "the status is that of the emptied leader");
     stop(nodes).await;
 }
 

@@ -27,10 +27,6 @@ impl StoreServer {
         self.0.intent.is_draining.swap(is_draining, Ordering::Relaxed)
     }
 
-    pub(crate) fn is_draining(&self) -> bool {
-        self.0.intent.is_draining.load(Ordering::Relaxed)
-    }
-
     /// Returns true if voters of another cluster were found in the realm.
     #[must_use]
     pub fn knows_other_cluster(&self) -> bool {
@@ -57,7 +53,7 @@ impl StoreServer {
         VoterReport {
             status: self.status_of(member),
             is_current: is_fit && member.leader_in_contact().is_some(),
-            is_draining: self.is_draining(),
+            is_draining: self.0.intent.is_draining.load(Ordering::Relaxed),
             expected_voters: self.0.intent.expected_voters.load(Ordering::Relaxed),
             is_forming: self.awaited_voters(member).is_some(),
             is_legacy: false,

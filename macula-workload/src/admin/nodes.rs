@@ -20,7 +20,7 @@ const BEGIN_LEN_MIN: usize = 8;
 pub enum NodeResolveError {
     /// No node is called so.
     #[error(
-        "no known node matches {0:?}: use a name, a full node id, or at least {BEGIN_LEN_MIN} characters of a known id; `macula peers` lists the nodes"
+        "no known node matches {0:?}: use a name, a full node id, or at least {BEGIN_LEN_MIN} characters of a known id; `macula peers` and `macula raft status` list the nodes"
     )]
     Unknown(String),
     /// Several nodes are.

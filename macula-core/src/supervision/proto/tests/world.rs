@@ -58,6 +58,8 @@ pub(super) struct World {
     held_wishes: BTreeSet<AdminRequestId>,
     starts: Vec<ChildKey>,
     stops: Vec<ChildKey>,
+    /// True if the previous output reported a hang.
+    follows_hang: bool,
     ending: bool,
     finished: bool,
 }
@@ -96,6 +98,7 @@ impl World {
             held_wishes: BTreeSet::new(),
             starts: Vec::new(),
             stops: Vec::new(),
+            follows_hang: false,
             ending: false,
             finished: false,
         };
@@ -320,13 +323,15 @@ impl World {
     fn check(&mut self, output: Output<u32>, probes: &mut Vec<(ChildKey, u64)>) {
         assert!(!self.finished || matches!(output, Output::Reply { .. }), "late: {output:?}");
         self.restarts.check(self.now, self.plan.flags, &output);
+        let is_hang = matches!(output, Output::Event { change: LifecycleChange::Hung { .. }, .. });
+        let follows_hang = std::mem::replace(&mut self.follows_hang, is_hang);
         match output {
             Output::Start { key, incarnation, .. } => self.check_start(key, incarnation),
             Output::AbortStart { key } => {
                 let birth = self.births.get_mut(&key).expect("a start to give up");
                 birth.aborted = true;
                 // A start that is cancelled because it hangs was not requested to stop.
-                if self.plan.children.get(&key).is_some_and(|child| child.hung.is_none()) {
+                if !follows_hang {
                     self.note_stop(key);
                 }
             }

@@ -81,6 +81,8 @@ impl Elections {
     /// Creates the client of all elections.
     #[must_use]
     pub fn new(parts: CandidateParts) -> Self {
+        // Alerts need the series before a candidate is blocked.
+        ::metrics::gauge!(metrics::BLOCKED).increment(0.0);
         let CandidateParts { node, kv, timer, seed } = parts;
         Self(Arc::new(Inner {
             context: CandidacyContext { kv, timer, record: ElectionRecord::of(node) },

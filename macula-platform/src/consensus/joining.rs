@@ -254,6 +254,7 @@ impl JoinTask {
             JoinStep::Yield => {
                 let counters = self.slot.counters().clone();
                 let life = tokio::task::spawn_blocking(move || counters.life()).await.ok()?;
+                self.state.has_voted.store(false, Ordering::Relaxed);
                 self.discard(DiscardReason::Superseded { life });
                 return None;
             }

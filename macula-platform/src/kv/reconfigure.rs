@@ -8,7 +8,7 @@ use macula_core::network::{RequestClient, RequestClientError};
 
 use super::availability::AvailabilityCheck;
 use super::state::State;
-use super::voters::NO_MEMBER;
+use super::voters::{NO_MEMBER, status_of};
 use super::wire::{
     self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,
 };
@@ -29,6 +29,12 @@ const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
 
 /// Delay before a node is asked again for its member id.
 const LOOKUP_AGAIN: Duration = Duration::from_millis(50);
+
+/// Interval at which a member that copies the data is asked for its status.
+const LEARNER_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Time without such a status after which the member is not added.
+const LEARNER_SILENT_MAX: Duration = Duration::from_secs(15);
 
 type LeadingMember = Arc<ConsensusNode<State>>;
 
@@ -162,8 +168,26 @@ impl ClusterChanger {
         for earlier in members.learners.iter().filter(is_earlier) {
             member.remove_learner(*earlier).await?;
         }
-        member.add_learner(id).await?;
-        Ok(id)
+        tokio::select! {
+            biased;
+            added = member.add_learner(id) => Ok(added.map(|()| id)?),
+            // Otherwise no other change could be made until the time limit.
+            () = self.lost(id, member.group()) => Err(no_change(format!("{id} was lost while it copied the data"))),
+        }
+    }
+
+    /// Waits until a new member has been silent for long, has lost its files, or is in another cluster.
+    async fn lost(&self, id: MemberId, group: Option<MemberId>) {
+        let Ok(node) = id.node() else { return };
+        let mut heard_at = timer::now();
+        while timer::now() < heard_at + LEARNER_SILENT_MAX {
+            tokio::time::sleep(LEARNER_CHECK_EVERY).await;
+            match status_of(&*self.call, node, LOOKUP_WITHIN).await {
+                Some(status) if status.member != id || status.group.or(group) != group => return,
+                Some(_copying) => heard_at = timer::now(),
+                None => {}
+            }
+        }
     }
 
     async fn replace(

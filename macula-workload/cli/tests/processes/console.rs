@@ -126,7 +126,7 @@ impl Browser {
     fn until(&self, expression: &str) {
         let until = TokioClock.now() + SILENT;
         while self.run(&format!("return Boolean({expression})")) != json!(true) {
-            let page = self.run("return document.body.innerText");
+            let page = self.run("return document.body?.innerText");
             assert!(
                 TokioClock.now() < until,
                 "never: {expression}\n{}",
@@ -185,7 +185,8 @@ fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
         "url",
         &json!({ "url": format!("http://{listen}/console#token={}", token.trim()) }),
     );
-    browser.until("document.querySelector('#ready').textContent === 'ready'");
+    // The browser does not wait for the page, so its elements may not exist yet.
+    browser.until("document.querySelector('#ready')?.textContent === 'ready'");
     browser.until("document.querySelector('#tree').innerText.includes('fragile')");
     browser.picture("healthy");
 

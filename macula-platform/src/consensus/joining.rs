@@ -161,7 +161,7 @@ impl JoinTask {
             && (is_empty || self.state.progress() == JoinProgress::Removed)
     }
 
-    /// Returns true if the member has its place in a working cluster.
+    /// Returns true if a working cluster lists the member in its intended role.
     fn is_settled(&self, member: &ConsensusNode<State>) -> bool {
         self.state.has_voted.fetch_or(member.is_full_voter(), Ordering::Relaxed);
         member.is_in_group()

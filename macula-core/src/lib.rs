@@ -11,6 +11,7 @@ pub mod backoff;
 pub mod clock;
 pub mod counters;
 pub mod deadlines;
+pub mod drain;
 pub mod driver;
 pub mod escape;
 pub mod fair_shares;

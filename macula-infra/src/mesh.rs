@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use macula_core::network::NameStore;
 use macula_core::supervision::Handle;
@@ -164,7 +165,18 @@ impl Mesh {
         self.calling.served.drain();
     }
 
-    /// Returns true after the node was [drained](Self::drain).
+    /// Accepts calls again after a [drain](Self::drain), and publishes the names again.
+    pub fn cancel_drain(&self) {
+        self.calling.served.cancel_drain();
+    }
+
+    /// Returns the signal by which the subsystems of the node take part in a drain.
+    #[must_use]
+    pub fn drain_signal(&self) -> &DrainSignal {
+        self.calling.served.drain_signal()
+    }
+
+    /// Returns true while the node is [drained](Self::drain).
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.calling.served.is_draining()

@@ -65,7 +65,8 @@ async fn drained(mesh: &Mesh, consensus: &Consensus, tree: &Observer, within: Du
     loop {
         let messages = mesh.pubsub().delivery_report_of_all().pending();
         let left = Drained { calls: mesh.open_calls(), messages };
-        if left.is_complete() || TokioClock.now() >= deadline {
+        let is_held = !mesh.drain_signal().holds().is_empty();
+        if (left.is_complete() && !is_held) || TokioClock.now() >= deadline {
             return left;
         }
         tokio::time::sleep(LOOK_EVERY).await;

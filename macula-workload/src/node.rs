@@ -61,6 +61,7 @@ use crate::health::{Health, HealthCheck};
 pub use crate::drain::Drained;
 use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
+pub use macula_core::drain::{DrainHold, DrainSignal};
 use operation::AdminInterfaces;
 use reload::{CertificateFiles, ConfigReader, Reloader};
 use saved::{CountersSaver, RoutingTableSaver};
@@ -765,6 +766,12 @@ impl Node {
     /// If the future is dropped, the method can be called again.
     pub async fn wait(&self) -> ExitReason {
         self.0.root.wait().await
+    }
+
+    /// Returns the signal by which a program awaits the beginning of a [drain](Self::drain), and holds the drain up.
+    #[must_use]
+    pub fn drain_signal(&self) -> &DrainSignal {
+        self.mesh().drain_signal()
     }
 
     /// Prepares the node for its stop without errors for callers. Resigns elections and the

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use futures_util::future::BoxFuture;
+use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use macula_core::path::{InvalidId, Path};
 use macula_core::supervision::{Availability, ExitReason, Handle, SendError};
@@ -257,8 +258,8 @@ struct ServiceTable {
     entries: DashMap<Arc<str>, ServiceEntry>,
     /// True if this node serves nothing.
     is_closed: AtomicBool,
-    /// True once actors and procedures take no more calls, because the node is about to stop.
-    is_draining: AtomicBool,
+    /// Actors and procedures take no new calls during a drain.
+    drain: DrainSignal,
     /// Counter of open calls of actors and procedures, each of which holds a clone.
     open: Arc<()>,
     /// Number of calls of other nodes that were refused for lack of capacity.
@@ -321,7 +322,7 @@ impl ServiceRegistry {
             access,
             entries: DashMap::new(),
             is_closed: AtomicBool::new(false),
-            is_draining: AtomicBool::new(false),
+            drain: DrainSignal::default(),
             open: Arc::default(),
             overloaded: AtomicU64::new(0),
             listener: OnceLock::new(),
@@ -392,13 +393,26 @@ impl ServiceRegistry {
     /// calls are finished.
     pub(crate) fn drain(&self) {
         let names = self.names();
-        self.0.is_draining.store(true, Ordering::Release);
+        self.0.drain.set_draining(true);
         names.into_iter().for_each(|name| self.0.notify(RegistrationChange::Ended(name)));
     }
 
-    /// Returns true once actors and procedures take no more calls.
+    /// Takes calls again, and publishes the names again.
+    pub(crate) fn cancel_drain(&self) {
+        if self.0.drain.set_draining(false) {
+            self.names()
+                .into_iter()
+                .for_each(|name| self.0.notify(RegistrationChange::Served(name)));
+        }
+    }
+
+    /// Returns true while actors and procedures take no new calls.
     pub(crate) fn is_draining(&self) -> bool {
-        self.0.is_draining.load(Ordering::Acquire)
+        self.0.drain.is_draining()
+    }
+
+    pub(crate) fn drain_signal(&self) -> &DrainSignal {
+        &self.0.drain
     }
 
     /// Returns the number of open calls of actors and procedures.

@@ -1,0 +1,145 @@
+//! The drain of a node, as its subsystems and its program see it.
+//!
+//! A drain prepares an orderly stop. While it lasts, code takes no new work from other nodes. Code that has work to
+//! finish keeps a [`DrainHold`], and the drain waits for all holds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// Tells whether a node drains, and counts the work for which a drain waits. Clones share both.
+///
+/// ```
+/// # use macula_core::drain::DrainSignal;
+/// # async fn finish_requests() {}
+/// async fn stop_server_in_order(signal: DrainSignal) {
+///     let hold = signal.hold("http server");
+///     signal.begun().await;
+///     finish_requests().await;
+///     drop(hold);
+/// }
+/// ```
+#[derive(Debug, Clone, Default)]
+pub struct DrainSignal(Arc<DrainState>);
+
+#[derive(Debug, Default)]
+struct DrainState {
+    is_draining: AtomicBool,
+    changed: Notify,
+    /// Number of holds by name. A name without holds has no entry.
+    holds: Mutex<BTreeMap<Arc<str>, u64>>,
+}
+
+impl DrainSignal {
+    /// Returns true from the beginning of a drain until it is cancelled.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.0.is_draining.load(Ordering::Acquire)
+    }
+
+    /// Waits until the node drains. Returns at once during a drain.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the method can be called again.
+    pub async fn begun(&self) {
+        self.wait_for(true).await;
+    }
+
+    /// Waits until the drain is cancelled. Returns at once if the node does not drain.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the method can be called again.
+    pub async fn cancelled(&self) {
+        self.wait_for(false).await;
+    }
+
+    /// Makes a drain wait until the returned value is dropped, within the time limit of the drain.
+    ///
+    /// The result of a drain and the log show `name` if the limit is reached. A hold may be taken before a drain.
+    pub fn hold(&self, name: impl Into<Arc<str>>) -> DrainHold {
+        let name = name.into();
+        *self.0.holds.lock().entry(Arc::clone(&name)).or_default() += 1;
+        DrainHold { state: Arc::clone(&self.0), name }
+    }
+
+    /// Returns the number of holds by name.
+    #[must_use]
+    pub fn holds(&self) -> BTreeMap<Arc<str>, u64> {
+        self.0.holds.lock().clone()
+    }
+
+    /// Begins or cancels the drain, and returns true if that is a change. Programs call the methods of their node.
+    #[doc(hidden)]
+    pub fn set_draining(&self, is_draining: bool) -> bool {
+        let is_change = self.0.is_draining.swap(is_draining, Ordering::AcqRel) != is_draining;
+        self.0.changed.notify_waiters();
+        is_change
+    }
+
+    async fn wait_for(&self, is_draining: bool) {
+        loop {
+            // The future gets all notifications from its creation on.
+            let changed = self.0.changed.notified();
+            if self.is_draining() == is_draining {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+/// Work for which a drain waits, until this value is dropped.
+#[derive(Debug)]
+#[must_use = "the drain does not wait once this is dropped"]
+pub struct DrainHold {
+    state: Arc<DrainState>,
+    name: Arc<str>,
+}
+
+impl Drop for DrainHold {
+    fn drop(&mut self) {
+        let mut holds = self.state.holds.lock();
+        match holds.get_mut(&self.name) {
+            Some(count) if *count > 1 => *count -= 1,
+            _last => drop(holds.remove(&self.name)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::DrainSignal;
+
+    #[test]
+    fn signal_wakes_at_begin_and_at_cancellation() {
+        let (signal, mut context) = (DrainSignal::default(), Context::from_waker(Waker::noop()));
+        let mut begun = pin!(signal.begun());
+        assert!(begun.as_mut().poll(&mut context).is_pending());
+        assert!(signal.set_draining(true));
+        assert!(!signal.set_draining(true), "a second begin counted as a change");
+        assert!(begun.poll(&mut context).is_ready());
+        let mut cancelled = pin!(signal.cancelled());
+        assert!(cancelled.as_mut().poll(&mut context).is_pending());
+        assert!(signal.set_draining(false));
+        assert!(cancelled.poll(&mut context).is_ready());
+    }
+
+    #[test]
+    fn holds_are_counted_by_name_and_leave_no_entry() {
+        let signal = DrainSignal::default();
+        let (first, second, other) = (signal.hold("a"), signal.hold("a"), signal.hold("b"));
+        assert_eq!(signal.holds(), [("a".into(), 2), ("b".into(), 1)].into());
+        drop((first, other));
+        assert_eq!(signal.holds(), [("a".into(), 1)].into());
+        drop(second);
+        assert!(signal.holds().is_empty());
+    }
+}

@@ -31,6 +31,7 @@ use macula_core::path::InvalidId;
 use macula_core::supervision::{Handle, Strategy, Supervisor};
 
 use crate::election::{self, Elections};
+use crate::kv::known_voters::KnownVotersServer;
 use crate::kv::{self, Kv, StoreServer};
 use crate::raft;
 use crate::raft::actor::{self, RaftMsg, RaftSlot};
@@ -69,6 +70,8 @@ pub struct RaftKvParts {
     pub kv: Arc<dyn RequestClient>,
     /// Client for the services that change the cluster, including this node's own.
     pub change: Arc<dyn RequestClient>,
+    /// Client for the [voters that other nodes know](Consensus::known_voters_service).
+    pub known_voters: Arc<dyn RequestClient>,
     /// Directory in which voters are found and announced.
     pub directory: Arc<dyn NameStore>,
     /// A number that no earlier process of the node had: milliseconds since the Unix epoch.
@@ -112,6 +115,12 @@ impl Consensus {
         if let Some(voter) = &self.voter {
             voter.service.report_to(audit, election::resignation);
         }
+    }
+
+    /// Returns the service that tells a founder the voters that this node knows. Clients offer it too.
+    #[must_use]
+    pub fn known_voters_service(&self) -> Arc<dyn RequestHandler> {
+        Arc::new(KnownVotersServer(self.kv.clone()))
     }
 
     /// Marks this node as about to stop. Its voter is chosen for no change of the cluster from then on.
@@ -204,7 +213,9 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
         let (with_voter, handles) = add_voter(supervisor, config, &parts, plan)?;
         (supervisor, voter) = (with_voter, Some(handles));
     }
-    let RaftKvParts { node, kv: call, change, directory, mesh, new_life, seed, .. } = parts;
+    let RaftKvParts {
+        node, kv: call, change, known_voters, directory, mesh, new_life, seed, ..
+    } = parts;
     let seed = distinct(seed, new_life, node);
     let local = voter.as_ref().map(|voter| voter.service.clone());
     let client = kv::StoreClientParts { node, call, change, directory, local, seed };
@@ -218,8 +229,9 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     let (worker, election) = election::actor::worker(elections.clone())?.split();
     supervisor = supervisor.child(worker);
     if let Some(VoterHandles { group: slot, service, raft, joining: state, .. }) = voter.clone() {
+        let kv = kv.clone();
         let task =
-            JoinTask { node, state, slot, raft, service, kv: kv.clone(), call, directory, mesh };
+            JoinTask { node, state, slot, raft, service, kv, call, known_voters, directory, mesh };
         supervisor = supervisor.child(task.worker()?);
     }
     Ok((supervisor, Consensus { node, kv, elections, election, voter }))

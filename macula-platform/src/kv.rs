@@ -40,6 +40,7 @@ mod config;
 mod deletion;
 mod discovery;
 mod error;
+pub(crate) mod known_voters;
 mod lease_list;
 pub mod lease_timers;
 mod leases;

@@ -120,6 +120,7 @@ mod tests {
             raft: way(Lane::Raft),
             kv: way(Lane::Kv),
             change: way(Lane::Change),
+            known_voters: way(Lane::KnownVoters),
             directory: Board::default().at(node(1)),
             new_life: 1,
             counters: macula_core::counters::Counters::in_memory(),

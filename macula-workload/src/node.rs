@@ -76,6 +76,9 @@ const KV: &str = "macula/kv";
 /// Port for cluster administration: changes of the voters and the leader.
 const CHANGE: &str = "macula/raft/change";
 
+/// Port at which a founder asks a client for the voters that it knows.
+const KNOWN_VOTERS: &str = "macula/raft/known";
+
 /// Port for replicas of the same CRDT buckets.
 const CRDT: &str = "macula/crdt";
 
@@ -353,6 +356,7 @@ fn tree(
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
     if !is_bootstrap {
         mesh.answering(CRDT, Arc::clone(&platform.types.service))?.keep();
+        mesh.answering(KNOWN_VOTERS, platform.agreement.known_voters_service())?.keep();
     }
     if let Some(voter) = &platform.agreement.voter {
         let services = &voter.services;
@@ -391,6 +395,7 @@ fn consensus_parts(
         raft: Arc::new(mesh.asking(RAFT)),
         kv: Arc::new(mesh.asking(KV)),
         change: Arc::new(mesh.asking(CHANGE)),
+        known_voters: Arc::new(mesh.asking(KNOWN_VOTERS)),
         directory: mesh.directory(),
         new_life,
         counters,

@@ -4,7 +4,7 @@
 
 mod decision;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use macula_core::supervision::{Handle, Worker};
 use parking_lot::Mutex;
 
 use super::plan::{MeshView, VoterPlan};
+use crate::kv::known_voters::voters_known_to;
 use crate::kv::report::{NoReport, report_of};
 use crate::kv::state::State;
 use crate::kv::{self, Kv, StoreServer};
@@ -99,6 +100,8 @@ pub(super) struct JoinTask {
     pub(super) kv: Kv,
     /// Client for the key-value services of other nodes.
     pub(super) call: Arc<dyn RequestClient>,
+    /// Client for the voters that other nodes know.
+    pub(super) known_voters: Arc<dyn RequestClient>,
     pub(super) directory: Arc<dyn NameStore>,
     pub(super) mesh: MeshView,
 }
@@ -223,16 +226,41 @@ impl JoinTask {
         }
         let asked = asked.union(&expected).copied().filter(|node| *node != self.node);
         let ask = |node| async move { (node, report_of(&*self.call, node, RESPONSE_WITHIN).await) };
-        let (mut others, mut silent) = (Vec::new(), BTreeSet::new());
+        let (mut others, mut silent, mut clients) = (Vec::new(), BTreeSet::new(), Vec::new());
         for (node, report) in join_all(asked.map(ask)).await {
             match report {
                 Ok(report) => others.push(report),
                 Err(NoReport::Silent) if expected.contains(&node) => drop(silent.insert(node)),
-                Err(NoReport::Silent | NoReport::NoVoter) => {}
+                Err(NoReport::Silent) => {}
+                Err(NoReport::NoVoter) => clients.push(node),
             }
         }
+        if member.is_in_group() || self.state.plan.expected_voters == 0 {
+            clients.clear();
+        }
+        let remembered = self.remembered(clients, &mut silent).await;
         let had_other_voters = self.slot.counters().has_other_voters();
-        ClusterSurvey { own, others, silent, is_complete, had_other_voters }
+        ClusterSurvey { own, others, silent, remembered, is_complete, had_other_voters }
+    }
+
+    /// Returns the voters that clients know, each with one such client. Adds clients that do not respond to `silent`.
+    async fn remembered(
+        &self,
+        clients: Vec<NodeId>,
+        silent: &mut BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, NodeId> {
+        let ask = |client| async move {
+            (client, voters_known_to(&*self.known_voters, client, RESPONSE_WITHIN).await)
+        };
+        let mut remembered = BTreeMap::new();
+        for (client, voters) in join_all(clients.into_iter().map(ask)).await {
+            match voters {
+                Ok(voters) => remembered.extend(voters.into_iter().map(|voter| (voter, client))),
+                Err(NoReport::Silent) => drop(silent.insert(client)),
+                Err(NoReport::NoVoter) => {}
+            }
+        }
+        remembered
     }
 
     /// Returns the nodes that announce a name; `None` if the directory does not respond.

@@ -58,12 +58,14 @@ impl Realm {
             raft: way(Lane::Raft),
             kv: way(Lane::Kv),
             change: way(Lane::Change),
+            known_voters: way(Lane::KnownVoters),
             directory: self.board.at(node(number)),
             new_life: self.life,
             counters: self.counters.clone(),
             seed: number.into(),
         };
         let (supervisor, consensus) = supervisor(config, parts).unwrap();
+        self.wires.serve(node(number), Lane::KnownVoters, consensus.known_voters_service());
         if let Some(voter) = &consensus.voter {
             let services = voter.services.clone();
             self.wires.serve(node(number), Lane::Raft, services.raft);

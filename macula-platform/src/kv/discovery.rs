@@ -135,6 +135,11 @@ impl VoterDirectory {
         self.used().or_else(|| self.known.lock().found)
     }
 
+    /// Returns the nodes that were last confirmed as voters.
+    pub(super) fn found_voters(&self) -> BTreeSet<NodeId> {
+        self.known.lock().found_voters.clone()
+    }
+
     /// Returns the cluster that this client stays with.
     pub(super) fn used(&self) -> Option<MemberId> {
         self.own_group().or_else(|| self.known.lock().used)
@@ -399,7 +404,7 @@ impl VoterDirectory {
     /// Returns the cluster that an operator has recovered from the data of a voter of `used`, because most of the
     /// others are lost. The directory names those for a while.
     async fn recovered(&self, used: MemberId, found: &[AnnouncedProvider]) -> Option<MemberId> {
-        let former = self.known.lock().found_voters.clone();
+        let former = self.found_voters();
         let has_moved = |voter: &&AnnouncedProvider| {
             former.contains(&voter.node) && announced_group(voter).is_some_and(|now| now != used)
         };
@@ -414,8 +419,7 @@ impl VoterDirectory {
 
     /// Returns the cluster in which a former voter of `used` votes now, if none of them is still in `used`.
     async fn successor(&self, used: MemberId) -> Option<MemberId> {
-        let former = self.known.lock().found_voters.clone();
-        let answered = self.status_of_all(former, FORMER_WITHIN).await;
+        let answered = self.status_of_all(self.found_voters(), FORMER_WITHIN).await;
         let now: BTreeSet<MemberId> = answered.iter().filter_map(|status| status.group).collect();
         now.iter().find(|cluster| self.may_use(cluster)).filter(|_| !now.contains(&used)).copied()
     }

@@ -6,7 +6,7 @@
 //! expected number of nodes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use macula_core::identity::NodeId;
 
@@ -22,6 +22,8 @@ pub(super) struct ClusterSurvey {
     pub(super) others: Vec<VoterReport>,
     /// Members of the mesh and announced voters that have sent no report.
     pub(super) silent: BTreeSet<NodeId>,
+    /// Voters that clients know, each with one such client.
+    pub(super) remembered: BTreeMap<NodeId, NodeId>,
     /// True if this node knows its mesh, and the directory has responded.
     pub(super) is_complete: bool,
     /// True if the last cluster of this node had other voters.
@@ -125,6 +127,13 @@ impl ClusterSurvey {
         }
     }
 
+    /// Returns a voter that a client knows and that has sent no report, and that client.
+    fn missing_voter(&self) -> Option<(&NodeId, &NodeId)> {
+        let reports = || self.others.iter().chain([&self.own]);
+        let has_reported = |voter: NodeId| reports().any(|it| it.status.member.node() == Ok(voter));
+        self.remembered.iter().find(|(voter, _client)| !has_reported(**voter))
+    }
+
     fn founding_step(&self, plan: VoterPlan) -> JoinStep {
         let expected = plan.expected_voters;
         let waiting = self.others.iter().filter(|other| other.expected_voters == expected);
@@ -138,6 +147,11 @@ impl ClusterSurvey {
             )
         } else if let Some(silent) = self.silent.first() {
             wait(format!("{} does not respond, and may be a voter of a cluster", silent.short()))
+        } else if let Some((voter, client)) = self.missing_voter() {
+            let (voter, client) = (voter.short(), client.short());
+            wait(format!(
+                "{client} knows of a cluster whose voter {voter} does not respond: start that voter, or restart {client} if the cluster is lost for good"
+            ))
         } else if self.had_other_voters && self.others.is_empty() {
             wait(
                 "the cluster of this node had other voters, and none responds: if they are lost for good, remove `raft_shared` from `counters.json`",

@@ -183,6 +183,47 @@ async fn founder_with_empty_disk_founds_no_cluster_beside_existing_one() {
     stop(nodes).await;
 }
 
+/// Lets a client use a cluster of a founder and `joined` further voters. Stops all voters in order, and starts the
+/// founder with an empty disk. Returns the founder and the client.
+async fn founder_beside_client(realm: &mut Realm, joined: u8) -> (Node, Node) {
+    let founder = Config { role: ClusterRole::Founder, ..Config::default() };
+    let joins = Config { role: ClusterRole::Voter, join: true, ..Config::default() };
+    let mut nodes = BTreeMap::from([(1, realm.start_empty(1, &founder).await)]);
+    for number in (2..).take(joined.into()) {
+        nodes.insert(number, realm.start_empty(number, &joins).await);
+    }
+    formed(&nodes).await;
+    soon(|| realm.board.nodes().len() == nodes.len()).await;
+    let client = realm.start_empty(9, &Config::default()).await;
+    assert!(is_written(&client, "kept").await);
+    stop(nodes).await;
+    realm.members.send_replace([node(9)].into());
+    (realm.start_empty(1, &founder).await, client)
+}
+
+#[tokio::test(start_paused = true)]
+async fn founder_waits_while_client_knows_voters_that_have_stopped() {
+    let mut realm = Realm::default();
+    let (founder, client) = founder_beside_client(&mut realm, 2).await;
+    assert!(!is_written(&founder, "split").await);
+    let waits = problem(&founder).unwrap().to_string();
+    assert!(waits.contains(&format!("{} knows of a cluster", node(9).short())), "{waits}");
+    // The remedy of the message.
+    client.root.stop().await;
+    let client = realm.start_empty(9, &Config::default()).await;
+    formed(&BTreeMap::from([(1, founder)])).await;
+    client.root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_voter_with_empty_disk_founds_new_cluster_beside_its_client() {
+    let (founder, client) = founder_beside_client(&mut Realm::default(), 0).await;
+    let nodes = BTreeMap::from([(1, founder)]);
+    formed(&nodes).await;
+    client.root.stop().await;
+    stop(nodes).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn first_node_without_seeds_and_files_waits_for_voters_that_it_had() {
     let mut realm = Realm::default();

@@ -26,23 +26,40 @@ const SKIPPED_MAX: usize = 1_024;
 /// A chunk of a state. The first is a `Head`.
 #[derive(Serialize, Deserialize)]
 enum KvSnapshotChunk {
-    Head {
-        index: u64,
-        revision: Revision,
-        compacted: Revision,
-        #[serde(default)]
-        origin: Revision,
-        #[serde(default)]
-        unknown: LeaseId,
-        #[serde(default)]
-        leaders: u64,
-        #[serde(default, skip_serializing_if = "Vector::is_empty")]
-        skipped: Vector<(Revision, Revision)>,
-    },
+    Head(KvSnapshotHead),
     Sessions(Vec<(u128, ReplicatedSession)>),
     Leases(Vec<(LeaseId, Lease)>),
     Items(Vec<(Bytes, KeyValue)>),
     Events(Vec<Event>),
+}
+
+/// The fields of a [`State`] that have no chunks of their own.
+#[derive(Serialize, Deserialize)]
+struct KvSnapshotHead {
+    index: u64,
+    revision: Revision,
+    compacted: Revision,
+    #[serde(default)]
+    origin: Revision,
+    #[serde(default)]
+    unknown: LeaseId,
+    #[serde(default)]
+    leaders: u64,
+    #[serde(default, skip_serializing_if = "Vector::is_empty")]
+    skipped: Vector<(Revision, Revision)>,
+}
+
+impl KvSnapshotHead {
+    fn of(state: &State) -> Self {
+        let State { index, revision, compacted, origin, unknown, leaders, .. } = *state;
+        let skipped = state.skipped.clone();
+        Self { index, revision, compacted, origin, unknown, leaders, skipped }
+    }
+
+    fn apply_to(self, state: State) -> State {
+        let Self { index, revision, compacted, origin, unknown, leaders, skipped } = self;
+        State { index, revision, compacted, origin, unknown, leaders, skipped, ..state }
+    }
 }
 
 /// Groups elements into chunks of about `CHUNK_LEN` bytes.
@@ -121,10 +138,7 @@ impl ReplicatedState for State {
     }
 
     fn chunks(&self) -> Box<dyn Iterator<Item = Bytes> + Send + '_> {
-        let Self { index, revision, compacted, origin, unknown, leaders, .. } = *self;
-        let skipped = self.skipped.clone();
-        let head =
-            KvSnapshotChunk::Head { index, revision, compacted, origin, unknown, leaders, skipped };
+        let head = KvSnapshotChunk::Head(KvSnapshotHead::of(self));
         let sessions = grouped(self.sessions.iter(), |(_, session)| {
             usize::try_from(session.len()).unwrap_or(usize::MAX).saturating_add(BESIDE_LEN)
         });
@@ -148,26 +162,7 @@ impl ReplicatedState for State {
         for chunk in chunks {
             let chunk = decode(&chunk).map_err(|error| error.to_string())?;
             match chunk {
-                KvSnapshotChunk::Head {
-                    index,
-                    revision,
-                    compacted,
-                    origin,
-                    unknown,
-                    leaders,
-                    skipped,
-                } => {
-                    state = Self {
-                        index,
-                        revision,
-                        compacted,
-                        origin,
-                        unknown,
-                        leaders,
-                        skipped,
-                        ..state
-                    };
-                }
+                KvSnapshotChunk::Head(head) => state = head.apply_to(state),
                 KvSnapshotChunk::Sessions(sessions) => {
                     sessions.into_iter().for_each(|(id, one)| state.sessions.put(id, one));
                 }

@@ -149,6 +149,8 @@ pub(crate) enum Lane {
     Kv,
     /// The component that changes the cluster.
     Change,
+    /// The voters that a node knows.
+    KnownVoters,
 }
 
 /// A node's way to others, on one lane.
@@ -182,6 +184,10 @@ impl RequestClient for From {
             let lane = (node, self.2 as u8);
             *wires.asked.lock().entry(lane).or_default() += 1;
             let server = wires.serving.lock().get(&lane).cloned();
+            let is_client = wires.serving.lock().contains_key(&(node, Lane::KnownVoters as u8));
+            if server.is_none() && is_client && !self.is_cut(node) {
+                return Err(RequestClientError::NotServed("the node is a client".to_owned()));
+            }
             let Some(server) = server.filter(|_| !self.is_cut(node)) else {
                 return Err(RequestClientError::Unreachable("cut".to_owned()));
             };

@@ -47,8 +47,8 @@ async fn told_with(bytes: &[u8], turns: &RequestQueue) -> String {
         client.read_to_string(&mut answer).await.unwrap();
         answer
     };
-    let nobody = OnceLock::new();
-    let (served, answer) = tokio::join!(serve(server, &nobody, (), turns), talk);
+    let no_node = OnceLock::new();
+    let (served, answer) = tokio::join!(serve(server, &no_node, (), turns), talk);
     served.unwrap();
     assert!(answer.ends_with('\n'), "{answer:?}");
     answer.trim_end().to_owned()

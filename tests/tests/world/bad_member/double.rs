@@ -341,6 +341,7 @@ impl TestDouble {
             raft: client("macula/raft"),
             kv: client("macula/kv"),
             change: client("macula/raft/change"),
+            known_voters: client("macula/raft/known"),
             directory: mesh.directory(),
             new_life: u64::try_from(mesh.credentials().now().as_millis()).unwrap(),
             counters: Counters::in_memory(),

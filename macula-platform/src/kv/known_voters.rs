@@ -1,0 +1,45 @@
+//! Service by which a client tells a founder the voters that it knows.
+//!
+//! Voters withdraw their announcements when they stop in order. Then only their clients know of the cluster.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::network::{BoxedFuture, RequestClient, RequestClientError, RequestHandler};
+
+use super::client::Kv;
+use super::raw_node_id::RawNodeId;
+use super::report::NoReport;
+use super::wire;
+
+/// Responds to each request with the voters that a client has found last.
+#[derive(Debug)]
+pub(crate) struct KnownVotersServer(pub(crate) Kv);
+
+impl RequestHandler for KnownVotersServer {
+    fn serve(&self, _from: NodeId, _request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        let voters = self.0.inner.router.voters.found_voters();
+        let voters: Vec<RawNodeId> = voters.into_iter().map(Into::into).collect();
+        Box::pin(std::future::ready(wire::write(&voters)))
+    }
+}
+
+/// Asks a client for the voters that it knows.
+pub(crate) async fn voters_known_to(
+    call: &dyn RequestClient,
+    client: NodeId,
+    within: Duration,
+) -> Result<Vec<NodeId>, NoReport> {
+    match call.call(client, Bytes::new(), within).await {
+        Ok(response) => {
+            let voters: Vec<RawNodeId> = wire::read(&response).unwrap_or_default();
+            Ok(voters.into_iter().filter_map(|voter| voter.node().ok()).collect())
+        }
+        // Bootstrap nodes and nodes of release 0.1.0 lack the service.
+        Err(RequestClientError::NotServed(_) | RequestClientError::Forbidden(_)) => {
+            Err(NoReport::NoVoter)
+        }
+        Err(_failed) => Err(NoReport::Silent),
+    }
+}

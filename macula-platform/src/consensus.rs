@@ -13,6 +13,7 @@
 //! distinguish them.
 
 mod config;
+mod departure;
 mod joining;
 mod plan;
 mod problem;
@@ -39,6 +40,7 @@ use crate::raft::bootstrap::RaftCounters;
 use crate::raft::media::{FileStorage, Folder, Memory};
 use crate::raft::timer::Ticking;
 use crate::supervised_task;
+use departure::Departures;
 use joining::{JoinState, JoinTask};
 use plan::VoterPlan;
 
@@ -106,6 +108,7 @@ pub struct Consensus {
     pub election: Handle<supervised_task::TaskEnded>,
     /// Handles of this node's voter, if it can vote.
     pub voter: Option<VoterHandles>,
+    departures: Departures,
 }
 
 impl Consensus {
@@ -128,6 +131,34 @@ impl Consensus {
         if let Some(voter) = &self.voter {
             voter.service.set_draining(true);
             voter.joining.is_drained.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Undoes [`begin_drain`](Self::begin_drain).
+    pub fn cancel_drain(&self) {
+        if let Some(voter) = &self.voter {
+            voter.service.set_draining(false);
+            voter.joining.is_drained.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Releases the vote of a node that stops in order: the cluster may remove its voter while enough others remain.
+    ///
+    /// A voter that only an operator can add again keeps its vote.
+    pub async fn depart(&self) {
+        let Some(voter) = &self.voter else { return };
+        voter.joining.is_departing.store(true, Ordering::Relaxed);
+        let Some(member) = voter.group.member() else { return };
+        let can_return = voter.joining.plan.joins || voter.joining.plan.expected_voters > 0;
+        let has_others = member.is_full_voter() && member.members().voters.len() > 1;
+        let is_working =
+            member.leader_in_contact().is_some() && voter.service.awaited_voters(&member).is_none();
+        if can_return
+            && has_others
+            && is_working
+            && let Err(error) = self.departures.depart(&member).await
+        {
+            tracing::info!(%error, "this voter stops without leaving its cluster");
         }
     }
 
@@ -214,7 +245,16 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
         (supervisor, voter) = (with_voter, Some(handles));
     }
     let RaftKvParts {
-        node, kv: call, change, known_voters, directory, mesh, new_life, seed, ..
+        node,
+        kv: call,
+        change,
+        known_voters,
+        directory,
+        mesh,
+        formation,
+        new_life,
+        seed,
+        ..
     } = parts;
     let seed = distinct(seed, new_life, node);
     let local = voter.as_ref().map(|voter| voter.service.clone());
@@ -228,13 +268,25 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     let elections = Elections::new(elections);
     let (worker, election) = election::actor::worker(elections.clone())?.split();
     supervisor = supervisor.child(worker);
+    let departures = Departures::new(node, &kv, formation.expected_voters);
     if let Some(VoterHandles { group: slot, service, raft, joining: state, .. }) = voter.clone() {
-        let kv = kv.clone();
-        let task =
-            JoinTask { node, state, slot, raft, service, kv, call, known_voters, directory, mesh };
+        let (kv, departures) = (kv.clone(), departures.clone());
+        let task = JoinTask {
+            node,
+            state,
+            slot,
+            raft,
+            service,
+            kv,
+            call,
+            known_voters,
+            directory,
+            mesh,
+            departures,
+        };
         supervisor = supervisor.child(task.worker()?);
     }
-    Ok((supervisor, Consensus { node, kv, elections, election, voter }))
+    Ok((supervisor, Consensus { node, kv, elections, election, voter, departures }))
 }
 
 /// Adds the children `raft` and `kv` to the supervisor.

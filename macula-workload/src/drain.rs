@@ -1,13 +1,17 @@
-//! Preparation of a node's stop: it resigns all leaderships, takes no new calls and finishes open ones.
+//! Preparation of a node's stop: the node takes no new work, hands over what it leads, and finishes the rest.
+//!
+//! Subsystems and the program take part by the [`DrainSignal`].
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::drain::DrainSignal;
 use macula_core::path::{ChildId, Path};
-use macula_core::supervision::Observer;
+use macula_core::supervision::{Observer, SupervisorHandle};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::Consensus;
+use tokio::sync::Mutex;
 
 /// The supervisor of the actor that looks after candidacies. The actor resigns when it is stopped in order.
 const CONSENSUS: &str = "platform/consensus";
@@ -15,13 +19,13 @@ const CONSENSUS: &str = "platform/consensus";
 /// The actor that looks after candidacies.
 const ELECTION: &str = "election";
 
-/// Interval at which open calls are counted.
+/// Interval at which open work is counted.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// Calls and messages that a drained node has not finished.
+/// Work that a drained node has not finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drained {
-    /// Calls that are still open.
+    /// Calls and streams that are still open, and [holds](DrainSignal::holds), such as those of running jobs.
     pub calls: u64,
     /// Copies of published messages that have not reached their subscribers.
     pub messages: u64,
@@ -35,40 +39,92 @@ impl Drained {
     }
 }
 
-/// Resigns elections and the leadership of the key-value store, withdraws names, and waits for open calls and messages.
-pub(crate) fn drain<'a>(
-    mesh: &'a Mesh,
-    consensus: &'a Consensus,
-    tree: &'a Observer,
-    within: Duration,
-) -> BoxFuture<'a, Drained> {
-    // Boxed, so that programs do not compile it again.
-    Box::pin(drained(mesh, consensus, tree, within))
+/// Refusal to cancel the drain of a node that is stopping.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the node is stopping, so its drain continues: start the node again afterwards")]
+#[non_exhaustive]
+pub struct NodeStopping;
+
+/// Begins and cancels the drain of a node. Clones share the state.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeDrain {
+    mesh: Mesh,
+    consensus: Consensus,
+    tree: Arc<OnceLock<Observer>>,
+    /// True once a stop follows the drain. The lock also orders a beginning and a cancellation.
+    is_final: Arc<Mutex<bool>>,
 }
 
-async fn drained(mesh: &Mesh, consensus: &Consensus, tree: &Observer, within: Duration) -> Drained {
-    let deadline = TokioClock.now() + within;
-    mesh.drain();
-    consensus.begin_drain();
-    if let (Ok(path), Ok(id)) = (Path::parse(CONSENSUS), ChildId::new(ELECTION))
-        && let Some(supervisor) = tree.supervisor(&path)
-    {
-        // A node that has no such actor leads nothing.
-        drop(tokio::time::timeout_at(deadline.into(), supervisor.terminate_child(id)).await);
+impl NodeDrain {
+    pub(crate) fn new(mesh: &Mesh, consensus: &Consensus, tree: &Arc<OnceLock<Observer>>) -> Self {
+        let (mesh, consensus, tree) = (mesh.clone(), consensus.clone(), Arc::clone(tree));
+        Self { mesh, consensus, tree, is_final: Arc::default() }
     }
-    // Elections are resigned by writes, so the store changes its leader after them. Without a transfer the other
-    // voters elect a leader when the lease has run out.
-    let transfer = tokio::time::timeout_at(deadline.into(), consensus.kv.operator().resign()).await;
-    if let Ok(Err(error)) = transfer {
-        tracing::info!(%error, "no other voter took over the leadership of the key-value store");
+
+    /// Drains the node, and returns the work that is left after `within`, or at a cancellation.
+    pub(crate) fn run(&self, within: Duration) -> BoxFuture<'_, Drained> {
+        // Boxed, so that programs do not compile it again.
+        Box::pin(async move {
+            drop(tokio::time::timeout(within, self.finish_work()).await);
+            self.open_work()
+        })
     }
-    loop {
-        let messages = mesh.pubsub().delivery_report_of_all().pending();
-        let left = Drained { calls: mesh.open_calls(), messages };
-        let is_held = !mesh.drain_signal().holds().is_empty();
-        if (left.is_complete() && !is_held) || TokioClock.now() >= deadline {
-            return left;
+
+    /// Refuses all later cancellations.
+    pub(crate) async fn make_final(&self) {
+        *self.is_final.lock().await = true;
+    }
+
+    /// Lets the node take work again. Returns false if it was not drained.
+    pub(crate) fn cancel(&self) -> BoxFuture<'_, Result<bool, NodeStopping>> {
+        Box::pin(async move {
+            let is_final = self.is_final.lock().await;
+            if *is_final {
+                return Err(NodeStopping);
+            }
+            let was_draining = self.signal().is_draining();
+            self.consensus.cancel_drain();
+            self.mesh.cancel_drain();
+            if let Some((supervisor, id)) = self.election_actor().filter(|_| was_draining) {
+                // An operator may have restarted the actor meanwhile.
+                drop(supervisor.restart_child(id).await);
+            }
+            Ok(was_draining)
+        })
+    }
+
+    async fn finish_work(&self) {
+        let order = self.is_final.lock().await;
+        self.mesh.drain();
+        self.consensus.begin_drain();
+        if let Some((supervisor, id)) = self.election_actor() {
+            // A supervisor that has ended leads nothing.
+            drop(supervisor.terminate_child(id).await);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        drop(order);
+        // Elections are resigned by writes, so the store changes its leader after them. Without a transfer the other
+        // voters elect a leader when the lease has run out.
+        if let Err(error) = self.consensus.kv.operator().resign().await {
+            tracing::info!(%error, "no other voter took over the leadership of the key-value store");
+        }
+        while self.signal().is_draining() && !self.open_work().is_complete() {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    fn open_work(&self) -> Drained {
+        let holds: u64 = self.signal().holds().values().sum();
+        let messages = self.mesh.pubsub().delivery_report_of_all().pending();
+        Drained { calls: self.mesh.open_calls().saturating_add(holds), messages }
+    }
+
+    fn signal(&self) -> &DrainSignal {
+        self.mesh.drain_signal()
+    }
+
+    /// Returns the actor that looks after candidacies. A bootstrap node has none.
+    fn election_actor(&self) -> Option<(SupervisorHandle, ChildId)> {
+        let supervisor = self.tree.get()?.supervisor(&Path::parse(CONSENSUS).ok()?)?;
+        Some((supervisor, ChildId::new(ELECTION).ok()?))
     }
 }

@@ -18,7 +18,7 @@ use macula_platform::kv::{self, WatchError};
 use macula_platform::singleton::ElectedChildError;
 use macula_platform::{crdt, registers};
 
-use crate::node::{RunError, SingletonError, StopError};
+use crate::node::{NodeStopping, RunError, SingletonError, StopError};
 #[cfg(feature = "log")]
 use crate::telemetry::LogSetupError;
 use crate::{config, identity, node};
@@ -57,6 +57,9 @@ pub enum Error {
     /// The node ended unexpectedly, or did not stop in time.
     #[error(transparent)]
     Run(#[from] RunError),
+    /// The drain of a node that is stopping was not cancelled.
+    #[error(transparent)]
+    Stopping(#[from] NodeStopping),
     /// A supervisor refused a request, such as the start of a child.
     #[error(transparent)]
     Supervisor(#[from] AdminError),

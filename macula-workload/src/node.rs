@@ -1,5 +1,6 @@
 //! A node: the tree of the three tiers, and a user's way into it.
 
+mod drain;
 mod error;
 mod notices;
 mod operation;
@@ -56,9 +57,10 @@ use tokio::task::JoinSet;
 
 use crate::admin::{self, http};
 use crate::config::{self, Config};
+use crate::drain::NodeDrain;
 use crate::health::{Health, HealthCheck};
 
-pub use crate::drain::Drained;
+pub use crate::drain::{Drained, NodeStopping};
 use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
 pub use macula_core::drain::{DrainHold, DrainSignal};
@@ -257,6 +259,7 @@ impl Builder {
             config,
             reloader,
             health,
+            drain: about.drain,
             files: Mutex::new(Some(files)),
         })))
     }
@@ -473,6 +476,7 @@ struct RunningNode {
     config: Arc<Config>,
     reloader: Arc<Reloader>,
     health: HealthCheck,
+    drain: NodeDrain,
     /// `None` once the node has stopped.
     files: Mutex<Option<OpenFiles>>,
 }
@@ -771,25 +775,5 @@ impl Node {
     /// If the future is dropped, the method can be called again.
     pub async fn wait(&self) -> ExitReason {
         self.0.root.wait().await
-    }
-
-    /// Returns the signal by which a program awaits the beginning of a [drain](Self::drain), and holds the drain up.
-    #[must_use]
-    pub fn drain_signal(&self) -> &DrainSignal {
-        self.mesh().drain_signal()
-    }
-
-    /// Prepares the node for its stop without errors for callers. Resigns elections and the
-    /// leadership of the key-value store, withdraws the names of actors and procedures, and
-    /// finishes open calls and messages. New calls go to other nodes.
-    ///
-    /// Returns the calls and messages that remain after `within`. The node continues to run,
-    /// without elections and calls.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the node is drained all the same, without a wait for open calls.
-    pub async fn drain(&self, within: Duration) -> Drained {
-        crate::drain::drain(self.mesh(), self.consensus(), &self.0.root.observer(), within).await
     }
 }

@@ -18,6 +18,7 @@ use macula_core::path::InvalidId;
 use macula_core::supervision::{Handle, Worker};
 use parking_lot::Mutex;
 
+use super::departure::Departures;
 use super::plan::{MeshView, VoterPlan};
 use crate::kv::known_voters::voters_known_to;
 use crate::kv::report::{NoReport, report_of};
@@ -25,6 +26,7 @@ use crate::kv::state::State;
 use crate::kv::{self, Kv, StoreServer};
 use crate::raft::ConsensusNode;
 use crate::raft::actor::{DiscardReason, RaftMsg, RaftSlot};
+use crate::raft::types::MemberId;
 use crate::supervised_task::{self, SupervisedTask};
 use decision::{ClusterSurvey, JoinStep, has_node};
 
@@ -45,6 +47,9 @@ const ASKED_MAX: usize = 32;
 
 /// Number of surveys with the same obstacle after which it is logged. Most end sooner.
 const LOGGED_AFTER: u32 = 5;
+
+/// Number of checks after which a voter that has returned deletes its key. A removal that began before has ended then.
+const RETURNED_AFTER: u32 = 5;
 
 /// Result of the last survey.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -67,11 +72,22 @@ pub(super) struct JoinState {
     has_voted: AtomicBool,
     /// True once the node is drained. A drain that is still being checked does not count.
     pub(super) is_drained: AtomicBool,
+    /// True from the beginning of the node's orderly stop. The voter joins no cluster then.
+    pub(super) is_departing: AtomicBool,
+    /// True while a voter that was removed at its orderly stop joins again.
+    is_returning: AtomicBool,
 }
 
 impl JoinState {
     pub(super) fn new(plan: VoterPlan) -> Self {
-        Self { plan, progress: Mutex::default(), has_voted: false.into(), is_drained: false.into() }
+        Self {
+            plan,
+            progress: Mutex::default(),
+            has_voted: false.into(),
+            is_drained: false.into(),
+            is_departing: false.into(),
+            is_returning: false.into(),
+        }
     }
 
     pub(super) fn progress(&self) -> JoinProgress {
@@ -85,7 +101,8 @@ impl JoinState {
     }
 
     fn current_plan(&self) -> VoterPlan {
-        VoterPlan { joins: self.plan.joins && !self.has_voted.load(Ordering::Relaxed), ..self.plan }
+        let is_new = self.plan.joins && !self.has_voted.load(Ordering::Relaxed);
+        VoterPlan { joins: is_new || self.is_returning.load(Ordering::Relaxed), ..self.plan }
     }
 }
 
@@ -104,6 +121,7 @@ pub(super) struct JoinTask {
     pub(super) known_voters: Arc<dyn RequestClient>,
     pub(super) directory: Arc<dyn NameStore>,
     pub(super) mesh: MeshView,
+    pub(super) departures: Departures,
 }
 
 impl JoinTask {
@@ -124,10 +142,10 @@ impl JoinTask {
         })
     }
 
-    /// Runs until the files of the member are to be set aside.
+    /// Runs until the files of the member are to be set aside, or the node stops.
     async fn run(&self, member: &ConsensusNode<State>) {
-        let (mut repeats, mut is_announced) = (0, false);
-        loop {
+        let (mut repeats, mut is_announced, mut checks_with_key) = (0, false, 0);
+        while !self.state.is_departing.load(Ordering::Relaxed) {
             if self.is_needless(member) {
                 return self.discard(DiscardReason::Retired);
             }
@@ -136,9 +154,12 @@ impl JoinTask {
                 *self.state.progress.lock() = JoinProgress::Proceeding;
                 self.record_voters(member).await;
                 self.hand_over_if_draining(member).await;
+                self.end_return(member, &mut checks_with_key).await;
+                self.departures.release_silent(member).await;
                 tokio::time::sleep(CHECK_EVERY).await;
                 continue;
             }
+            checks_with_key = 0;
             let step = self.survey(member).await.next_step(self.state.current_plan());
             let Some(progress) = self.take(step, member).await else { return };
             let before = std::mem::replace(&mut *self.state.progress.lock(), progress.clone());
@@ -188,6 +209,33 @@ impl JoinTask {
         if self.state.is_drained.load(Ordering::Relaxed) && member.leader() == Some(member.id()) {
             // The next check tries again.
             drop(self.kv.operator().resign().await);
+        }
+    }
+
+    /// Deletes the key of this node's last orderly stop, once its voter has been back for some checks.
+    async fn end_return(&self, member: &ConsensusNode<State>, checks_with_key: &mut u32) {
+        self.state.is_returning.store(false, Ordering::Relaxed);
+        let key = self.departures.own_key(member);
+        *checks_with_key = if key.is_some() { checks_with_key.saturating_add(1) } else { 0 };
+        let is_back =
+            *checks_with_key >= RETURNED_AFTER && !self.state.is_departing.load(Ordering::Relaxed);
+        if let Some(revision) = key.filter(|_| is_back) {
+            self.departures.delete_own_key(revision).await;
+        }
+    }
+
+    /// Joins again if the cluster has removed the voter at its orderly stop. Returns `otherwise` if not.
+    async fn rejoin(&self, leader: MemberId, otherwise: JoinProgress) -> JoinProgress {
+        match self.departures.has_departed().await {
+            Err(error) => JoinProgress::Waiting(error.to_string()),
+            Ok(true)
+                if self.state.plan.is_configured
+                    && !self.state.is_departing.load(Ordering::Relaxed) =>
+            {
+                self.state.is_returning.store(true, Ordering::Relaxed);
+                progress(self.kv.operator().join(leader, false).await, "joined the cluster again")
+            }
+            Ok(_stays_out) => otherwise,
         }
     }
 
@@ -274,7 +322,13 @@ impl JoinTask {
         let (done, event) = match step {
             JoinStep::Stay => return Some(JoinProgress::Proceeding),
             JoinStep::Wait(why) => return Some(JoinProgress::Waiting(why)),
-            JoinStep::Removed => return Some(JoinProgress::Removed),
+            JoinStep::Removed(leader) => {
+                return Some(self.rejoin(leader, JoinProgress::Removed).await);
+            }
+            JoinStep::Unlisted(leader) => {
+                let why = "the cluster does not list this node: run `macula raft add-voter`";
+                return Some(self.rejoin(leader, JoinProgress::Waiting(why.to_owned())).await);
+            }
             // The cluster may have been completed since the survey.
             JoinStep::Yield if self.service.awaited_voters(member).is_none() => {
                 return Some(JoinProgress::Proceeding);
@@ -298,10 +352,7 @@ impl JoinTask {
                 (self.kv.operator().join(leader, true).await, event)
             }
         };
-        Some(done.map_or_else(JoinProgress::Waiting, |()| {
-            tracing::info!("{event}");
-            JoinProgress::Proceeding
-        }))
+        Some(progress(done, event))
     }
 
     fn discard(&self, reason: DiscardReason) {
@@ -312,4 +363,12 @@ impl JoinTask {
         // If the actor has ended, this task restarts with it, and decides again.
         drop(self.raft.cast(RaftMsg::Discard(reason)));
     }
+}
+
+/// Returns the progress after a step, and logs its event if it has succeeded.
+fn progress(done: Result<(), String>, event: &str) -> JoinProgress {
+    done.map_or_else(JoinProgress::Waiting, |()| {
+        tracing::info!("{event}");
+        JoinProgress::Proceeding
+    })
 }

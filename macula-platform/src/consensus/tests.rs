@@ -4,6 +4,7 @@ mod anew;
 mod audited;
 mod changes;
 pub(crate) mod counted;
+mod departure;
 mod formation;
 mod restore;
 

@@ -1,5 +1,8 @@
 //! Limits of storage and of requests.
 
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+
 /// Maximum size of a key, in bytes.
 pub const KEY_LEN_MAX: usize = 4 << 10;
 
@@ -18,6 +21,12 @@ pub const CLAIMS: &str = "macula/election/";
 
 /// Prefix of the keys of nodes that are [present](super::Presence).
 pub const PRESENCE: &str = "macula/presence/";
+
+/// Prefix of the keys of voters that have stopped in order. The cluster may remove these, and they may join again.
+pub const DEPARTED: &str = "macula/departed/";
+
+/// Number of keys of [departed](DEPARTED) voters above which the oldest is deleted.
+pub const DEPARTED_MAX: usize = 16;
 
 /// Key that exists from the beginning of a [restore](super::Kv::restore) until its end.
 pub const RESTORING: &str = "macula/restoring";
@@ -64,3 +73,8 @@ pub const PAGE_MAX: usize = 1_000;
 
 /// Maximum size of a page, in bytes, unless its first entry alone is larger.
 pub const PAGE_LEN_MAX: usize = 1 << 20;
+
+/// Returns the key that a voter writes when it stops in order.
+pub(crate) fn departed_key(node: NodeId) -> Bytes {
+    format!("{DEPARTED}{node}").into()
+}

@@ -10,6 +10,7 @@ use super::availability::AvailabilityCheck;
 use super::client::Kv;
 use super::discovery::{KvRequestTarget, VoterDirectory};
 use super::error::{Error, expected};
+use super::limits::departed_key;
 use super::reconfigure::{CHANGE_WITHIN, SNAPSHOT_WITHIN};
 use super::report::report_of;
 use super::service::StoreServer;
@@ -218,10 +219,28 @@ impl ClusterAdmin {
     pub async fn remove(&self, node: NodeId) -> Result<(), Error> {
         let members = self.changeable().await?;
         let is_member = has(&members.voters, node) || has(&members.learners, node);
-        if !is_member && !members.is_changing {
-            return Err(no_change(node, "is not in the cluster"));
+        if is_member || members.is_changing {
+            self.change(ClusterChange::Remove(node.into())).await?;
+            self.forbid_return(node).await.map(drop)
+        } else if self.forbid_return(node).await? {
+            Ok(())
+        } else {
+            Err(no_change(node, "is not in the cluster"))
         }
-        self.change(ClusterChange::Remove(node.into())).await
+    }
+
+    /// Removes a voter that has stopped in order, or is about to. The voter may join again by itself.
+    pub(crate) async fn release(&self, node: NodeId) -> Result<(), Error> {
+        self.change_in_turn(ClusterChange::Remove(node.into()), RESIGN_WITHIN).await
+    }
+
+    /// Deletes the key by which a voter that has stopped in order joins again. Returns true if there was one.
+    async fn forbid_return(&self, node: NodeId) -> Result<bool, Error> {
+        // Most nodes have no key, and then the operator needs no right to write one.
+        match self.kv.with_timeout(ANSWER_WITHIN).get(departed_key(node)).await {
+            Ok(Some(_key)) => Ok(self.kv.delete(departed_key(node)).await?.is_some()),
+            Ok(None) | Err(_) => Ok(false),
+        }
     }
 
     /// Replaces a voter by another node's member. With one node as both, replaces a member whose log is lost.
@@ -232,6 +251,9 @@ impl ClusterAdmin {
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), Error> {
         let members = self.changeable().await?;
         if !has(&members.voters, old) && !members.is_changing {
+            if old != new && self.forbid_return(old).await? {
+                return self.change(ClusterChange::AddVoter(new.into())).await;
+            }
             return Err(no_change(old, "is not a voter, and cannot be replaced"));
         }
         if new != old && !members.is_changing && has(&members.voters, new) {
@@ -240,7 +262,8 @@ impl ClusterAdmin {
         }
         let change = ClusterChange::Replace { old: old.into(), new: new.into() };
         if old != new {
-            return self.change(change).await;
+            self.change(change).await?;
+            return self.forbid_return(old).await.map(drop);
         }
         // The node may be replacing its earlier member by itself.
         self.change_in_turn(change, CHANGE_WITHIN).await

@@ -1,7 +1,7 @@
 //! Presence: which nodes take part in something right now.
 //!
-//! Each node that is present has a key, `macula/presence/NAME/NODE`, on a lease that it keeps alive. After an orderly
-//! stop the key is deleted at once, and otherwise with the lease. [`Presence`] is a [live map](super::Map::live) of
+//! Each node that is present has a key, `macula/presence/NAME/NODE`, on a lease that it keeps alive. At a drain or
+//! an orderly stop the key is deleted at once, and otherwise with the lease. [`Presence`] is a [live map](super::Map::live) of
 //! these keys.
 
 mod keeper;
@@ -66,8 +66,8 @@ impl Kv {
         Ok(Presence { keys: self.map(prefix(name)).live().await? })
     }
 
-    /// Returns a worker that keeps this node present under a name for as long as it runs, on a lease with this TTL.
-    /// The worker needs no contact to the cluster to start, and is granted a new lease after the loss of the old one.
+    /// Returns a worker that keeps this node present under a name while it runs and the node does not drain, on a lease
+    /// with this TTL. The worker needs no contact to the cluster to start, and gets a new lease after the loss of the old one.
     ///
     /// ```no_run
     /// # use std::time::Duration;

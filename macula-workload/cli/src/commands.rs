@@ -154,10 +154,10 @@ enum Command {
     /// Write a file with the data that a bug report needs, without keys, tokens and user data.
     #[command(after_help = "Example:\n  macula bundle report.json")]
     Bundle(bundle::BundleArgs),
-    /// Prepare a running node for its stop: it refuses new calls, and finishes open ones.
+    /// Prepare a running node for its stop: it refuses new work, and finishes open work.
     ///
-    /// The node also resigns from its elections. It exits with 1 if calls or messages are unfinished.
-    #[command(after_help = "Example:\n  macula drain --within 30s")]
+    /// The node also resigns from its elections. The command exits with 1 if calls, jobs or messages are unfinished.
+    #[command(after_help = "Examples:\n  macula drain --within 30s\n  macula drain --cancel")]
     Drain(operate::DrainArgs),
     /// Show the configuration of a running node, check a file, or print all keys.
     #[command(after_help = "Example:\n  macula config")]

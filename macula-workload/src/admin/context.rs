@@ -11,6 +11,7 @@ use macula_platform::crdt::Crdts;
 use parking_lot::Mutex;
 
 use super::limits::AdminLimits;
+use crate::drain::NodeDrain;
 use crate::health::HealthCheck;
 use crate::setting::Setting;
 use crate::telemetry::EventLog;
@@ -40,6 +41,7 @@ pub(crate) struct NodeContext {
     /// The node's supervision tree, once it has started.
     pub(crate) tree: Arc<OnceLock<Observer>>,
     pub(crate) health: HealthCheck,
+    pub(crate) drain: NodeDrain,
     pub(crate) limits: AdminLimits,
     /// The latest events.
     pub(crate) events: EventLog,

@@ -42,6 +42,9 @@ pub(super) async fn answer(
     let (request, is_forced) = match request {
         AdminRequest::Basic(request) => (request, false),
         AdminRequest::Extended(ExtendedRequest::Forced { request }) => (request, true),
+        AdminRequest::Extended(ExtendedRequest::CancelDrain {}) => {
+            return audited(about, by, action_of(&request), tree::cancel_drain(about)).await;
+        }
         AdminRequest::Extended(extended) => {
             let action = action_of(&AdminRequest::Extended(extended.clone()));
             let kv = about.agreement.kv.for_new_user();

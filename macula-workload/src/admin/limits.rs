@@ -21,7 +21,7 @@ const REQUESTS_MAX: usize = 64;
 const RESERVE_MAX: usize = 8;
 
 /// Commands that may use a reserve.
-const RESERVED: [&str; 10] = [
+const RESERVED: [&str; 11] = [
     "status",
     "peers",
     "connections",
@@ -30,6 +30,7 @@ const RESERVED: [&str; 10] = [
     "events",
     "recent_events",
     "drain",
+    "cancel_drain",
     "raft_status",
     "raft_recover",
 ];

@@ -56,7 +56,7 @@ kinds! {
         /// The node is starting or stopping.
         Starting = "starting", "node", "wait; if the state lasts, read the log of the node";
         /// The node is drained.
-        Draining = "draining", "node", "stop the node, or restart it to accept calls again";
+        Draining = "draining", "node", "stop the node, or undo the drain with `macula drain --cancel`";
         /// A certificate that the node presents has expired.
         CertificateExpired = "certificate_expired", "identity",
             "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";

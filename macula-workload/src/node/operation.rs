@@ -16,6 +16,7 @@ use super::reload::{CertificateFiles, ConfigReader, Reloader};
 use super::signals::Hangups;
 use crate::admin::{self, AdminEndpointAddress, AdminLimits, NodeContext, http};
 use crate::config::{Config, DataPath};
+use crate::drain::NodeDrain;
 use crate::health::{self, HealthCheck, NodeLimits, ReportedFindings, WatchedFolder};
 use crate::telemetry::EventLog;
 
@@ -81,6 +82,7 @@ impl AdminInterfaces {
             mesh: mesh.clone(),
             agreement: consensus.clone(),
             crdts: platform.types.crdts.clone(),
+            drain: NodeDrain::new(mesh, consensus, &tree),
             tree,
             health,
             limits: self.limits.clone(),

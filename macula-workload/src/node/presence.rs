@@ -28,7 +28,7 @@ impl Node {
     }
 
     /// Starts a worker in the workload tier that keeps this node [present](Self::presence) under a name until the node
-    /// stops. Others see a node that has crashed for about five more seconds.
+    /// drains or stops. Others see a node that has crashed for about five more seconds.
     ///
     /// # Errors
     ///

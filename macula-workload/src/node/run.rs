@@ -171,6 +171,8 @@ impl Node {
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
         drop((open.tasks.take(), open.table.take()));
+        self.0.drain.make_final().await;
+        self.consensus().depart().await;
         infrastructure.mesh.membership().leave().await;
         let bound = config.node.shutdown;
         let ended = match tokio::time::timeout(bound, root.stop()).await {
@@ -285,12 +287,14 @@ impl Node {
             StopSignal::Terminate => self.0.config.node.drain,
             StopSignal::Interrupt => self.0.config.node.drain.min(DRAIN_AT_A_TERMINAL),
         };
+        self.0.drain.make_final().await;
         let left = self.drain(within).await;
         if !left.is_complete() {
             tracing::warn!(
                 calls = left.calls,
                 messages = left.messages,
-                "calls or messages did not finish before the stop"
+                holds = ?self.drain_signal().holds(),
+                "calls, jobs or messages did not finish before the stop"
             );
         }
         let reason = self.shutdown().await?;

@@ -45,8 +45,10 @@ pub(super) enum JoinStep {
     Replace(MemberId),
     /// Leave a cluster without data for another one.
     Yield,
-    /// The cluster has removed the member.
-    Removed,
+    /// The cluster of this leader has removed the member.
+    Removed(MemberId),
+    /// The cluster of this leader does not list the member, which is not configured to join.
+    Unlisted(MemberId),
 }
 
 impl ClusterSurvey {
@@ -116,12 +118,10 @@ impl ClusterSurvey {
             match (plan.joins, is_learner) {
                 (true, _) => JoinStep::Join(leader.member),
                 (false, true) => JoinStep::Stay,
-                (false, false) => {
-                    wait("the cluster does not list this node: run `macula raft add-voter`")
-                }
+                (false, false) => JoinStep::Unlisted(leader.member),
             }
         } else if leader.applied >= own.applied && !leader.members.is_changing {
-            JoinStep::Removed
+            JoinStep::Removed(leader.member)
         } else {
             JoinStep::Stay
         }

@@ -22,7 +22,7 @@ const RENEWALS: u32 = 3;
 /// Delay after the first failed request. The longest is the time between two renewals.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Maximum time of an orderly stop for the cluster to delete the key.
+/// Maximum time of a drain or an orderly stop for the cluster to delete the key.
 pub(super) const LEAVE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Client that keeps a key on a lease.
@@ -40,17 +40,38 @@ impl PresenceKeeper {
         Self { kv: kv.for_new_user(), key: key.into(), ttl, lease: Mutex::default() }
     }
 
-    /// Keeps the node present until the worker is stopped in order, and deletes the key then.
+    /// Keeps the node present while it does not drain, until the worker is stopped in order.
     pub(super) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             biased;
             () = stopped(&mut stop) => {}
-            () = self.stay() => {}
+            () = self.follow_drains() => {}
         }
-        let lease = self.lease.lock().take();
+        self.leave().await;
+    }
+
+    async fn follow_drains(&self) {
+        let drain = self.kv.drain_signal();
+        loop {
+            drain.cancelled().await;
+            let hold = drain.hold("presence");
+            tokio::select! {
+                biased;
+                () = drain.begun() => {}
+                () = self.stay() => {}
+            }
+            self.leave().await;
+            drop(hold);
+        }
+    }
+
+    /// Deletes the key with its lease.
+    async fn leave(&self) {
+        let lease = *self.lease.lock();
         if let Some(lease) = lease {
             // A lease that is not revoked expires by itself.
-            drop(self.kv.revoke(lease).await);
+            drop(self.kv.with_timeout(LEAVE_WITHIN).revoke(lease).await);
+            *self.lease.lock() = None;
         }
     }
 

@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use macula_core::escape;
-use macula_workload::admin::Request;
+use macula_workload::admin::{ExtendedRequest, Request};
 use macula_workload::supervision::TreeNode;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, list, tell};
 use super::force::ForceArgs;
+use super::kv::exchange;
 use super::report::{count, details, number, report, span};
 use super::voters::VoterLoss;
 use super::{AnsiStyle, Color, CommandFailure, load, print, print_json, print_styled, some_time};
@@ -47,7 +48,10 @@ pub(super) struct RestartArgs {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct DrainArgs {
-    /// Time limit for open calls and messages to finish: at most 50 s.
+    /// Undo a drain: the node takes work and campaigns again.
+    #[arg(long, conflicts_with_all = ["within", "force"])]
+    cancel: bool,
+    /// Time limit for open calls, jobs and messages to finish: at most 50 s.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = some_time)]
     within: Duration,
     #[command(flatten)]
@@ -172,25 +176,43 @@ pub(super) fn restart(args: &RestartArgs) -> Result<(), CommandFailure> {
     })
 }
 
-/// Fails if calls or messages are left.
+/// Fails if work is left.
 pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
+    if args.cancel {
+        return cancel_drain(&args.whom);
+    }
     let within_ms = u64::try_from(args.within.as_millis()).unwrap_or(u64::MAX);
     let done = args.force.ask(&args.whom, &Request::Drain { within_ms })?;
-    let (calls, messages) = (number(&done, "calls"), number(&done, "messages"));
-    tell(&args.whom, &done, |_done| match (calls, messages) {
-        (0, 0) => "the node accepts no new calls, and can be stopped".to_owned(),
-        _ => {
-            let calls = count(calls, "call", "calls");
-            let messages = count(messages, "message", "messages");
-            format!("the node accepts no new calls; unfinished: {calls}, {messages}")
-        }
+    let is_complete = (number(&done, "calls"), number(&done, "messages")) == (0, 0);
+    tell(&args.whom, &done, |done| match is_complete {
+        true => "the node accepts no new calls, and can be stopped".to_owned(),
+        false => format!("the node accepts no new calls; unfinished: {}", unfinished(done)),
     })?;
-    match (calls, messages) {
-        (0, 0) => Ok(()),
-        _ => Err(CommandFailure::Ran(anyhow::anyhow!(
-            "calls or messages did not finish in time: wait longer with --within, or stop the node"
-        ))),
+    if is_complete {
+        return Ok(());
     }
+    Err(CommandFailure::Ran(anyhow::anyhow!(
+        "calls, jobs or messages did not finish in time: wait longer with --within, or stop the node"
+    )))
+}
+
+/// Lists the work that a drain has left. The number of calls includes the holds.
+fn unfinished(done: &Value) -> String {
+    let holds = done.get("holds").and_then(Value::as_object).into_iter().flatten();
+    let holds: Vec<_> = holds.map(|(name, held)| (name, held.as_u64().unwrap_or(0))).collect();
+    let calls = number(done, "calls").saturating_sub(holds.iter().map(|(_name, held)| held).sum());
+    let mut parts =
+        vec![count(calls, "call", "calls"), count(number(done, "messages"), "message", "messages")];
+    parts.extend(holds.iter().map(|(name, held)| format!("{held} of {}", escape::line(name))));
+    parts.join(", ")
+}
+
+fn cancel_drain(whom: &TargetArgs) -> Result<(), CommandFailure> {
+    let (done, _bytes) = exchange(whom, &ExtendedRequest::CancelDrain {}, &[])?;
+    tell(whom, &done, |done| match done.get("cancelled").and_then(Value::as_bool) {
+        Some(true) => "the node takes work again".to_owned(),
+        _ => "the node was not drained".to_owned(),
+    })
 }
 
 pub(super) fn log_level(args: &LogLevelArgs) -> Result<(), CommandFailure> {

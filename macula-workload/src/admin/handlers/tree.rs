@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 use super::super::context::NodeContext;
 use super::super::request::{RequestFailure, waited};
-use crate::drain;
 
 /// Time limit for a restarted actor to run again. After it the answer is an error.
 const START_WITHIN: Duration = Duration::from_secs(10);
@@ -91,7 +90,9 @@ pub(super) async fn drain(
     is_forced: bool,
 ) -> Result<Value, RequestFailure> {
     let within = waited(Some(within_ms))?.unwrap_or_default();
-    let tree = about.tree.get().ok_or_else(|| RequestFailure::failed("the node is starting"))?;
+    if about.tree.get().is_none() {
+        return Err(RequestFailure::failed("the node is starting"));
+    }
     if !is_forced {
         about.agreement.try_begin_drain().await.map_err(|why| {
             RequestFailure::Failed(format!(
@@ -99,8 +100,24 @@ pub(super) async fn drain(
             ))
         })?;
     }
-    let left = drain::drain(&about.mesh, &about.agreement, tree, within).await;
-    Ok(json!({ "complete": left.is_complete(), "calls": left.calls, "messages": left.messages }))
+    let (left, signal) = (about.drain.run(within).await, about.mesh.drain_signal());
+    if !signal.is_draining() {
+        return Err(RequestFailure::failed(
+            "the drain was cancelled, and the node takes work again",
+        ));
+    }
+    Ok(json!({
+        "complete": left.is_complete(),
+        "calls": left.calls,
+        "messages": left.messages,
+        "holds": signal.holds(),
+    }))
+}
+
+/// Lets a drained node take work again.
+pub(super) async fn cancel_drain(about: &NodeContext) -> Result<Value, RequestFailure> {
+    let was_draining = about.drain.cancel().await.map_err(RequestFailure::failed)?;
+    Ok(json!({ "cancelled": was_draining }))
 }
 
 /// Stops an actor in order. It stays down until it is restarted.

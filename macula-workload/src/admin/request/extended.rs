@@ -36,6 +36,8 @@ pub enum ExtendedRequest {
         /// If true, all keys of the store are deleted first.
         force: bool,
     },
+    /// Undoes the drain of the node.
+    CancelDrain {},
     /// Drains the node or changes the cluster, without a check of the state that this leads to.
     Forced {
         /// Request for the drain or the change.
@@ -72,7 +74,7 @@ impl AdminRequest {
             match name.as_deref() {
                 Ok(
                     "kv_delete_prefix" | "kv_leases" | "kv_backup" | "kv_restore" | "forced"
-                    | "follow",
+                    | "follow" | "cancel_drain",
                 ) => serde_json::from_slice(json).map(Self::Extended),
                 _ => Err(error),
             }
@@ -100,6 +102,7 @@ impl AdminRequest {
             Self::Extended(request) => match request {
                 ExtendedRequest::KvDeletePrefix { .. } => Some("kv_delete_prefix"),
                 ExtendedRequest::Forced { request } => request.action(),
+                ExtendedRequest::CancelDrain {} => Some("cancel_drain"),
                 ExtendedRequest::KvBackup {} => Some("kv_backup"),
                 ExtendedRequest::KvRestore { .. } => Some("kv_restore"),
                 ExtendedRequest::KvLeases { .. } | ExtendedRequest::Follow { .. } => None,

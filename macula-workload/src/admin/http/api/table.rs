@@ -38,17 +38,24 @@ pub(crate) const ROUTES: &[AdminRoute] = &[
         Post,
         "/api/v1/drain",
         "drain",
-        "Drain the node: resign leaderships, refuse new calls, finish open ones",
+        "Drain the node: resign leaderships, refuse new work, finish open work",
         &[
             of(
                 "within_ms",
                 Body,
                 Integer,
                 Is("10000"),
-                "Timeout for open calls, in milliseconds, at most 50000.",
+                "Timeout for open work, in milliseconds, at most 50000.",
             ),
             FORCE,
         ],
+    ),
+    route(
+        Delete,
+        "/api/v1/drain",
+        "cancel_drain",
+        "Undo the drain: the node takes work again",
+        &[],
     ),
     route(Get, "/api/v1/config", "config", "Keys of the configuration that are set", &[]),
     route(

@@ -40,11 +40,16 @@ impl Departures {
 
     /// Writes the key of this node, and removes its voter if enough others remain.
     pub(super) async fn depart(&self, member: &ConsensusNode<State>) -> Result<(), Error> {
-        self.client().put(departed_key(self.node), Bytes::new()).await?;
-        if member.members().voters.len() <= self.voters_min {
+        let operator = self.kv.operator();
+        // The member may not know yet that an operator has removed it.
+        let voters = operator.status(None).await?.members.voters;
+        if !voters.contains(&member.id()) {
             return Ok(());
         }
-        let operator = self.kv.operator();
+        self.client().put(departed_key(self.node), Bytes::new()).await?;
+        if voters.len() <= self.voters_min {
+            return Ok(());
+        }
         let removal = tokio::time::timeout(REMOVAL_WITHIN, operator.release(self.node)).await;
         removal.unwrap_or_else(|_elapsed| Err(Error::Unknown("no response in time".to_owned())))
     }

@@ -15,8 +15,12 @@ mod command;
 mod console;
 #[path = "processes/crdt.rs"]
 mod crdt;
+#[path = "processes/deploy.rs"]
+mod deploy;
 #[path = "processes/doctor.rs"]
 mod doctor;
+#[path = "processes/drain.rs"]
+mod drain;
 #[path = "processes/election.rs"]
 mod election;
 #[path = "processes/endpoint.rs"]

@@ -118,7 +118,7 @@ macula_core::settings! {
         pub name: String = "node".to_owned();
         /// Time limit of a shutdown. Actors that still run after it are killed.
         pub shutdown: Duration = secs(30), secs(0)..=DURATION_MAX;
-        /// Time limit for open calls and messages after SIGTERM, before the shutdown begins. New calls go to
+        /// Time limit for open calls, jobs and messages after SIGTERM, before the shutdown begins. New work goes to
         /// other nodes meanwhile. After Ctrl-C the limit is one second at most.
         pub drain: Duration = secs(10), secs(0)..=DURATION_MAX;
         /// File of the numbers that must grow across restarts even if the clock is set back, such as the

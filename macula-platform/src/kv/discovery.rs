@@ -140,6 +140,16 @@ impl VoterDirectory {
         self.known.lock().found_voters.clone()
     }
 
+    /// Records the voters that the leader of the known cluster lists.
+    pub(super) fn note_listed_voters(&self, status: &ClusterMemberStatus) {
+        let mut known = self.known.lock();
+        if status.is_in_touch && status.leader == Some(status.member) && known.found == status.group
+        {
+            let voters = status.members.voters.iter().filter_map(|voter| voter.node().ok());
+            known.found_voters = voters.collect();
+        }
+    }
+
     /// Returns the cluster that this client stays with.
     pub(super) fn used(&self) -> Option<MemberId> {
         self.own_group().or_else(|| self.known.lock().used)

@@ -118,6 +118,7 @@ impl ClusterAdmin {
     /// Returns which voters do not respond, or `None` if no voter is found at once.
     pub async fn health(&self) -> Option<VoterHealth> {
         let status = self.of_leader(self.in_group().await?).await;
+        self.voters().note_listed_voters(&status);
         let voters = &status.members.voters;
         let lost = if let Some(lost) = &status.lost_voters {
             let silence = |lost: &LostVoter| Some(Duration::from_millis(lost.silent_ms));

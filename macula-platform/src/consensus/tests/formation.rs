@@ -189,13 +189,14 @@ async fn founder_beside_client(realm: &mut Realm, joined: u8) -> (Node, Node) {
     let founder = Config { role: ClusterRole::Founder, ..Config::default() };
     let joins = Config { role: ClusterRole::Voter, join: true, ..Config::default() };
     let mut nodes = BTreeMap::from([(1, realm.start_empty(1, &founder).await)]);
+    let client = realm.start_empty(9, &Config::default()).await;
+    assert!(is_written(&client, "kept").await);
     for number in (2..).take(joined.into()) {
         nodes.insert(number, realm.start_empty(number, &joins).await);
     }
     formed(&nodes).await;
-    soon(|| realm.board.nodes().len() == nodes.len()).await;
-    let client = realm.start_empty(9, &Config::default()).await;
-    assert!(is_written(&client, "kept").await);
+    // A node makes this check every few seconds.
+    assert_eq!(client.consensus.kv.operator().health().await.unwrap().voters, nodes.len());
     stop(nodes).await;
     realm.members.send_replace([node(9)].into());
     (realm.start_empty(1, &founder).await, client)

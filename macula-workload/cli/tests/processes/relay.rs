@@ -76,21 +76,22 @@ fn peers_command_shows_relay_of_each_relayed_node() {
     let b = hidden(&folders, "b", b, &relay);
     let c = hidden(&folders, "c", c, &relay);
     let until = TokioClock.now() + WITHIN;
-    let told = loop {
-        let told = peers(&folders, "c");
+    // Only the dialled node needs a reservation, so the circuit may be there before that of the other node.
+    let (told, of_relay) = loop {
+        let (told, of_relay) = (peers(&folders, "c"), peers(&folders, "relay"));
         let found = told["peers"].as_array().unwrap();
         let via = |node: &str| found.iter().find(|peer| peer["node"] == node).map(|p| &p["via"]);
-        if via(&b.node) == Some(&json!(relay.node)) {
+        let is_reserved = of_relay["relayed_nodes"] == 2 && told["relays"] != json!([]);
+        if is_reserved && via(&b.node) == Some(&json!(relay.node)) {
             assert_eq!(via(&relay.node), Some(&Value::Null), "the relay itself is connected");
-            break told;
+            break (told, of_relay);
         }
         // Members ping one another about once in a second.
-        assert!(TokioClock.now() < until, "{told}");
+        assert!(TokioClock.now() < until, "{told} {of_relay}");
         std::thread::sleep(LOOK_EVERY);
     };
     assert_eq!(told["relays"], json!([relay.node]));
-    let of_relay = peers(&folders, "relay");
-    assert_eq!((&of_relay["relayed_nodes"], &of_relay["relayed_circuits"]), (&json!(2), &json!(1)));
+    assert_eq!(of_relay["relayed_circuits"], 1);
     let tables = macula(&["peers", "--config", &folders.configuration("c")]).output().unwrap();
     assert!(text(&tables.stdout).contains("  RELAY  "), "{}", text(&tables.stdout));
     [b, c, relay].into_iter().for_each(Running::stop);

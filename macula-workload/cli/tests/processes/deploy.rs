@@ -69,10 +69,21 @@ impl Deployment {
         let name = folder.unwrap_or_else(|| {
             let name = format!("node{}", self.started);
             let (folder, realm) = (self.folders.at(&name), self.folders.at("realm"));
-            told(&["init", &folder, "--json", "--listen", "127.0.0.1:0", "--join", &realm, "--role", "voter"]);
+            told(&[
+                "init",
+                &folder,
+                "--json",
+                "--listen",
+                "127.0.0.1:0",
+                "--join",
+                &realm,
+                "--role",
+                "voter",
+            ]);
             name
         });
-        let seeds: Vec<_> = self.instances.iter().map(|it| it.process.address.to_string()).collect();
+        let seeds: Vec<_> =
+            self.instances.iter().map(|it| it.process.address.to_string()).collect();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", TEST, "--nocapture"]).stdout(Stdio::null());
         command.env(program::FOLDER, self.folders.at(&name)).env(program::VERSION, V::NAME);

@@ -26,7 +26,8 @@ pub(super) enum Record {
 
 impl Record {
     pub(super) fn append(&self, folder: &Path) {
-        let mut file = OpenOptions::new().create(true).append(true).open(folder.join(JOURNAL)).unwrap();
+        let mut file =
+            OpenOptions::new().create(true).append(true).open(folder.join(JOURNAL)).unwrap();
         let line = serde_json::to_string(self).unwrap() + "\n";
         file.write_all(line.as_bytes()).unwrap();
     }

@@ -88,7 +88,7 @@ impl Program {
                 Ok::<_, Error>(())
             }
         };
-        HANDLER
+        self.node.pubsub().receive("orders.ship").group("shippers").handle(ship).await?;
         Ok(())
     }
 

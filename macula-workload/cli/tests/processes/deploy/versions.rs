@@ -60,7 +60,11 @@ impl Version for B {
     const NAME: &str = "B";
 
     fn new(id: u64, wants_new_variant: bool) -> Self {
-        let shipping = if wants_new_variant { ShippingOfB::Express { hours: 2 } } else { ShippingOfB::Standard };
+        let shipping = if wants_new_variant {
+            ShippingOfB::Express { hours: 2 }
+        } else {
+            ShippingOfB::Standard
+        };
         Self { id, shipping, note: "fragile".to_owned() }
     }
 

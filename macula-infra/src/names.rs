@@ -1,50 +1,47 @@
 //! Names of served actors and of procedures, anywhere in the mesh.
 //!
 //! Each name that a node serves is published in the directory for as long as it is served.
-//! [`Resolver`] finds the nodes that serve a name, and caches them for half a minute. Entries in
-//! use are refreshed before they expire. A node that does not serve the name, is unreachable, or
-//! has left the mesh is removed earlier. A [`NamedHandle`] sends a request to the nodes that serve
-//! its name, one after the other until one accepts it.
+//! [`Resolver`] finds the nodes that serve a name, and caches them for half a minute. Procedures in
+//! use are refreshed every second, and actors before they expire. A call that the known nodes do not
+//! take repeats the lookup. A [`NamedHandle`] sends a request to the nodes that serve its name, one
+//! after the other until one accepts it.
 
+mod error;
 mod found;
 mod handle;
 pub(crate) mod metrics;
+mod search;
 
+pub use error::{LocateError, NODES_MAX};
 pub use handle::NamedHandle;
-pub(crate) use handle::not_found;
+pub(crate) use search::{ProviderSearch, ProviderShortage};
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, NameStore, NameStoreError};
+use parking_lot::Mutex;
 
 use crate::dht::{ACTOR, PROCEDURE};
 use crate::membership::Membership;
 use crate::registration::RegisteredNames;
 use crate::remote::{
-    CallContext, CallError, Headers, OutboundCall, Remote, Unavailability, as_procedure,
+    CallContext, CallError, Headers, OutboundCall, Remote, Unavailability, WITHIN, as_procedure,
+    is_peer_draining,
 };
-use found::ResolverCache;
+use found::{CachedNodes, FoundNodes, FoundReceiver, Freshness, NameLookup, ResolverCache};
 
-/// Maximum number of nodes found for one name.
-pub const NODES_MAX: usize = 16;
+/// Maximum age of a result on which all callers should agree.
+const RECENT: Duration = Duration::from_millis(1_500);
 
-/// Reason why no node was found that serves a name.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum LocateError {
-    /// The directory knows of none.
-    #[error("no node serves {0:?}")]
-    Nobody(String),
-    /// The directory does not answer.
-    #[error("name lookup failed: {0}")]
-    Directory(#[from] NameStoreError),
-}
+/// Maximum time for which a new provider waits for the publication of its name.
+const PUBLICATION_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Finds the nodes that serve a name. Clones share the cache.
 #[derive(Clone)]
@@ -55,7 +52,9 @@ struct Shared {
     calling: CallContext,
     directory: Arc<dyn NameStore>,
     membership: Membership,
-    found: ResolverCache,
+    found: Mutex<ResolverCache>,
+    /// True after a wait for the publication of names has failed, until all are published.
+    is_publication_stalled: AtomicBool,
 }
 
 /// Request to a node that serves a name.
@@ -90,7 +89,8 @@ impl Resolver {
             calling,
             directory,
             membership,
-            found: ResolverCache::default(),
+            found: Mutex::new(ResolverCache::new(TokioClock.now())),
+            is_publication_stalled: AtomicBool::new(false),
         }))
     }
 
@@ -114,6 +114,17 @@ impl Resolver {
         self.0.announced.announced().await;
     }
 
+    /// Waits briefly until the directory has all names of this node. After a wait in vain, later ones end at once
+    /// until the directory has caught up.
+    pub(crate) async fn wait_for_publication(&self) {
+        let Shared { announced, is_publication_stalled: is_stalled, .. } = &*self.0;
+        if is_stalled.load(Ordering::Relaxed) && announced.unannounced() > 0 {
+            return;
+        }
+        let waited = tokio::time::timeout(PUBLICATION_WAIT_MAX, announced.announced()).await;
+        is_stalled.store(waited.is_err(), Ordering::Relaxed);
+    }
+
     /// Returns a node that serves an actor under a name: this one if it does, or else preferably a
     /// member of the mesh.
     ///
@@ -125,76 +136,135 @@ impl Resolver {
     ///
     /// If the future is dropped, other callers that wait for the same name continue the search.
     pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
-        let nodes = self.nodes(name).await?;
-        let node = nodes.first().ok_or_else(|| LocateError::Nobody(name.to_owned()))?;
-        Ok(self.remote(*node))
+        self.located(name).await.map(|node| self.remote(node))
     }
 
-    /// Returns the nodes that serve a name, members of the mesh first.
-    async fn nodes(&self, name: &str) -> Result<Vec<NodeId>, LocateError> {
-        if self.0.calling.served.metadata(name).is_some() {
-            return Ok(vec![self.0.calling.node()]);
-        }
-        let mut others = self.others(name).await?;
-        others.sort_by_key(|other| !self.0.membership.is_member(other.node));
-        Ok(others.into_iter().map(|other| other.node).collect())
+    fn located<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<NodeId, LocateError>> {
+        // Boxed, so that programs do not compile it again.
+        Box::pin(async move {
+            if self.0.calling.served.metadata(name).is_some() {
+                return Ok(self.0.calling.node());
+            }
+            let mut search = ProviderSearch::new(self, name, TokioClock.now() + WITHIN);
+            let mut providers = self.listed(name, Freshness::Within(RECENT)).await.0;
+            while providers.is_empty() && search.again(ProviderShortage::Missing).await.is_some() {
+                providers = self.listed(name, Freshness::Within(RECENT)).await.0;
+            }
+            let none = || search.failure().unwrap_or_else(|| LocateError::Nobody(name.to_owned()));
+            self.by_preference(providers).first().copied().ok_or_else(none)
+        })
     }
 
-    /// Returns all known providers of a name, in the order of their ids.
-    pub(crate) async fn providers(
-        &self,
-        name: &str,
-    ) -> Result<Vec<AnnouncedProvider>, LocateError> {
-        match self.known_providers(name).await {
-            (providers, Some(error)) if providers.is_empty() => Err(error),
-            // A node that serves the name itself needs no directory.
-            (providers, _) => Ok(providers),
-        }
+    /// Returns the nodes of an actor in the order in which they are tried: this node, members, others.
+    fn by_preference(&self, providers: Vec<AnnouncedProvider>) -> Vec<NodeId> {
+        let mut nodes: Vec<NodeId> = providers.into_iter().map(|provider| provider.node).collect();
+        let own = self.0.calling.node();
+        nodes.sort_by_key(|node| (*node != own, !self.0.membership.is_member(*node)));
+        nodes
     }
 
-    /// Returns all known providers of a name, and the reason why there may be more.
-    pub(crate) async fn known_providers(
-        &self,
-        name: &str,
-    ) -> (Vec<AnnouncedProvider>, Option<LocateError>) {
-        let own = self.0.calling.served.metadata(name);
-        let own = own.map(|metadata| AnnouncedProvider { node: self.0.calling.node(), metadata });
-        let others = self.others(name).await;
-        let error = others.as_ref().err().cloned().map(LocateError::from);
-        let mut providers: Vec<_> = others.into_iter().flatten().chain(own).collect();
-        providers.sort_by_key(|provider| provider.node);
-        (providers, error)
-    }
-
-    /// Returns the other nodes that serve a name, from the cache or the directory.
-    fn others<'a>(
+    /// Returns the providers of a name in the order of their ids, and the reason why there may be more.
+    pub(crate) fn known_providers<'a>(
         &'a self,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<AnnouncedProvider>, NameStoreError>> {
+    ) -> BoxFuture<'a, (Vec<AnnouncedProvider>, Option<LocateError>)> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.cached_or_found(name))
+        Box::pin(async move {
+            let began = TokioClock.now();
+            match self.listed(name, Freshness::Within(RECENT)).await {
+                (none, _) if none.is_empty() => self.listed(name, Freshness::Since(began)).await,
+                listed => listed,
+            }
+        })
     }
 
-    async fn cached_or_found(&self, name: &str) -> Result<Vec<AnnouncedProvider>, NameStoreError> {
-        let found = self.0.found.get(TokioClock.now(), name, || self.find(name)).await?;
-        if self.0.found.is_due(TokioClock.now(), name) {
-            // No later caller has to wait for a search.
-            let (names, name) = (self.clone(), name.to_owned());
-            drop(tokio::spawn(async move {
-                match names.find(&name).await {
-                    Ok(found) => names.0.found.renewed(TokioClock.now(), &name, found),
-                    Err(error) => tracing::debug!(name, %error, "failed to refresh cached name"),
-                }
-            }));
+    /// Returns true if this node knows that the mesh has no other node that could be a provider.
+    pub(crate) fn is_alone(&self) -> bool {
+        let membership = &self.0.membership;
+        let is_known = *membership.is_known().borrow();
+        is_known && membership.peers().borrow().is_empty()
+    }
+
+    /// Returns the providers that the directory lists and that have not left, and the reason why there may be more.
+    async fn listed(
+        &self,
+        name: &str,
+        needed: Freshness,
+    ) -> (Vec<AnnouncedProvider>, Option<LocateError>) {
+        let began = TokioClock.now();
+        let FoundNodes { nodes, checked_at, doubt } = self.lookup(name, needed, None).await;
+        let (nodes, doubt) = match doubt {
+            _ if checked_at.is_none_or(|at| at + RECENT < began) => {
+                (&*nodes, Some(slow_directory()))
+            }
+            Some(LocateError::Nobody(_)) => (&[][..], None),
+            doubt => (&*nodes, doubt),
+        };
+        let mut providers = self.with_own(name, nodes);
+        providers.retain(|provider| !self.has_gone(provider.node));
+        (providers, doubt)
+    }
+
+    /// Returns other providers of a name and this node, if it is one, in the order of their ids.
+    fn with_own(&self, name: &str, others: &[AnnouncedProvider]) -> Vec<AnnouncedProvider> {
+        let own = self.0.calling.served.metadata(name);
+        let own = own.map(|metadata| AnnouncedProvider { node: self.0.calling.node(), metadata });
+        let mut providers: Vec<_> = others.iter().cloned().chain(own).collect();
+        providers.sort_by_key(|provider| provider.node);
+        providers
+    }
+
+    /// Returns the other nodes that are known to serve a name, without waiting for a lookup.
+    pub(crate) fn cached_providers(&self, name: &str) -> Arc<[AnnouncedProvider]> {
+        self.cached(name, Freshness::Within(found::TTL)).0.nodes
+    }
+
+    /// Returns the other nodes that serve a name. After `deadline`, the result may be older than needed.
+    async fn lookup(&self, name: &str, needed: Freshness, deadline: Option<Instant>) -> FoundNodes {
+        let (known, wait) = self.cached(name, needed);
+        let Some((mut result, until)) = wait else { return known };
+        let until = until.into_iter().chain(deadline).min();
+        // Boxed, since most calls need no wait.
+        let found = Box::pin(async move {
+            let found = async { result.wait_for(Option::is_some).await.ok()?.clone() };
+            match until {
+                Some(until) => tokio::time::timeout_at(until.into(), found).await.ok()?,
+                None => found.await,
+            }
+        });
+        found.await.unwrap_or(known)
+    }
+
+    /// Reads the cache, and starts the lookup that it demands.
+    fn cached(
+        &self,
+        name: &str,
+        needed: Freshness,
+    ) -> (FoundNodes, Option<(FoundReceiver, Option<Instant>)>) {
+        let mut cache = self.0.found.lock();
+        let CachedNodes { known, start, wait } = cache.get(TokioClock.now(), name, needed);
+        drop(cache);
+        if let Some(lookup) = start {
+            drop(tokio::spawn(self.clone().find(lookup)));
         }
-        Ok(found)
+        (known, wait)
     }
 
-    /// Searches the directory for other nodes that serve a name.
-    async fn find(&self, name: &str) -> Result<Vec<AnnouncedProvider>, NameStoreError> {
-        let mut found = self.0.directory.find(&directory_name(name), NODES_MAX).await?;
-        found.retain(|provider| provider.node != self.0.calling.node());
-        Ok(found)
+    /// Searches the directory for other nodes that serve a name. The directory limits the time.
+    async fn find(self, lookup: NameLookup) {
+        if lookup.begins_at > TokioClock.now() {
+            tokio::time::sleep_until(lookup.begins_at.into()).await;
+        }
+        // This node may be among them, and a further one shows that the list is incomplete.
+        let name = directory_name(&lookup.name);
+        let found = self.0.directory.find(&name, NODES_MAX + 2).await.map(|mut found| {
+            found.retain(|provider| provider.node != self.0.calling.node());
+            found
+        });
+        if let Err(error) = &found {
+            tracing::debug!(name, %error, "failed to look up a name");
+        }
+        self.0.found.lock().finish(&lookup, found);
     }
 
     /// Sends a request to one node, of `left` that can be tried.
@@ -239,7 +309,12 @@ impl Resolver {
                 format!("no connection to {} within {}", node.short(), format_duration(within));
             return Err(CallError::Unavailable(Unavailability::Unreachable(why)));
         };
-        calling.served.may_serve(connected?.link().peer(), name)
+        let connected = connected?;
+        calling.served.may_serve(connected.link().peer(), name)?;
+        if is_peer_draining(connected.link()) {
+            return Err(CallError::Unavailable(Unavailability::NotServed(name.to_owned())));
+        }
+        Ok(())
     }
 
     /// Removes a node from the cached nodes of a name if its error proves that it does not serve
@@ -249,13 +324,13 @@ impl Resolver {
             && proves_wrong(why)
         {
             ::metrics::counter!(metrics::FORGOTTEN).increment(1);
-            self.0.found.forget(name, node);
+            self.0.found.lock().forget(name, node);
         }
     }
 
     /// Removes a node that has left the mesh from the cache.
     pub(crate) fn gone(&self, node: NodeId) {
-        self.0.found.gone(node);
+        self.0.found.lock().gone(node);
     }
 
     /// Returns true if a node has left the mesh and not returned.
@@ -280,6 +355,11 @@ fn directory_name(name: &str) -> String {
         Some(procedure) => format!("{PROCEDURE}{procedure}"),
         None => format!("{ACTOR}{name}"),
     }
+}
+
+/// Returns the error of a lookup that has not ended in time.
+fn slow_directory() -> LocateError {
+    NameStoreError::Unavailable("no response in time".into()).into()
 }
 
 /// Returns true if another node may be tried after this error.

@@ -11,6 +11,7 @@
 
 mod client;
 mod context;
+mod drain;
 mod error;
 mod headers;
 mod inbound;
@@ -28,10 +29,11 @@ mod wire;
 pub use client::RemoteHandle;
 pub(crate) use client::WITHIN;
 pub use context::Context;
-pub(crate) use context::inherited;
+pub(crate) use context::{WITHIN_MAX, inherited, nested_depth};
+pub(crate) use drain::is_peer_draining;
 pub use error::{CallError, CallRefusal, Interruption, Unavailability};
 pub use headers::{HEADERS_LEN_MAX, HEADERS_MAX, Headers, TRACEPARENT, TRACESTATE, TooManyHeaders};
-pub(crate) use inbound::{CALL_LEN, WITHIN_MAX};
+pub(crate) use inbound::CALL_LEN;
 pub use monitor::{Down, DownReason, Monitor};
 pub(crate) use node::CallContext;
 pub use node::Remote;

@@ -4,10 +4,11 @@
 //! the providers, selects one, and sends it a request as `remote` does for actors. Load balancing,
 //! retries and hedged requests are decided in `proto`, without IO.
 //!
-//! No provider gets the same request twice. A second provider gets it only if the first has
+//! No provider handles the same request twice. A second provider gets it only if the first has
 //! certainly not handled it, or allows repetition ([`Options::idempotent`]). For each target,
-//! further requests are at most a tenth of the first ones, so a mesh in trouble does not get twice
-//! the load. A provider that fails five times in a row gets no requests for a while.
+//! retries are at most a tenth of the first requests, so a mesh in trouble does not get twice
+//! the load. A provider that fails five times in a row gets no requests for a while. A call that
+//! runs out of providers repeats its lookup.
 //!
 //! A provider that answers nothing for a second counts as silent, and a repeatable request moves on
 //! to another one. This needs no retry budget, since the silent provider does not work on the

@@ -1,145 +1,249 @@
-//! Cache of the nodes that serve a name.
+//! Cache of the nodes that serve a name, and the schedule of their lookups. The resolver executes the lookups.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
-use macula_core::network::AnnouncedProvider;
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use macula_core::network::{AnnouncedProvider, NameStoreError};
+use macula_core::rate_limit::{TokenBucket, TokenRate};
+use tokio::sync::watch;
 
-use crate::dht::proto::cache::{Cache, CachedAnswer, Config, SearchOutcome};
+use super::error::{LocateError, NODES_MAX};
+use crate::remote::as_procedure;
 
 /// Time to live of a result.
-const TTL: Duration = Duration::from_secs(30);
+pub(super) const TTL: Duration = Duration::from_secs(30);
 
-/// Maximum time before expiry at which a name in use is refreshed.
-const RENEW_BEFORE: Duration = Duration::from_secs(10);
+/// Age of its last lookup at which any name in use is refreshed.
+const REFRESH_AFTER: Duration = Duration::from_secs(20);
 
-/// Time that a caller has for a refresh before another may start one.
-const RENEW_WITHIN: Duration = Duration::from_secs(5);
+/// Age of its last lookup at which a procedure in use is refreshed, as far as [`FOLLOW_RATE`] allows.
+const FOLLOW_AFTER: Duration = Duration::from_secs(1);
 
-/// Time to live of a negative result.
-const NEGATIVE_TTL: Duration = Duration::from_secs(1);
+/// Rate of the refreshes after [`FOLLOW_AFTER`], over all procedures. Each one asks about 20 nodes.
+const FOLLOW_RATE: TokenRate = TokenRate { per_s: 32, burst: 32 };
 
-/// Maximum number of cached names.
+/// Minimum time between two lookups of a name. Each repetition doubles it.
+const PAUSE_INITIAL: Duration = Duration::from_millis(50);
+
+/// Maximum of that time. A name without providers thus costs fewer than three lookups a second.
+const PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// Duration of a lookup after which callers go on with an older result, if that can serve them.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+
+/// Maximum number of cached names. A further one replaces the name with the oldest lookup.
 const NAMES_MAX: usize = 4_096;
 
-/// Nodes that serve a name, and the time of the next refresh.
-type ResolvedNodes = (Vec<AnnouncedProvider>, Instant);
+/// Result that a caller needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    /// A result of at most this age, or an older one while the directory is slow.
+    Within(Duration),
+    /// The result of a lookup that began at this time or later.
+    Since(Instant),
+}
 
-/// Sender of a search's result to a caller that waits. If it is dropped, the caller searches again.
-type SearchWaiter = oneshot::Sender<Vec<AnnouncedProvider>>;
+/// Other nodes that serve a name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct FoundNodes {
+    /// Nodes of the last lookup that found any. They stay until they prove wrong or expire, so that a
+    /// failure of the directory fails no call.
+    pub(super) nodes: Arc<[AnnouncedProvider]>,
+    /// Beginning of the last lookup that has ended.
+    pub(super) checked_at: Option<Instant>,
+    /// Reason why that lookup did not give a complete list of nodes.
+    pub(super) doubt: Option<LocateError>,
+}
+
+/// Receiver of the result of a lookup.
+pub(super) type FoundReceiver = watch::Receiver<Option<FoundNodes>>;
+
+/// Lookup that the resolver has to execute, and to [finish](ResolverCache::finish).
+#[derive(Debug)]
+pub(super) struct NameLookup {
+    pub(super) name: Arc<str>,
+    pub(super) begins_at: Instant,
+    result: watch::Sender<Option<FoundNodes>>,
+}
+
+/// Response of the cache.
+#[derive(Debug)]
+pub(super) struct CachedNodes {
+    /// Nodes that are known now.
+    pub(super) known: FoundNodes,
+    /// Lookup to start.
+    pub(super) start: Option<NameLookup>,
+    /// Result to wait for if the known one is too old, and the end of that wait.
+    pub(super) wait: Option<(FoundReceiver, Option<Instant>)>,
+}
+
+#[derive(Debug)]
+struct CachedName {
+    found: FoundNodes,
+    /// Beginning of the lookup that found the nodes.
+    found_at: Instant,
+    /// Beginning and result of the newest lookup, which may not have begun yet.
+    latest: Option<(Instant, FoundReceiver)>,
+    /// Time since which a lookup has always been in progress.
+    busy_since: Option<Instant>,
+    /// Number of lookups in a row that followed each other within [`FOLLOW_AFTER`].
+    repetitions: u32,
+}
 
 /// Cached results, by name.
 #[derive(Debug)]
-pub(super) struct ResolverCache(Mutex<Cache<Arc<str>, ResolvedNodes, SearchWaiter>>);
-
-impl Default for ResolverCache {
-    fn default() -> Self {
-        // The number of waiters is limited by the callers.
-        let (count_max, waiters_max) = (NAMES_MAX, usize::MAX);
-        let config = Config { count_max, waiters_max, ..Config::default() };
-        Self(Mutex::new(Cache::new(Config { ttl: TTL, negative_ttl: NEGATIVE_TTL, ..config })))
-    }
+pub(super) struct ResolverCache {
+    names: BTreeMap<Arc<str>, CachedName>,
+    follow_budget: TokenBucket,
+    swept_at: Instant,
 }
 
 impl ResolverCache {
-    /// Returns the nodes that serve a name, from the cache or from `find`. A failed search is not
-    /// cached.
-    pub(super) async fn get<E, F: Future<Output = Result<Vec<AnnouncedProvider>, E>>>(
-        &self,
-        now: Instant,
-        name: &str,
-        find: impl FnOnce() -> F,
-    ) -> Result<Vec<AnnouncedProvider>, E> {
-        let name: Arc<str> = name.into();
-        loop {
-            let (waiter, result) = oneshot::channel();
-            let answer = self.0.lock().get(now, Arc::clone(&name), waiter);
-            match answer {
-                CachedAnswer::Known(found) => return Ok(found.unwrap_or((Vec::new(), now)).0),
-                CachedAnswer::Busy => return find().await,
-                CachedAnswer::Joined => {
-                    if let Ok(nodes) = result.await {
-                        return Ok(nodes);
-                    }
-                }
-                CachedAnswer::Search => {
-                    let mut search = NameSearch { cache: self, now, name, nodes: None };
-                    let nodes = find().await?;
-                    search.nodes = Some(nodes.clone());
-                    return Ok(nodes);
-                }
+    pub(super) fn new(now: Instant) -> Self {
+        let follow_budget = TokenBucket::full(now, FOLLOW_RATE);
+        Self { names: BTreeMap::new(), follow_budget, swept_at: now }
+    }
+
+    /// Returns the known nodes of a name, and schedules a lookup if one is needed or due. Callers share lookups.
+    pub(super) fn get(&mut self, now: Instant, name: &str, needed: Freshness) -> CachedNodes {
+        self.sweep(now);
+        if let Some(entry) = self.names.get_mut(name) {
+            return entry.get(now, name, needed, &mut self.follow_budget);
+        }
+        if self.names.len() >= NAMES_MAX {
+            let oldest = self.names.iter().min_by_key(|(_, entry)| entry.latest_at());
+            if let Some(oldest) = oldest.map(|(name, _)| Arc::clone(name)) {
+                self.names.remove(&oldest);
             }
         }
+        let entry = self.names.entry(name.into()).or_insert_with(|| CachedName::new(now));
+        entry.get(now, name, needed, &mut self.follow_budget)
     }
 
-    /// Returns true if the caller must refresh a name now, so that no later caller needs to wait.
-    pub(super) fn is_due(&self, now: Instant, name: &str) -> bool {
-        let mut cache = self.0.lock();
-        cache.handle_timeout(now);
-        let found = cache.get_mut(&name.into()).filter(|(_, renew_at)| *renew_at <= now);
-        let Some((_, renew_at)) = found else { return false };
-        *renew_at = now + RENEW_WITHIN;
-        true
-    }
-
-    /// Stores the result of a refresh.
-    pub(super) fn renewed(&self, now: Instant, name: &str, nodes: Vec<AnnouncedProvider>) {
-        let (mut cache, name) = (self.0.lock(), name.into());
-        // An entry removed meanwhile is searched again by its next caller.
-        if cache.get_mut(&name).is_some() {
-            cache.keep(now, name, outcome(now, nodes));
-        }
+    /// Stores the result of a lookup, and passes it to the callers that wait.
+    pub(super) fn finish(
+        &mut self,
+        lookup: &NameLookup,
+        result: Result<Vec<AnnouncedProvider>, NameStoreError>,
+    ) {
+        // The name may have been removed meanwhile.
+        let mut removed = CachedName::new(lookup.begins_at);
+        let entry = self.names.get_mut(&lookup.name).unwrap_or(&mut removed);
+        entry.store(lookup, result);
+        lookup.result.send_replace(Some(entry.found.clone()));
     }
 
     /// Removes a node that does not serve a name.
-    pub(super) fn forget(&self, name: &str, node: NodeId) {
-        let (mut cache, name) = (self.0.lock(), name.into());
-        if cache.get_mut(&name).is_some_and(|found| !has_others(found, node)) {
-            cache.forget(&name);
+    pub(super) fn forget(&mut self, name: &str, node: NodeId) {
+        if let Some(entry) = self.names.get_mut(name) {
+            entry.forget(node);
         }
     }
 
     /// Removes a node that has left the mesh.
-    pub(super) fn gone(&self, node: NodeId) {
-        self.0.lock().retain(|found| has_others(found, node));
+    pub(super) fn gone(&mut self, node: NodeId) {
+        self.names.values_mut().for_each(|entry| entry.forget(node));
     }
-}
 
-/// Search in progress. Without nodes at its end, the search has failed, or its caller has stopped.
-struct NameSearch<'a> {
-    cache: &'a ResolverCache,
-    now: Instant,
-    name: Arc<str>,
-    nodes: Option<Vec<AnnouncedProvider>>,
-}
-
-impl Drop for NameSearch<'_> {
-    fn drop(&mut self) {
-        let (now, nodes) = (self.now, self.nodes.take());
-        let found = nodes.clone().map_or(SearchOutcome::Failed, |nodes| outcome(now, nodes));
-        let waiters = self.cache.0.lock().found(now, Arc::clone(&self.name), found);
-        for (waiter, nodes) in waiters.into_iter().zip(nodes.iter().cycle()) {
-            // Fails only if the caller has stopped waiting.
-            drop(waiter.send(nodes.clone()));
+    /// Removes the names that are no longer in use.
+    fn sweep(&mut self, now: Instant) {
+        if now >= self.swept_at + TTL {
+            self.swept_at = now;
+            self.names.retain(|_, entry| entry.latest_at().is_some_and(|at| now < at + TTL));
         }
     }
 }
 
-/// Removes a node from a result. Returns true if others are left.
-fn has_others((nodes, _): &mut ResolvedNodes, node: NodeId) -> bool {
-    nodes.retain(|provider| provider.node != node);
-    !nodes.is_empty()
-}
-
-fn outcome(now: Instant, nodes: Vec<AnnouncedProvider>) -> SearchOutcome<ResolvedNodes> {
-    if nodes.is_empty() {
-        return SearchOutcome::Nothing;
+impl CachedName {
+    fn new(now: Instant) -> Self {
+        let found = FoundNodes::default();
+        Self { found, found_at: now, latest: None, busy_since: None, repetitions: 0 }
     }
-    let value = (nodes, now + TTL - RENEW_BEFORE);
-    SearchOutcome::Value { value, len: 0, ttl: TTL }
+
+    fn latest_at(&self) -> Option<Instant> {
+        self.latest.as_ref().map(|(at, _)| *at)
+    }
+
+    fn get(
+        &mut self,
+        now: Instant,
+        name: &str,
+        needed: Freshness,
+        follow_budget: &mut TokenBucket,
+    ) -> CachedNodes {
+        if now >= self.found_at + TTL && !self.found.nodes.is_empty() {
+            self.found.nodes = Arc::default();
+        }
+        let suffices = |began: Instant| match needed {
+            Freshness::Within(age_max) => now.saturating_duration_since(began) < age_max,
+            Freshness::Since(since) => began >= since,
+        };
+        let is_due = self.latest_at().is_none_or(|began| {
+            let age = now.saturating_duration_since(began);
+            let may_follow =
+                age >= FOLLOW_AFTER && self.busy_since.is_none() && as_procedure(name).is_some();
+            !suffices(began)
+                || age >= REFRESH_AFTER
+                || (may_follow && follow_budget.take(now, FOLLOW_RATE, 1).is_ok())
+        });
+        let start = is_due.then(|| self.schedule(now, name));
+        let is_enough = self.found.checked_at.is_some_and(suffices);
+        let wait = self.latest.as_ref().filter(|_| !is_enough).map(|(_, result)| {
+            let until = match needed {
+                Freshness::Within(_) => Some(self.busy_since.unwrap_or(now) + SLOW_AFTER),
+                Freshness::Since(_) => None,
+            };
+            (result.clone(), until)
+        });
+        CachedNodes { known: self.found.clone(), start, wait }
+    }
+
+    fn schedule(&mut self, now: Instant, name: &str) -> NameLookup {
+        let last = self.latest_at().filter(|last| now < *last + FOLLOW_AFTER);
+        self.repetitions = if last.is_some() { self.repetitions.saturating_add(1) } else { 0 };
+        let pause = exponential_delay(PAUSE_INITIAL, PAUSE_MAX, self.repetitions);
+        let begins_at = last.map_or(now, |last| now.max(last + pause));
+        let (result, receiver) = watch::channel(None);
+        self.latest = Some((begins_at, receiver));
+        self.busy_since.get_or_insert(begins_at);
+        NameLookup { name: name.into(), begins_at, result }
+    }
+
+    fn store(
+        &mut self,
+        lookup: &NameLookup,
+        result: Result<Vec<AnnouncedProvider>, NameStoreError>,
+    ) {
+        let began = Some(lookup.begins_at);
+        if self.latest_at() == began {
+            self.busy_since = None;
+        }
+        if self.found.checked_at > began {
+            return;
+        }
+        self.found.checked_at = began;
+        let name = || as_procedure(&lookup.name).unwrap_or(&lookup.name).to_owned();
+        self.found.doubt = match result {
+            Err(error) => Some(error.into()),
+            Ok(nodes) if nodes.is_empty() => Some(LocateError::Nobody(name())),
+            Ok(mut nodes) => {
+                let doubt = (nodes.len() > NODES_MAX).then(|| LocateError::TooMany(name()));
+                nodes.truncate(NODES_MAX);
+                (self.found.nodes, self.found_at) = (nodes.into(), lookup.begins_at);
+                doubt
+            }
+        };
+    }
+
+    fn forget(&mut self, node: NodeId) {
+        let nodes = &mut self.found.nodes;
+        if nodes.iter().any(|provider| provider.node == node) {
+            *nodes = nodes.iter().filter(|provider| provider.node != node).cloned().collect();
+        }
+    }
 }
 
 #[cfg(test)]

@@ -9,15 +9,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::identity::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{LocateError, NamedRequest, Resolver, passes};
-use crate::remote::{CallError, Headers, Unavailability, WITHIN, decode, encode};
-
-/// Maximum number of directory lookups for one call.
-const SEARCHES_MAX: usize = 2;
+use super::search::{ProviderSearch, ProviderShortage};
+use super::{NamedRequest, Resolver, passes};
+use crate::remote::{CallError, Headers, Unavailability, WITHIN, decode, encode, inherited};
 
 /// Delay before a call that waits for its name to be served searches again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
@@ -75,9 +72,9 @@ impl<Q, R> NamedHandle<Q, R> {
 
 impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
     /// Finds a node that serves the name, sends the request, and waits for the response; for at
-    /// most five seconds in all. Nodes that cannot be reached in their share of the time, or no
-    /// longer serve the name, are skipped. A request that may have been handled is sent to no other
-    /// node.
+    /// most five seconds in all. Nodes that cannot be reached in their share of the time, no
+    /// longer serve the name or cannot decode the request are skipped. A request that may have been
+    /// handled is sent to no other node.
     ///
     /// # Errors
     ///
@@ -102,6 +99,7 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
     ///
     /// As [`call`](Self::call).
     pub async fn call_within(&self, within: Duration, question: &Q) -> Result<R, CallError> {
+        let (within, _headers) = inherited(within, Headers::default());
         let deadline = TokioClock.now() + within;
         let len_max = self.names.calling().body_len_max();
         let body = encode(question, len_max)?;
@@ -130,28 +128,39 @@ fn ask_any<'a>(
     Box::pin(async move {
         let headers = &Headers::default();
         let asked = NamedRequest { name, headers, body, deadline };
-        let mut tried = BTreeSet::new();
-        let mut last = Unavailability::NotServed(name.to_string());
-        for _ in 0..SEARCHES_MAX {
-            let found = tokio::time::timeout_at(deadline.into(), names.nodes(name));
-            let found = found.await.map_err(|_elapsed| CallError::TimedOut { within })?;
-            let nodes = found.map_err(|error| not_found(&error))?;
-            let fresh: Vec<NodeId> = nodes.into_iter().filter(|node| tried.insert(*node)).collect();
-            if fresh.is_empty() {
-                break;
-            }
-            for (at, node) in fresh.iter().enumerate() {
-                match names.ask(*node, fresh.len() - at, &asked).await {
-                    Err(CallError::Unavailable(why)) if passes(&why) => last = why,
+        let (calling, mut search) = (names.calling(), ProviderSearch::new(names, name, deadline));
+        // A node that serves the name itself needs no directory.
+        let mut nodes = if calling.served.metadata(name).is_some() && !calling.served.is_draining()
+        {
+            vec![calling.node()]
+        } else {
+            names.by_preference(search.first(false).await)
+        };
+        let (mut tried, mut unable, mut last) = (BTreeSet::new(), BTreeSet::new(), None);
+        loop {
+            for (at, node) in nodes.iter().enumerate() {
+                // The nodes of a repeated lookup have a share of the time too.
+                let left = nodes.len() - at + usize::from(!search.is_repeated());
+                let error = match names.ask(*node, left, &asked).await {
                     Err(CallError::TimedOut { .. }) => return Err(CallError::TimedOut { within }),
+                    Err(error) => error,
                     answer => return answer,
-                }
+                };
+                match &error {
+                    CallError::Unsupported(_)
+                    | CallError::Unavailable(Unavailability::Unentitled(_)) => unable.insert(*node),
+                    CallError::Unavailable(why) if passes(why) => tried.insert(*node),
+                    _ => return Err(error),
+                };
+                last = Some(error.or_earlier(last));
             }
+            let Some(found) = search.again(ProviderShortage::after(last.as_ref())).await else {
+                let none = || search.unavailable(Unavailability::NotServed(name.to_string()));
+                return Err(last.unwrap_or_else(none));
+            };
+            nodes = names.by_preference(found);
+            nodes.retain(|node| !unable.contains(node));
+            nodes.sort_by_key(|node| tried.contains(node));
         }
-        Err(CallError::Unavailable(last))
     })
-}
-
-pub(crate) fn not_found(error: &LocateError) -> CallError {
-    CallError::Unavailable(Unavailability::NotFound(error.to_string()))
 }

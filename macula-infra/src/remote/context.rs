@@ -1,13 +1,19 @@
 //! Context of a handler, from which its own calls inherit their deadline and trace.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use tracing::Instrument as _;
 
 use super::headers::{Headers, TRACEPARENT};
 use crate::trace;
+
+/// Longest timeout, 30 years. Longer ones count as this one, so that each has a deadline.
+pub(crate) const WITHIN_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 tokio::task_local! {
     static CURRENT: Context;
@@ -23,16 +29,42 @@ tokio::task_local! {
 ///     Ok(format!("{}, with {:?} left", context.caller(), context.left()))
 /// }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Context {
     caller: NodeId,
     deadline: Instant,
     headers: Headers,
+    /// Number of handlers that wait for this call, each for the next one.
+    depth: u8,
+    /// State of the actor or procedure. `None` for a port.
+    service: Option<Arc<ServiceState>>,
 }
 
+/// State that the calls of one served name share.
+#[derive(Debug)]
+pub(super) struct ServiceState {
+    pub(super) drain: DrainSignal,
+    /// True once a handler has called an actor or a procedure.
+    pub(super) makes_calls: AtomicBool,
+}
+
+impl PartialEq for Context {
+    fn eq(&self, other: &Self) -> bool {
+        (self.caller, self.deadline, &self.headers)
+            == (other.caller, other.deadline, &other.headers)
+    }
+}
+
+impl Eq for Context {}
+
 impl Context {
-    pub(crate) const fn new(caller: NodeId, deadline: Instant, headers: Headers) -> Self {
-        Self { caller, deadline, headers }
+    pub(super) const fn new(caller: NodeId, deadline: Instant, headers: Headers) -> Self {
+        Self { caller, deadline, headers, depth: 0, service: None }
+    }
+
+    /// Sets the depth of the call, and the state of its actor or procedure.
+    pub(super) fn in_service(self, depth: u8, service: Option<Arc<ServiceState>>) -> Self {
+        Self { depth, service, ..self }
     }
 
     /// Returns the context of the call for which this task works, if any.
@@ -77,6 +109,25 @@ impl Context {
     pub const fn headers(&self) -> &Headers {
         &self.headers
     }
+
+    /// Returns true while the node of the handler drains.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.service.as_ref().is_some_and(|service| service.drain.is_draining())
+    }
+
+    /// Waits until the node of the handler drains. The drain waits for the handler, so the handler of a stream
+    /// without an end should return then.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the method can be called again.
+    pub async fn draining(&self) {
+        match &self.service {
+            Some(service) => service.drain.begun().await,
+            None => std::future::pending().await,
+        }
+    }
 }
 
 /// Returns the timeout and headers of a call made by the current task. A nested call has at most
@@ -84,8 +135,19 @@ impl Context {
 pub(crate) fn inherited(within: Duration, headers: Headers) -> (Duration, Headers) {
     match Context::current() {
         Some(outer) => (within.min(outer.left()), headers.within_trace_of(&outer.headers)),
-        None => (within, headers),
+        None => (within.min(WITHIN_MAX), headers),
     }
+}
+
+/// Returns the depth of a call made by the current task, and records that its handler makes calls.
+pub(crate) fn nested_depth() -> u8 {
+    let nested = |outer: &Context| {
+        if let Some(service) = &outer.service {
+            service.makes_calls.store(true, Ordering::SeqCst);
+        }
+        outer.depth.saturating_add(1)
+    };
+    CURRENT.try_with(nested).unwrap_or(0)
 }
 
 #[cfg(test)]

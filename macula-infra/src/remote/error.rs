@@ -91,6 +91,15 @@ pub enum Unavailability {
         /// Time until the next attempt.
         retry_in: Duration,
     },
+    /// The last calls to each provider of the procedure have failed. The next attempt follows after `retry_in`.
+    #[error(
+        "the last calls to each provider timed out or lost their connection; next attempt in {}",
+        macula_core::clock::format_duration(*.retry_in)
+    )]
+    CircuitOpen {
+        /// Time until the next attempt.
+        retry_in: Duration,
+    },
     /// The maximum number of connections of this node is reached.
     #[error(
         "this node has reached its maximum number of connections ({live} open, `pool.live_high` is {high})"
@@ -183,6 +192,13 @@ impl CallError {
         }
     }
 
+    /// Returns the error of a call whose last attempt failed with this one. No error hides that the request may have
+    /// been handled, and a missing provider does not hide why another one refused the request.
+    pub(crate) fn or_earlier(self, earlier: Option<Self>) -> Self {
+        let rank = |error: &Self| (error.may_have_run(), !matches!(error, Self::Unavailable(_)));
+        earlier.filter(|earlier| rank(earlier) > rank(&self)).unwrap_or(self)
+    }
+
     pub(crate) fn too_large(what: &'static str, len: usize, max: usize) -> Self {
         let wide = |of| u64::try_from(of).unwrap_or(u64::MAX);
         Self::TooLarge { what, len: wide(len), max: wide(max) }
@@ -197,6 +213,9 @@ impl CallError {
     pub(crate) fn lost(closed: &Closed) -> Self {
         match closed {
             Closed::There(CloseCode::Unread) => Self::unsent(closed),
+            Closed::There(CloseCode::Stopping) => Self::Interrupted(Interruption::ConnectionLost(
+                "the other node is stopping".to_owned(),
+            )),
             closed => Self::Interrupted(Interruption::ConnectionLost(closed.to_string())),
         }
     }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+use super::context::WITHIN_MAX;
 use super::error::{CallError, CallRefusal, Interruption};
 use super::metrics;
 use super::reply::{
@@ -39,9 +40,6 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory that an open request takes beside its body, in bytes.
 pub(crate) const CALL_LEN: usize = 4 * 1024;
-
-/// Maximum time that a request may stay open.
-pub(crate) const WITHIN_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Open request, until the lane has accepted its response.
 struct InboundCallEntry {
@@ -180,6 +178,7 @@ impl InboundCalls {
             within,
             deadline: arrived + within,
             headers: request.headers.as_deref().cloned().unwrap_or_default(),
+            depth: request.depth.unwrap_or(0),
             cancelled,
             sink,
         })))
@@ -281,6 +280,7 @@ impl InboundCalls {
         let Some((cancelled, me)) = self.cancelled(id).zip(self.me.upgrade()) else { return };
         let len = body.len();
         self.queue.reserve(len);
+        let open = self.served.count_open();
         drop(tokio::spawn(async move {
             let about = BulkReply { bulk_len: u64::try_from(len).unwrap_or(u64::MAX) };
             let sending = async {
@@ -291,6 +291,7 @@ impl InboundCalls {
             drop(cancelled.run_until_cancelled(sending).await);
             me.queue.release(len);
             me.sent(id, true);
+            drop(open);
         }));
     }
 }

@@ -199,11 +199,17 @@ impl RemoteWatch {
     ) -> Result<Self, CallError> {
         let incarnation = before.map(|(incarnation, _node)| incarnation);
         let context = &remote.calling;
-        let (last, ended) = oneshot::channel();
+        let (mut last, ended) = oneshot::channel();
         if remote.node == context.node() {
             let (incarnation, end) = context.served.watch(name, incarnation)?;
             drop(tokio::spawn(async move {
-                drop(last.send(MonitorNotification::new(incarnation, end.await.as_ref())));
+                let reason = tokio::select! {
+                    biased;
+                    reason = end => reason,
+                    // The monitor was dropped.
+                    () = last.closed() => return,
+                };
+                drop(last.send(MonitorNotification::new(incarnation, reason.as_ref())));
             }));
             return Ok(Self { incarnation, node_incarnation: 0, ended, request: None });
         }

@@ -18,12 +18,12 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::context::inherited;
+use super::context::{inherited, nested_depth};
 use super::error::{CallError, CallRefusal, Interruption, Unavailability};
 use super::headers::{Headers, TRACEPARENT};
 use super::node::Remote;
 use super::reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, encode_response};
-use super::serve::InboundRequest;
+use super::serve::{InboundRequest, is_port};
 use super::session::{Calls, ExpectedResponse, lost};
 use super::wire::{BULK, CALL, CANCEL, CallRequest, FIRST_KIND};
 use crate::link::{ConnectionGuard, PeerConnection};
@@ -142,6 +142,11 @@ impl OutboundCall {
         request.run(body, response).await
     }
 
+    /// Returns the number of handlers that wait for this call. Ports call no procedures, so they do not count.
+    fn depth(&self) -> u8 {
+        if is_port(&self.name) { 0 } else { nested_depth() }
+    }
+
     /// Returns the connection to the node. A call that gets none in time has sent nothing.
     async fn connect(&self, deadline: Instant) -> Result<ConnectionGuard, CallError> {
         let mut last = None;
@@ -195,6 +200,7 @@ impl OutboundCall {
             within: self.within,
             deadline,
             headers: self.headers.clone(),
+            depth: self.depth(),
             cancelled: cancelled.clone(),
             sink: Arc::new(LocalCaller { response: Mutex::new(Some(sender)), len_max }),
         }));
@@ -274,7 +280,8 @@ impl PendingRemoteRequest<'_> {
         let headers = &self.call.headers;
         let headers = (!headers.is_empty()).then_some(Cow::Borrowed(headers));
         let body = serde_bytes::Bytes::new(body);
-        CallRequest { to: &self.call.name, within_ms, body, bulk_len, headers }
+        let depth = Some(self.call.depth()).filter(|depth| *depth > 0);
+        CallRequest { to: &self.call.name, within_ms, body, bulk_len, headers, depth }
     }
 
     /// Sends the body of a long request and waits for the response. The response may come first: a

@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
-use super::context::Context;
+use super::context::{Context, ServiceState};
 use super::error::{CallError, Interruption};
 use super::headers::{Headers, TRACEPARENT};
 use super::metrics;
@@ -81,8 +81,8 @@ pub(crate) struct InboundCall {
     has_response: AtomicBool,
     /// Memory of the request.
     memory: OnceLock<MemoryPermit>,
-    /// Counts the call as open, see [`count`](Self::count).
-    open: OnceLock<Arc<()>>,
+    /// Counter of open calls, and the state of the called name. See [`count`](Self::count).
+    open: OnceLock<(Arc<()>, Arc<ServiceState>)>,
     /// Lasts from the arrival of the request to its response.
     _span: Span,
 }
@@ -91,13 +91,15 @@ pub(crate) struct InboundCall {
 pub(crate) struct InboundCallParts {
     pub(crate) id: u64,
     pub(crate) caller: NodeId,
-    /// Calling peer, if access rules can be applied to single parts of the request.
+    /// Calling peer. `None` for this node.
     pub(crate) peer: Option<Arc<PeerHandle>>,
     /// Timeout of the caller.
     pub(crate) within: Duration,
     /// Time until which the caller waits.
     pub(crate) deadline: Instant,
     pub(crate) headers: Headers,
+    /// Number of handlers that wait for this call, each for the next one.
+    pub(crate) depth: u8,
     /// Cancelled when the caller no longer waits for the response.
     pub(crate) cancelled: CancellationToken,
     pub(crate) sink: Arc<dyn CallResponseSink>,
@@ -133,8 +135,19 @@ impl InboundCall {
     }
 
     /// Holds a clone of a counter, as long as the handler or its response are not done.
-    pub(super) fn count(&self, open: Arc<()>) {
-        drop(self.open.set(open));
+    pub(super) fn count(&self, open: Arc<()>, service: Arc<ServiceState>) {
+        drop(self.open.set((open, service)));
+    }
+
+    /// Returns the depth of the call if handlers of its name make calls, and so may be waiting for it. Otherwise 0.
+    pub(crate) fn nesting_level(&self) -> u8 {
+        let makes_calls =
+            |(_, service): &(_, Arc<ServiceState>)| service.makes_calls.load(Ordering::SeqCst);
+        if self.parts.depth > 0 && self.open.get().is_some_and(makes_calls) {
+            self.parts.depth
+        } else {
+            0
+        }
     }
 
     /// Cancels the request: the caller no longer waits for the response.
@@ -163,7 +176,9 @@ impl InboundCall {
     }
 
     pub(crate) fn context(&self) -> Context {
+        let service = self.open.get().map(|(_, service)| Arc::clone(service));
         Context::new(self.parts.caller, self.parts.deadline, self.parts.headers.clone())
+            .in_service(self.parts.depth, service)
     }
 
     /// Returns true if the caller no longer waits for the response.

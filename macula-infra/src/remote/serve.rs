@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
@@ -20,14 +20,15 @@ use macula_core::wire::{Limits, from_body};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::context::ServiceState;
 use super::error::{CallError, CallRefusal, Unavailability};
 use super::reply::{InboundCall, ReplyTo};
 use crate::access::{Action, Authorizer, Forbidden, Principal, ProtectedResource};
 use crate::registration::RegistrationChange;
 use crate::transport::PeerHandle;
 
-/// Maximum number of names that a node serves.
-pub(super) const NAMES_MAX: usize = 65_536;
+/// Maximum number of actors and procedures, unless [another one](ServiceRegistry::set_names_max) is set.
+const NAMES_MAX: usize = 4_096;
 
 /// Reason why an actor cannot be served under a name. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -61,8 +62,10 @@ pub enum ServeError {
     /// The access rules do not allow this node to serve the name.
     #[error("forbidden: {0}")]
     Forbidden(String),
-    /// The node serves its maximum number of names.
-    #[error("the maximum of {NAMES_MAX} served names is reached")]
+    /// The node serves as many names as it can publish in the directory.
+    #[error(
+        "this node cannot publish further names: withdraw some, or raise `dht.published.count_max` and, on all nodes, `dht.providers.node_count_max`"
+    )]
     Full,
 }
 
@@ -150,6 +153,11 @@ pub(crate) trait CallHandler: Any + Send + Sync {
         (Availability::Gone, 0)
     }
 
+    /// Returns true while accepted requests may wait in a mailbox without being counted as open calls.
+    fn has_queued_casts(&self) -> bool {
+        false
+    }
+
     /// Waits until an incarnation has ended.
     fn ended(&self, _incarnation: u64) -> BoxFuture<'static, Option<ExitReason>> {
         Box::pin(std::future::ready(None))
@@ -174,11 +182,14 @@ where
         }
         Ok(message(body, ReplyTo::remote(request.ticket)))
     };
-    Arc::new(ActorCallHandler { handle: handle.clone(), to_message: Box::new(to_message) })
+    let (handle, takes_casts) = (handle.clone(), AtomicBool::new(false));
+    Arc::new(ActorCallHandler { handle, takes_casts, to_message: Box::new(to_message) })
 }
 
 struct ActorCallHandler<M> {
     handle: Handle<M>,
+    /// True once a request has become a message without its [`ReplyTo`].
+    takes_casts: AtomicBool,
     to_message: Box<dyn Fn(InboundRequest) -> Result<M, CallError> + Send + Sync>,
 }
 
@@ -191,6 +202,9 @@ impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
                 Ok(message) => message,
                 Err(error) => return call.turn_down(&error),
             };
+            if Arc::strong_count(&call) == 1 {
+                self.takes_casts.store(true, Ordering::SeqCst);
+            }
             let Err(error) = self.handle.cast(message) else { return call.accepted() };
             // Reported before the message is dropped. The drop would report that a handler dropped
             // the request.
@@ -210,6 +224,10 @@ impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
 
     fn availability(&self) -> (Availability, u64) {
         (self.handle.presence(), self.handle.incarnation())
+    }
+
+    fn has_queued_casts(&self) -> bool {
+        self.takes_casts.load(Ordering::SeqCst) && self.handle.stats().waiting > 0
     }
 
     fn ended(&self, incarnation: u64) -> BoxFuture<'static, Option<ExitReason>> {
@@ -236,6 +254,7 @@ struct ServiceEntry {
     metadata: Bytes,
     /// Number of calls.
     calls: AtomicU64,
+    state: Arc<ServiceState>,
 }
 
 /// A name that this node serves.
@@ -256,6 +275,8 @@ pub struct ServiceRegistry(Arc<ServiceTable>);
 struct ServiceTable {
     access: Authorizer,
     entries: DashMap<Arc<str>, ServiceEntry>,
+    /// Number of further names that the directory can take from this node.
+    names_left: AtomicUsize,
     /// True if this node serves nothing.
     is_closed: AtomicBool,
     /// Actors and procedures take no new calls during a drain.
@@ -310,6 +331,7 @@ impl Drop for ServiceRegistration {
             // Changes of one name are reported in order, while its entry is locked.
             table.entries.remove_if(&self.name, |name, _| {
                 table.notify(RegistrationChange::Ended(Arc::clone(name)));
+                table.names_left.fetch_add(usize::from(is_announced(name)), Ordering::Relaxed);
                 true
             });
         }
@@ -321,12 +343,18 @@ impl ServiceRegistry {
         Self(Arc::new(ServiceTable {
             access,
             entries: DashMap::new(),
+            names_left: AtomicUsize::new(NAMES_MAX),
             is_closed: AtomicBool::new(false),
             drain: DrainSignal::default(),
             open: Arc::default(),
             overloaded: AtomicU64::new(0),
             listener: OnceLock::new(),
         }))
+    }
+
+    /// Sets the maximum number of actors and procedures, before any is served.
+    pub(crate) fn set_names_max(&self, names_max: usize) {
+        self.0.names_left.store(names_max, Ordering::Relaxed);
     }
 
     /// Removes all names. A handler may hold this registry, and both would outlive their node.
@@ -389,21 +417,25 @@ impl ServiceRegistry {
         self.0.entries.get(name).map(|entry| entry.metadata.clone())
     }
 
-    /// Takes no more calls of actors and procedures, and withdraws their names from the directory. Open
-    /// calls are finished.
-    pub(crate) fn drain(&self) {
-        let names = self.names();
-        self.0.drain.set_draining(true);
-        names.into_iter().for_each(|name| self.0.notify(RegistrationChange::Ended(name)));
+    /// Begins or cancels a drain: withdraws the names from the directory, or publishes them again.
+    pub(super) fn set_draining(&self, is_draining: bool) {
+        if self.0.drain.set_draining(is_draining) {
+            let change =
+                if is_draining { RegistrationChange::Ended } else { RegistrationChange::Served };
+            // Changes of one name are reported in order, while its entry is locked.
+            self.0.entries.iter().for_each(|entry| self.0.notify(change(Arc::clone(entry.key()))));
+        }
     }
 
-    /// Takes calls again, and publishes the names again.
-    pub(crate) fn cancel_drain(&self) {
-        if self.0.drain.set_draining(false) {
-            self.names()
-                .into_iter()
-                .for_each(|name| self.0.notify(RegistrationChange::Served(name)));
-        }
+    /// Returns the handlers of all actors and procedures.
+    pub(super) fn handlers(&self) -> Vec<Arc<dyn CallHandler>> {
+        let announced = self.0.entries.iter().filter(|entry| is_announced(entry.key()));
+        announced.map(|entry| Arc::clone(&entry.handler)).collect()
+    }
+
+    /// Counts an open call until the returned value is dropped.
+    pub(super) fn count_open(&self) -> Arc<()> {
+        Arc::clone(&self.0.open)
     }
 
     /// Returns true while actors and procedures take no new calls.
@@ -415,7 +447,7 @@ impl ServiceRegistry {
         &self.0.drain
     }
 
-    /// Returns the number of open calls of actors and procedures.
+    /// Returns the number of open calls and streams of actors and procedures.
     pub(crate) fn open_calls(&self) -> u64 {
         u64::try_from(Arc::strong_count(&self.0.open) - 1).unwrap_or(u64::MAX)
     }
@@ -495,15 +527,20 @@ impl ServiceRegistry {
         }
         let may = self.0.access.authorize_self(Action::Advertise, resource(&name));
         may.map_err(|why| ServeError::Forbidden(why.to_string()))?;
-        if self.0.entries.len() >= NAMES_MAX {
-            return Err(ServeError::Full);
-        }
         match self.0.entries.entry(Arc::clone(&name)) {
             Entry::Occupied(_) => return Err(ServeError::Taken(name.to_string())),
             Entry::Vacant(vacant) => {
-                let entry = ServiceEntry { handler, metadata, calls: AtomicU64::new(0) };
+                let take = |left: usize| left.checked_sub(usize::from(is_announced(&name)));
+                let taken =
+                    self.0.names_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+                taken.map_err(|_left| ServeError::Full)?;
+                let (drain, makes_calls) = (self.0.drain.clone(), AtomicBool::new(false));
+                let state = Arc::new(ServiceState { drain, makes_calls });
+                let entry = ServiceEntry { handler, metadata, calls: AtomicU64::new(0), state };
                 let _locked = vacant.insert(entry);
-                self.0.notify(RegistrationChange::Served(Arc::clone(&name)));
+                if !self.is_draining() {
+                    self.0.notify(RegistrationChange::Served(Arc::clone(&name)));
+                }
             }
         }
         Ok(ServiceRegistration { name, table: Arc::downgrade(&self.0) })
@@ -514,30 +551,39 @@ impl ServiceRegistry {
     /// # Errors
     ///
     /// [`Unavailability::NotServed`].
-    pub(crate) fn handler(&self, name: &str) -> Result<Arc<dyn CallHandler>, CallError> {
+    fn handler(&self, name: &str) -> Result<Arc<dyn CallHandler>, CallError> {
         let entry = self.0.entries.get(name);
         entry.map(|entry| Arc::clone(&entry.handler)).ok_or_else(|| not_served(name))
     }
 
+    /// Counts a call or a stream as open, and returns its handler. A draining node takes only its own calls, which
+    /// the work that it finishes may need.
+    ///
+    /// # Errors
+    ///
+    /// [`Unavailability::NotServed`]. Callers then go on to another provider.
+    pub(crate) fn admit(
+        &self,
+        name: &str,
+        call: &InboundCall,
+    ) -> Result<Arc<dyn CallHandler>, CallError> {
+        let entry = self.0.entries.get(name).ok_or_else(|| not_served(name))?;
+        if is_announced(name) {
+            // Counted first, so that a drain that begins now waits for the call.
+            call.count(self.count_open(), Arc::clone(&entry.state));
+            if self.is_draining() && call.peer().is_some() {
+                return Err(not_served(name));
+            }
+        }
+        entry.calls.fetch_add(1, Ordering::Relaxed);
+        Ok(Arc::clone(&entry.handler))
+    }
+
     /// Passes a request to the handler of a name.
     pub(super) fn ask(&self, name: &str, request: InboundRequest) {
-        if is_announced(name) {
-            if self.is_draining() {
-                // Callers go on to another provider.
-                return request.ticket.turn_down(&not_served(name));
-            }
-            request.ticket.count(Arc::clone(&self.0.open));
-        }
-        let entry = self.0.entries.get(name);
-        let handler = entry.as_deref().map(|entry| {
-            entry.calls.fetch_add(1, Ordering::Relaxed);
-            Arc::clone(&entry.handler)
-        });
-        // The handler may change the registry.
-        drop(entry);
-        match handler {
-            Some(handler) => handler.ask(request),
-            None => request.ticket.turn_down(&not_served(name)),
+        match self.admit(name, &request.ticket) {
+            Ok(handler) => handler.ask(request),
+            Err(error) => request.ticket.turn_down(&error),
         }
     }
 

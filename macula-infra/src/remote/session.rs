@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use macula_core::supervision::ExitReason;
 use macula_core::wire::{BodyError, Frame, HeaderFlags, MessageKind, from_body};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -18,15 +19,15 @@ use super::error::{CallError, CallRefusal, Interruption};
 use super::inbound::InboundCalls;
 use super::serve::ServiceRegistry;
 use super::wire::{
-    BulkReply, CALL, CANCEL, CallFailure, DEMONITOR, DOWN, FAILURE, FIRST_KIND, MONITOR,
-    MONITORING, MonitorConfirmation, MonitorNotification, MonitorRequest, REPLY,
+    BulkReply, CALL, CANCEL, CallFailure, DEMONITOR, DOWN, DRAIN, DrainNotice, FAILURE, FIRST_KIND,
+    MONITOR, MONITORING, MonitorConfirmation, MonitorNotification, MonitorRequest, REPLY,
 };
 use crate::link::{
     ConnectionGuard, ConnectionHandler, PeerConnection, ProtocolHandler, unsupported,
 };
 use crate::memory::MemoryPurpose;
-use crate::transport::Closed;
 use crate::transport::lane::{BodyReader, Lane, ReadError};
+use crate::transport::{Closed, EmptyBody};
 
 /// Maximum number of actors of this node that one peer monitors. Further ones are refused.
 const MONITORS_MAX: usize = 8_192;
@@ -48,6 +49,9 @@ impl ProtocolHandler for RemoteService {
             outbound: Mutex::default(),
             inbound: InboundCalls::new(link, self.0.clone()),
             monitors: Mutex::default(),
+            is_peer_draining: AtomicBool::new(false),
+            notice_order: Mutex::new(()),
+            runtime: Handle::try_current().ok(),
         })
     }
 }
@@ -71,6 +75,12 @@ pub(super) struct Calls {
     inbound: Arc<InboundCalls>,
     /// Monitors of the peer, with the tasks that wait for the end of the actors.
     monitors: Mutex<BTreeMap<u64, (AbortHandle, ConnectionGuard)>>,
+    /// True if the peer has announced that it takes no new calls.
+    is_peer_draining: AtomicBool,
+    /// Locked while a drain notice is made and sent, so that the last one is true.
+    notice_order: Mutex<()>,
+    /// Runtime of the connection. Any thread may cancel a drain.
+    runtime: Option<Handle>,
 }
 
 impl Calls {
@@ -150,6 +160,26 @@ impl Calls {
         })));
     }
 
+    pub(super) fn is_peer_draining(&self) -> bool {
+        self.is_peer_draining.load(Ordering::Relaxed)
+    }
+
+    /// Tells the peer whether this node drains. The notice follows all responses so far.
+    pub(super) fn send_drain_notice(&self, link: &Arc<PeerConnection>, id: u64) {
+        let _runtime = self.runtime.as_ref().map(Handle::enter);
+        let _order = self.notice_order.lock();
+        let notice = DrainNotice { is_draining: self.served.is_draining() };
+        self.inbound.put(link, (DRAIN, HeaderFlags::default(), id), &notice, false);
+    }
+
+    /// Handles a drain notice of the peer.
+    fn drain_noticed(&self, link: &Arc<PeerConnection>, frame: &Frame) {
+        if let Ok(DrainNotice { is_draining }) = from_body(&frame.body, link.limits()) {
+            self.is_peer_draining.store(is_draining, Ordering::Relaxed);
+        }
+        self.inbound.put(link, (REPLY, HeaderFlags::default(), frame.id), &EmptyBody {}, false);
+    }
+
     /// Handles the request of the peer to monitor an actor.
     fn monitor(&self, link: &Arc<PeerConnection>, frame: &Frame) {
         let id = frame.id;
@@ -167,7 +197,9 @@ impl Calls {
             me.inbound.put(&peer, (DOWN, HeaderFlags::default(), id), &notification, false);
             me.monitors.lock().remove(&id);
         });
-        monitors.insert(id, (task.abort_handle(), guard));
+        if let Some((replaced, _guard)) = monitors.insert(id, (task.abort_handle(), guard)) {
+            replaced.abort();
+        }
     }
 
     fn watch(
@@ -232,6 +264,7 @@ impl ConnectionHandler for Calls {
                 }
             }
             DOWN => self.down(link, &frame),
+            DRAIN => self.drain_noticed(link, &frame),
             _ => unsupported(link, &frame),
         }
     }
@@ -253,7 +286,7 @@ impl ConnectionHandler for Calls {
 
     fn unsupported(&self, _link: &Arc<PeerConnection>, kind: MessageKind, id: u64) {
         // Other frames have ids of the peer, or of requests that have ended.
-        if matches!(kind, CALL | MONITOR) {
+        if matches!(kind, CALL | MONITOR | DRAIN) {
             self.answered(id, Err(CallError::Unsupported("calls of this kind".to_owned())));
         }
     }

@@ -28,6 +28,8 @@ pub(super) const MONITORING: MessageKind = MessageKind(0x15);
 pub(super) const DEMONITOR: MessageKind = MessageKind(0x16);
 /// End of a monitored actor: the body is a [`MonitorNotification`].
 pub(super) const DOWN: MessageKind = MessageKind(0x17);
+/// Beginning or end of the sender's drain: the body is a [`DrainNotice`]. The peer confirms it with an empty [`REPLY`].
+pub(super) const DRAIN: MessageKind = MessageKind(0x18);
 
 /// The frame holds only metadata, and the body follows on the same stream.
 pub(super) const BULK: HeaderFlags = HeaderFlags(1);
@@ -47,6 +49,15 @@ pub(super) struct CallRequest<'a> {
     pub(super) bulk_len: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) headers: Option<Cow<'a, Headers>>,
+    /// Number of handlers that wait for this call, each for the next one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) depth: Option<u8>,
+}
+
+/// Notice whether the sender drains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DrainNotice {
+    pub(super) is_draining: bool,
 }
 
 /// Metadata of a response on its own stream.
@@ -147,7 +158,8 @@ mod tests {
     fn call_message_encodings_are_stable() {
         let to = "workload/scoreboard";
         let body = Bytes::new(&[1, 2, 3]);
-        let call = CallRequest { to, within_ms: 5000, body, bulk_len: None, headers: None };
+        let call =
+            CallRequest { to, within_ms: 5000, body, bulk_len: None, headers: None, depth: None };
         let headers = Headers::default().with("traceparent", "00-1-2-3").unwrap();
         let failure =
             CallFailure { code: code::BUSY.to_owned(), text: "full".to_owned(), len: 1, max: 2 };

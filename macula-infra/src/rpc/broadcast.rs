@@ -10,13 +10,14 @@ use macula_core::identity::NodeId;
 use serde::de::DeserializeOwned;
 
 use super::call::CallTarget;
-use crate::names::{NamedRequest, Resolver};
-use crate::remote::{CallError, decode};
+use crate::names::{LocateError, NamedRequest, Resolver};
+use crate::remote::{CallError, Unavailability, decode};
 
 /// Responses of all providers of a procedure, in the order of their arrival. Dropping it cancels
 /// the requests without a response.
 pub struct Broadcast<R> {
     responses: FuturesUnordered<BoxFuture<'static, (NodeId, Result<Bytes, CallError>)>>,
+    lookup_error: Option<LocateError>,
     len_max: usize,
     _response: PhantomData<fn() -> R>,
 }
@@ -28,8 +29,21 @@ impl<R> Debug for Broadcast<R> {
 }
 
 impl<R> Broadcast<R> {
-    pub(super) fn new(names: &Resolver, target: CallTarget, body: &Bytes, len_max: usize) -> Self {
-        let CallTarget { name, headers, deadline, candidates, .. } = target;
+    /// Looks up the providers, and prepares a request to each.
+    pub(super) async fn start(
+        names: &Resolver,
+        target: CallTarget,
+        body: &Bytes,
+    ) -> Result<Self, CallError> {
+        let found = names.known_providers(&target.name);
+        let found = tokio::time::timeout_at(target.deadline.into(), found).await;
+        let (providers, lookup_error) =
+            found.map_err(|_elapsed| CallError::TimedOut { within: target.within })?;
+        if providers.is_empty() {
+            let not_found = lookup_error.map(|error| Unavailability::NotFound(error.to_string()));
+            return Err(CallError::Unavailable(not_found.unwrap_or_else(|| target.no_provider())));
+        }
+        let CallTarget { name, headers, deadline, .. } = target;
         let call = |node: NodeId| -> BoxFuture<'static, _> {
             let (names, body) = (names.clone(), body.clone());
             let (name, headers) = (name.clone(), headers.clone());
@@ -39,8 +53,16 @@ impl<R> Broadcast<R> {
                 (node, names.ask(node, 1, &request).await)
             })
         };
-        let responses = candidates.into_iter().map(|provider| call(provider.node)).collect();
-        Self { responses, len_max, _response: PhantomData }
+        let responses = providers.into_iter().map(|provider| call(provider.node)).collect();
+        let lookup_error = lookup_error.filter(|_| !names.is_alone());
+        let len_max = names.calling().body_len_max();
+        Ok(Self { responses, lookup_error, len_max, _response: PhantomData })
+    }
+
+    /// Returns the reason why the request may not go to all providers. `None` if the list of providers is complete.
+    #[must_use]
+    pub const fn lookup_error(&self) -> Option<&LocateError> {
+        self.lookup_error.as_ref()
     }
 
     /// Returns the number of providers that have not responded yet.

@@ -1,7 +1,6 @@
 //! Procedures by name, with the options as methods.
 
 use std::fmt::{Debug, Display};
-use std::future::{Ready, ready};
 use std::marker::PhantomData;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::client::{Advertisement, Rpc};
 use super::options::{CallOptions, Options};
-use crate::remote::{CallError, Context, ServeError};
+use crate::remote::{CallError, Context, Headers, ServeError};
 
 impl Rpc {
     /// Provides a procedure with an async function, for as long as the node runs. Await the result to
@@ -29,6 +28,9 @@ impl Rpc {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// The future ends when other nodes can find the procedure, or after three seconds if the directory is not
+    /// available. The name is then published later.
     ///
     /// Calls run as those of [`advertise`](Self::advertise), which can also withdraw the procedure.
     /// [`Context::current`] is the call that a function handles.
@@ -49,6 +51,7 @@ impl Rpc {
     {
         let handler = move |request: Q, _context: Context| handler(request);
         ProcedureBuilder {
+            rpc: self,
             name: Topic::new(name).map_err(ServeError::from),
             options: Options::default(),
             advertise: Box::new(move |topic, options| self.advertise(topic, options, handler)),
@@ -89,6 +92,7 @@ impl Rpc {
 /// Procedure that is provided once this is awaited. See [`Rpc::serve`].
 #[must_use = "a procedure is provided when this is awaited"]
 pub struct ProcedureBuilder<'a> {
+    rpc: &'a Rpc,
     name: Result<Topic, ServeError>,
     options: Options,
     advertise: Box<AdvertiseFn<'a>>,
@@ -125,19 +129,36 @@ impl ProcedureBuilder<'_> {
         self
     }
 
-    /// Sets all options.
-    pub fn options(self, options: Options) -> Self {
-        Self { options, ..self }
+    /// Sets the options that differ from their defaults. The others stay as they were set before.
+    pub fn options(mut self, options: Options) -> Self {
+        let Options { idempotent, concurrency_max, queue_max, metadata } = options;
+        let (set, default) = (&mut self.options, Options::default());
+        set_unless_default(&mut set.idempotent, idempotent, &default.idempotent);
+        set_unless_default(&mut set.concurrency_max, concurrency_max, &default.concurrency_max);
+        set_unless_default(&mut set.queue_max, queue_max, &default.queue_max);
+        set_unless_default(&mut set.metadata, metadata, &default.metadata);
+        self
     }
 }
 
-impl IntoFuture for ProcedureBuilder<'_> {
+impl<'a> IntoFuture for ProcedureBuilder<'a> {
     type Output = Result<(), ServeError>;
-    type IntoFuture = Ready<Self::Output>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { name, options, advertise } = self;
-        ready(name.and_then(|name| advertise(&name, &options)).map(Advertisement::keep))
+        let Self { rpc, name, options, advertise } = self;
+        let served = name.and_then(|name| advertise(&name, &options)).map(Advertisement::keep);
+        Box::pin(async move {
+            served?;
+            rpc.wait_for_publication().await;
+            Ok(())
+        })
+    }
+}
+
+fn set_unless_default<T: PartialEq>(option: &mut T, value: T, default: &T) {
+    if value != *default {
+        *option = value;
     }
 }
 
@@ -166,9 +187,20 @@ impl<R> RequestBuilder<'_, R> {
         self
     }
 
-    /// Sets all options.
-    pub fn options(self, options: CallOptions) -> Self {
-        Self { options, ..self }
+    /// Sets the options that differ from their defaults, and adds the headers. Other options stay as they were set before.
+    pub fn options(mut self, options: CallOptions) -> Self {
+        let CallOptions { within, headers, balance, attempts_max, hedges } = options;
+        let (set, default) = (&mut self.options, CallOptions::default());
+        set_unless_default(&mut set.within, within, &default.within);
+        set_unless_default(&mut set.balance, balance, &default.balance);
+        set_unless_default(&mut set.attempts_max, attempts_max, &default.attempts_max);
+        set_unless_default(&mut set.hedges, hedges, &default.hedges);
+        let add = |all: Headers, (name, value): (&str, &str)| all.with(name, value);
+        match headers.iter().try_fold(std::mem::take(&mut set.headers), add) {
+            Ok(all) => set.headers = all,
+            Err(error) => self.request = Err(CallError::Unsupported(error.to_string())),
+        }
+        self
     }
 }
 

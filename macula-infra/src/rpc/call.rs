@@ -16,8 +16,9 @@ use parking_lot::Mutex;
 use super::metrics;
 use super::options::{CallOptions, Description};
 use super::proto::attempts::{AttemptResult, CallAttempts, CallPlan, CallStep};
+use super::proto::balance::Balance;
 use super::proto::load_balancer::{CandidateProvider, LoadBalancer, SelectError};
-use crate::names::{NamedRequest, Resolver, not_found, passes};
+use crate::names::{NamedRequest, ProviderSearch, ProviderShortage, Resolver, passes};
 use crate::remote::{
     CallError, Headers, Interruption, Unavailability, as_procedure, inherited, procedure,
 };
@@ -28,13 +29,24 @@ pub(super) struct ProcedureCaller {
     balancer: Mutex<LoadBalancer>,
 }
 
-/// Name, deadline and possible providers of a call.
+/// Name and deadline of a call.
 pub(super) struct CallTarget {
     pub(super) name: Arc<str>,
     pub(super) headers: Headers,
     pub(super) within: Duration,
     pub(super) deadline: Instant,
-    pub(super) candidates: Vec<CandidateProvider>,
+}
+
+impl CallTarget {
+    pub(super) fn new(topic: &Topic, options: &CallOptions) -> Self {
+        let (within, headers) = inherited(options.within, options.headers.clone());
+        Self { name: procedure(topic), headers, within, deadline: TokioClock.now() + within }
+    }
+
+    /// Returns the reason why a procedure without providers is unavailable.
+    pub(super) fn no_provider(&self) -> Unavailability {
+        Unavailability::NoProvider(as_procedure(&self.name).unwrap_or(&self.name).to_owned())
+    }
 }
 
 impl ProcedureCaller {
@@ -48,41 +60,16 @@ impl ProcedureCaller {
         self.balancer.lock().gone(node);
     }
 
-    /// Looks up the providers of a procedure.
-    ///
-    /// # Errors
-    ///
-    /// [`Unavailability::NoProvider`], or [`Unavailability::NotFound`] if the lookup failed.
-    pub(super) async fn target(
-        &self,
-        topic: &Topic,
-        options: &CallOptions,
-    ) -> Result<CallTarget, CallError> {
-        let (within, headers) = inherited(options.within, options.headers.clone());
-        let (name, deadline) = (procedure(topic), TokioClock.now() + within);
-        let found = tokio::time::timeout_at(deadline.into(), self.names.providers(&name));
-        let found = match found.await {
-            Ok(found) => found.map_err(|error| not_found(&error))?,
-            Err(_elapsed) => return Err(CallError::TimedOut { within }),
-        };
-        if found.is_empty() {
-            return Err(CallError::Unavailable(Unavailability::NoProvider(topic.to_string())));
-        }
-        let candidate = |provider: AnnouncedProvider| CandidateProvider {
+    /// Returns the providers that have not left the mesh, or all of them if all have left. The
+    /// directory names a node for some minutes after it has left, and the node may be back.
+    fn candidates(&self, providers: &[AnnouncedProvider]) -> Vec<CandidateProvider> {
+        let candidate = |provider: &AnnouncedProvider| CandidateProvider {
             node: provider.node,
             is_idempotent: Description::decode(&provider.metadata).idempotent,
         };
-        let candidates = found.into_iter().map(candidate).collect();
-        Ok(CallTarget { name, headers, within, deadline, candidates })
-    }
-
-    /// Returns the candidates that have not left the mesh, or all of them if all have left. The
-    /// directory names a node for some minutes after it has left.
-    fn present(&self, candidates: &[CandidateProvider]) -> Vec<CandidateProvider> {
-        let is_present = |provider: &&CandidateProvider| !self.names.has_gone(provider.node);
-        let present: Vec<CandidateProvider> =
-            candidates.iter().filter(is_present).copied().collect();
-        if present.is_empty() { candidates.to_vec() } else { present }
+        let present = providers.iter().filter(|provider| !self.names.has_gone(provider.node));
+        let present: Vec<CandidateProvider> = present.map(candidate).collect();
+        if present.is_empty() { providers.iter().map(candidate).collect() } else { present }
     }
 
     /// Calls a procedure and returns the encoded response.
@@ -102,7 +89,7 @@ impl ProcedureCaller {
         body: &Bytes,
         options: &CallOptions,
     ) -> Result<Bytes, CallError> {
-        let target = self.target(topic, options).await?;
+        let target = CallTarget::new(topic, options);
         let CallTarget { name, headers, deadline, .. } = &target;
         let request = NamedRequest { name, headers, body, deadline: *deadline };
         self.run(&target, options, |node, left| Box::pin(self.names.ask(node, left, &request)))
@@ -117,41 +104,62 @@ impl ProcedureCaller {
         options: &CallOptions,
         attempt: impl Fn(NodeId, usize) -> BoxFuture<'a, Result<T, CallError>>,
     ) -> Result<T, CallError> {
+        let mut search = ProviderSearch::new(&self.names, &target.name, target.deadline);
+        let providers = search.first(matches!(options.balance, Balance::Sticky(_))).await;
         let plan = CallPlan {
             procedure: Arc::clone(&target.name),
-            candidates: self.present(&target.candidates),
+            candidates: self.candidates(&providers),
             balance: options.balance.clone(),
-            attempts_max: options.attempts_max,
+            attempts_max: options.attempts_max.max(1),
             hedges: options.hedges,
         };
         let balancer = &self.balancer;
         let mut call = CallAttemptsGuard { balancer, attempts: CallAttempts::new(plan) };
         let mut pending = FuturesUnordered::new();
         let mut step = call.step(CallAttempts::start);
-        let (mut last, mut reason) = (None, None);
+        let (mut failure, mut reason) = (None, None);
         loop {
             match step {
                 CallStep::Ask(node) => {
                     if let Some(reason) = reason {
                         ::metrics::counter!(metrics::MORE, "why" => reason).increment(1);
                     }
-                    let response = attempt(node, call.attempts.left());
+                    // The providers of a repeated lookup have a share of the time too.
+                    let left = call.attempts.left() + usize::from(!search.is_repeated());
+                    let response = attempt(node, left);
                     pending.push(async move { (node, response.await) });
                 }
                 CallStep::Wait => {}
-                CallStep::Refuse(error) => return Err(unavailable(target, error)),
-                CallStep::Return => return last.unwrap_or_else(|| Err(no_provider(target))),
+                CallStep::Refuse(_) | CallStep::Return => {
+                    failure = failure.or_else(|| circuit_open(step));
+                    let shortage = ProviderShortage::after(failure.as_ref());
+                    if call.attempts.may_resume()
+                        && let Some(found) = Box::pin(search.again(shortage)).await
+                    {
+                        let found = self.candidates(&found);
+                        step = call.step(|call, now, balancer| call.resume(now, balancer, found));
+                        continue;
+                    }
+                    return Err(failure.unwrap_or_else(|| search.unavailable(target.no_provider())));
+                }
             }
             let hedge_at = call.attempts.poll_timeout();
             tokio::select! {
                 Some((node, response)) = pending.next() => {
-                    let result = classify(&response);
-                    last = Some(merge(last, with_timeout(response, target.within)));
-                    reason = Some("retry");
+                    let result = classify(response.as_ref().err(), || self.names.has_gone(node));
                     step = call.step(|call, now, balancer| call.ended(now, balancer, node, result));
+                    match response {
+                        Ok(response) => return Ok(response),
+                        Err(error) => {
+                            failure = Some(with_timeout(error, target.within).or_earlier(failure));
+                        }
+                    }
+                    reason = Some("retry");
                 }
                 () = until(hedge_at) => {
                     reason = Some("hedge");
+                    let found = self.names.cached_providers(&target.name);
+                    call.attempts.add_candidates(self.candidates(&found));
                     step = call.step(CallAttempts::handle_timeout);
                 }
             }
@@ -188,91 +196,75 @@ async fn until(at: Option<Instant>) {
 }
 
 /// Puts the timeout of the whole call into a timeout error, in place of that of one attempt.
-fn with_timeout<T>(response: Result<T, CallError>, within: Duration) -> Result<T, CallError> {
-    response.map_err(|error| match error {
+fn with_timeout(error: CallError, within: Duration) -> CallError {
+    match error {
         CallError::TimedOut { .. } => CallError::TimedOut { within },
         error => error,
-    })
-}
-
-/// Merges the results of two attempts, in this order. If the request may have been handled after
-/// the first error, a later error does not hide that.
-fn merge<T>(
-    before: Option<Result<T, CallError>>,
-    after: Result<T, CallError>,
-) -> Result<T, CallError> {
-    match (before, after) {
-        (Some(Err(before)), Err(after)) if before.may_have_run() && !after.may_have_run() => {
-            Err(before)
-        }
-        (_, after) => after,
     }
 }
 
-/// Classifies a result: the health of its provider, and whether another provider might give a
-/// better one.
-fn classify<T>(response: &Result<T, CallError>) -> AttemptResult {
-    let Err(error) = response else { return AttemptResult::Answered };
+/// Classifies the error of an attempt: the health of its provider, and whether another provider might give a
+/// better result.
+fn classify(error: Option<&CallError>, has_gone: impl Fn() -> bool) -> AttemptResult {
+    let Some(error) = error else { return AttemptResult::Answered };
     let may_have_run = error.may_have_run();
     match error {
         // The provider has responded. The request itself was at fault.
         CallError::Failed(_) => AttemptResult::Answered,
         // Another provider may accept the request.
         CallError::Refused(_) => AttemptResult::Failed { may_have_run, is_fault: false },
+        CallError::Unsupported(_) | CallError::Unavailable(Unavailability::Unentitled(_)) => {
+            AttemptResult::Skipped { is_temporary: false }
+        }
+        // A node that returns to the mesh does not find its circuit open.
         CallError::Unavailable(Unavailability::Unreachable(_) | Unavailability::NoAddress)
-        | CallError::Interrupted(Interruption::ConnectionLost(_)) => {
+            if !has_gone() =>
+        {
             AttemptResult::Lost { may_have_run }
         }
-        CallError::Unavailable(why) if passes(why) => {
-            AttemptResult::Failed { may_have_run, is_fault: true }
+        CallError::Unavailable(why) if passes(why) => AttemptResult::Skipped { is_temporary: true },
+        CallError::Interrupted(Interruption::ConnectionLost(_)) => {
+            AttemptResult::Lost { may_have_run }
         }
         CallError::TimedOut { .. } => AttemptResult::Late,
-        CallError::RemotePanic | CallError::Interrupted(_) => {
-            AttemptResult::Failed { may_have_run, is_fault: true }
+        CallError::RemotePanic | CallError::Interrupted(Interruption::Dropped) => {
+            AttemptResult::Crashed
         }
+        CallError::Interrupted(_) => AttemptResult::Failed { may_have_run, is_fault: true },
         CallError::Unavailable(_)
         | CallError::TooLarge { .. }
         | CallError::InvalidName(_)
-        | CallError::Unsupported(_)
         | CallError::NotUnderstood(_) => AttemptResult::Final,
     }
 }
 
-/// Returns the error for a call without an available provider.
-fn unavailable(target: &CallTarget, error: SelectError) -> CallError {
-    match error {
-        SelectError::Open(until) => {
-            let now = TokioClock.now();
-            let retry_in = until.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
-            CallError::Unavailable(Unavailability::BackingOff { retry_in })
-        }
-        SelectError::Nobody | SelectError::NoBudget => no_provider(target),
-    }
-}
-
-fn no_provider(target: &CallTarget) -> CallError {
-    let name = as_procedure(&target.name).unwrap_or(&target.name);
-    CallError::Unavailable(Unavailability::NoProvider(name.to_owned()))
+/// Returns the error for a call that open circuits keep from all providers.
+fn circuit_open(step: CallStep) -> Option<CallError> {
+    let CallStep::Refuse(SelectError::Open(until)) = step else { return None };
+    let retry_in =
+        until.map_or(Duration::ZERO, |at| at.saturating_duration_since(TokioClock.now()));
+    Some(CallError::Unavailable(Unavailability::CircuitOpen { retry_in }))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CallError, Unavailability, merge};
+    use super::{CallError, Unavailability};
 
     #[test]
     fn call_reports_error_of_attempt_that_may_have_run() {
         let unreachable = || CallError::Unavailable(Unavailability::NoAddress);
         let panicked = || CallError::RemotePanic;
-        let merged = |before: Option<CallError>, after| merge(before.map(Err), after);
-        assert_eq!(merged(Some(panicked()), Err::<u8, _>(unreachable())), Err(panicked()));
-        assert_eq!(merged(Some(unreachable()), Err::<u8, _>(panicked())), Err(panicked()));
-        assert_eq!(merged(None, Err::<u8, _>(unreachable())), Err(unreachable()));
-        assert_eq!(merged(Some(panicked()), Ok(7)), Ok(7));
+        assert_eq!(unreachable().or_earlier(Some(panicked())), panicked());
+        assert_eq!(panicked().or_earlier(Some(unreachable())), panicked());
+        assert_eq!(unreachable().or_earlier(None), unreachable());
         let failed = || CallError::Failed("invalid request".to_owned());
-        assert_eq!(
-            merged(Some(panicked()), Err::<u8, _>(failed())),
-            Err(failed()),
-            "the newer one"
-        );
+        assert_eq!(failed().or_earlier(Some(panicked())), failed(), "the newer one");
+    }
+
+    #[test]
+    fn missing_provider_does_not_hide_refusal_of_another() {
+        let unsupported = || CallError::Unsupported("unknown variant".to_owned());
+        let missing = CallError::Unavailable(Unavailability::NotServed("a".to_owned()));
+        assert_eq!(missing.or_earlier(Some(unsupported())), unsupported());
     }
 }

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::broadcast::Broadcast;
-use super::call::ProcedureCaller;
+use super::call::{CallTarget, ProcedureCaller};
 use super::options::{CallOptions, Description, METADATA_LEN_MAX, Options};
 use super::stream::{self, StreamReceiver, StreamSender};
 use super::{handler, metrics};
@@ -202,6 +202,11 @@ impl Rpc {
         self.0.caller.names.announced().await;
     }
 
+    /// Waits briefly until the directory has the advertisements of this node.
+    pub(super) async fn wait_for_publication(&self) {
+        self.0.caller.names.wait_for_publication().await;
+    }
+
     /// Returns the procedures that this node advertises.
     #[must_use]
     pub fn procedures(&self) -> Vec<String> {
@@ -209,22 +214,27 @@ impl Rpc {
         names.iter().filter_map(|name| as_procedure(name)).map(str::to_owned).collect()
     }
 
-    /// Returns the known providers of a procedure.
+    /// Returns all providers of a procedure, as the directory listed them within the last two seconds.
     ///
     /// # Errors
     ///
-    /// [`LocateError`].
+    /// [`LocateError`] if the list may be incomplete. [`known_providers`](Self::known_providers) returns such a list.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
     pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
-        let found = self.0.caller.names.providers(&procedure(topic)).await?;
-        Ok(found.into_iter().map(ProcedureProvider::from).collect())
+        match self.known_providers(topic).await {
+            (found, Some(error)) if found.is_empty() || !self.0.caller.names.is_alone() => {
+                Err(error)
+            }
+            // A node without a mesh needs no directory to find itself.
+            (found, _) => Ok(found),
+        }
     }
 
-    /// Returns the known providers of a procedure. If the directory did not respond, there may be others,
-    /// and its error is returned too.
+    /// Returns the known providers of a procedure. If there may be others, the reason is returned too: the directory
+    /// did not respond, or the procedure has too many providers.
     ///
     /// # Cancel safety
     ///
@@ -242,8 +252,8 @@ impl Rpc {
     /// # Errors
     ///
     /// [`CallError`], which says whether the request may have been handled. Without a provider,
-    /// [`Unavailability::NoProvider`](crate::remote::Unavailability::NoProvider) is returned at
-    /// once.
+    /// [`Unavailability::NoProvider`](crate::remote::Unavailability::NoProvider) is returned within a
+    /// second.
     ///
     /// # Cancel safety
     ///
@@ -301,7 +311,7 @@ impl Rpc {
     }
 
     /// Sends a request to all providers of a procedure, at most
-    /// [`NODES_MAX`](crate::names::NODES_MAX) of them.
+    /// [`NODES_MAX`](crate::names::NODES_MAX) besides this node. [`Broadcast::lookup_error`] tells if there may be more.
     ///
     /// Each provider gets the request once. The options for load balancing and attempts have no
     /// effect.
@@ -322,14 +332,14 @@ impl Rpc {
     where
         Q: Serialize + Sync,
     {
-        let (caller, len_max) = (&self.0.caller, self.body_len_max());
-        let body = encode(request, len_max)?;
-        let target = caller.target(topic, options).await?;
-        Ok(Broadcast::new(&caller.names, target, &body, len_max))
+        let body = self.encode(request)?;
+        Broadcast::start(&self.0.caller.names, CallTarget::new(topic, options), &body).await
     }
 
-    /// Opens a stream to a provider of a procedure, with requests `Q` and responses `R`. The
-    /// options apply to the whole stream, until its end.
+    /// Opens a stream to a provider of a procedure, with requests `Q` and responses `R`.
+    ///
+    /// [`CallOptions::within`] limits the opening, and then the time in which no item is sent or read. A stream that
+    /// a handler opens also ends with the deadline of that handler's call.
     ///
     /// # Errors
     ///

@@ -1,5 +1,6 @@
 //! Procedures that are functions. Each call is a supervised task.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -17,6 +18,9 @@ use crate::remote::{
     Unavailability, respond,
 };
 
+/// Depth from which nested calls share their places. These calls are never queued, since they may wait for each other.
+const NESTING_LEVEL_MAX: u8 = 16;
+
 /// Queued or running call of a procedure.
 pub(super) trait ProcedureTask: Send + 'static {
     /// Returns the inbound call that the task answers.
@@ -30,10 +34,16 @@ impl ProcedureTask for InboundRequest {
 }
 
 /// Runs the calls of one procedure, within its limits of running and queued calls.
+///
+/// A handler keeps its place while it waits for a nested call. So each depth has limits of its own, and no call is
+/// queued behind one that waits for it.
 pub(super) struct ProcedureTaskPool<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
-    limit: Mutex<ConcurrencyLimit<NodeId, T>>,
+    /// Limits by the level of nesting.
+    limits: Mutex<BTreeMap<u8, ConcurrencyLimit<NodeId, T>>>,
+    concurrency_max: usize,
+    queue_max: usize,
     tasks: Tasks,
     run: Box<HandlerFn<T>>,
 }
@@ -43,15 +53,19 @@ pub(super) type HandlerFn<T> = dyn Fn(T) -> BoxFuture<'static, ()> + Send + Sync
 
 impl<T: ProcedureTask> ProcedureTaskPool<T> {
     pub(super) fn new(tasks: Tasks, options: &Options, run: Box<HandlerFn<T>>) -> Self {
-        let limit = Mutex::new(ConcurrencyLimit::new(options.concurrency_max, options.queue_max));
-        Self(Arc::new(Shared { limit, tasks, run }))
+        let Options { concurrency_max, queue_max, .. } = *options;
+        Self(Arc::new(Shared { limits: Mutex::default(), concurrency_max, queue_max, tasks, run }))
     }
 
     /// Runs, queues or refuses a task.
     pub(super) fn submit(&self, task: T) {
         let caller = task.call().caller();
         let is_over = |task: &T| task.call().is_over();
-        let (decision, ended) = self.0.limit.lock().enter(caller, task, is_over);
+        let level = task.call().nesting_level().min(NESTING_LEVEL_MAX);
+        let queue_max = if level < NESTING_LEVEL_MAX { self.0.queue_max } else { 0 };
+        let new = || ConcurrencyLimit::new(self.0.concurrency_max, queue_max);
+        let (decision, ended) =
+            self.0.limits.lock().entry(level).or_insert_with(new).enter(caller, task, is_over);
         for task in ended {
             task.call().turn_down(&task.call().timed_out());
         }
@@ -59,7 +73,7 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
             task.call().turn_down(&CallError::Refused(CallRefusal::Overloaded(why.to_owned())));
         };
         match decision {
-            ConcurrencyDecision::Runs(task) => self.run(caller, task),
+            ConcurrencyDecision::Runs(task) => self.run(caller, level, task),
             ConcurrencyDecision::Waits => {}
             ConcurrencyDecision::Replaces(task) => {
                 overloaded(
@@ -73,8 +87,8 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
         }
     }
 
-    fn run(&self, caller: NodeId, task: T) {
-        let permit = ProcedurePermit { pool: Self(Arc::clone(&self.0)), caller };
+    fn run(&self, caller: NodeId, level: u8, task: T) {
+        let permit = ProcedurePermit { pool: Self(Arc::clone(&self.0)), caller, level };
         // Without a runtime, the node is stopping.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         drop(runtime.spawn(async move {
@@ -108,13 +122,20 @@ fn not_started(error: &AdminError) -> CallError {
 struct ProcedurePermit<T: ProcedureTask> {
     pool: ProcedureTaskPool<T>,
     caller: NodeId,
+    level: u8,
 }
 
 impl<T: ProcedureTask> Drop for ProcedurePermit<T> {
     fn drop(&mut self) {
-        let next = self.pool.0.limit.lock().leave(self.caller);
+        let next = self
+            .pool
+            .0
+            .limits
+            .lock()
+            .get_mut(&self.level)
+            .and_then(|limit| limit.leave(self.caller));
         if let Some((caller, task)) = next {
-            self.pool.run(caller, task);
+            self.pool.run(caller, self.level, task);
         }
     }
 }

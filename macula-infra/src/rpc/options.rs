@@ -25,7 +25,8 @@ macula_core::settings! {
         pub idempotent: bool = false;
         /// Maximum number of calls handled at the same time, at least one. An actor handles one.
         /// One calling node has at most seven eighths of the places, and gets no more than an eighth
-        /// while calls of other nodes wait.
+        /// while calls of other nodes wait. If handlers of the procedure make calls themselves, each depth of nested
+        /// calls has this number of places, and its own queue.
         pub concurrency_max: usize = 256;
         /// Maximum number of queued calls. Further ones are refused as overloaded. In a full queue, a
         /// call of a node below its share, an eighth, replaces one of the node with the most calls. For
@@ -41,17 +42,18 @@ macula_core::settings! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct CallOptions {
         /// Timeout of the whole call. A call made by a handler has at most the remaining time of the
-        /// call that it answers.
+        /// call that it answers. For a stream, the limit of its opening and of the time without progress.
         pub within: Duration = secs(5);
         /// Headers of the request.
         pub headers: Headers = Headers::default();
         /// Load balancing over the providers.
         pub balance: Balance = Balance::PowerOfTwo;
-        /// Maximum number of providers that are tried, one after the other.
+        /// Maximum number of providers that are tried, one after the other. Providers that are not reached, no longer
+        /// serve the procedure or cannot decode the request do not count.
         pub attempts_max: usize = 3;
         /// True if a slow call is also sent to a second provider. Slow means longer than 95 % of the
         /// recent calls, or than a second while few were made. Applies only if all providers are
-        /// idempotent.
+        /// idempotent. A call with a [`Balance::Sticky`] key goes to a second provider only if the first is silent.
         pub hedges: bool = true;
     }
 }

@@ -9,6 +9,9 @@
 //! item is refused with [`CallError::TooLarge`], which has the maximum, and the stream goes on.
 //! Send larger data in parts, or in a call.
 //!
+//! A stream lasts as long as it makes progress. The caller ends it with [`CallError::TimedOut`] when neither side has
+//! sent or read an item for [`CallOptions::within`].
+//!
 //! If the caller drops one of its halves too early, the stream is cancelled and its handler is
 //! dropped.
 
@@ -21,6 +24,7 @@ use std::collections::VecDeque;
 use std::fmt::{Debug, Display};
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -35,10 +39,13 @@ use serde::de::DeserializeOwned;
 use super::call::{CallTarget, ProcedureCaller};
 use super::options::{CallOptions, Options};
 use super::proto::flow::WINDOW;
-use crate::remote::{CallError, CallHandler, CallRefusal, Context, decode, respond, send_frame};
+use crate::remote::{
+    CallError, CallHandler, CallRefusal, Context, WITHIN_MAX, decode, nested_depth, respond,
+    send_frame,
+};
 use endpoint::{ItemSendError, StreamEndpoint, StreamTransport};
 pub(crate) use session::StreamService;
-use session::{ConnectionStreams, InboundStreamRequest, OutboundStreamGuard, stream_handler};
+use session::{ConnectionStreams, InboundStreamRequest, OutboundStreamGuard};
 use wire::{FIRST_KIND, OPEN, StreamOpenRequest};
 
 /// Maximum length of the buffer that a sender keeps for the next item, in bytes.
@@ -62,7 +69,11 @@ where
         Box::pin(async move {
             endpoint.accept();
             let (sender, receiver) = halves(&endpoint, None);
-            respond(&call, |context| function(receiver, sender, context)).await;
+            tokio::select! {
+                biased;
+                () = respond(&call, |context| function(receiver, sender, context)) => {}
+                () = endpoint.report_progress() => {}
+            }
         })
     };
     session::handler(tasks, options, Box::new(run))
@@ -241,7 +252,7 @@ fn open_untyped<'a>(
 ) -> BoxFuture<'a, Result<UntypedHalves, CallError>> {
     // Boxed, so that programs do not compile it again.
     Box::pin(async move {
-        let target = caller.target(topic, options).await?;
+        let target = CallTarget::new(topic, options);
         // A second stream would be a second handler.
         let options = CallOptions { hedges: false, ..options.clone() };
         caller
@@ -264,7 +275,10 @@ async fn open_at(
             let why = format!("the send queue to {} is full, and nothing was sent", node.short());
             Err(CallError::Refused(CallRefusal::Busy(why)))
         })?;
-        sender.half.endpoint.accepted().await?;
+        let endpoint = &sender.half.endpoint;
+        let accepted = tokio::time::timeout_at(target.deadline.into(), endpoint.accepted()).await;
+        accepted.unwrap_or(Err(CallError::TimedOut { within: target.within }))?;
+        drop(tokio::spawn(Arc::clone(endpoint).enforce_limits()));
         Ok((sender, receiver))
     };
     opening.await.inspect_err(|error| caller.names.invalidate_on(&target.name, node, error))
@@ -277,12 +291,15 @@ async fn request(
     node: NodeId,
     left: usize,
 ) -> Result<UntypedHalves, CallError> {
-    let (context, times) = (caller.names.calling(), (target.deadline, target.within));
+    let deadline =
+        Context::current().map_or_else(|| TokioClock.now() + WITHIN_MAX, |outer| outer.deadline());
+    let (context, times, depth) =
+        (caller.names.calling(), (deadline, target.within), nested_depth());
     if node == context.node() {
         context.served.may_i_ask(&target.name)?;
-        let handler = stream_handler(&context.served, &target.name)?;
         let [opener, acceptor] = StreamEndpoint::pair(times);
-        handler.submit(InboundStreamRequest::new(acceptor, node, target.headers.clone(), None));
+        InboundStreamRequest::new(acceptor, node, target.headers.clone(), depth, None)
+            .submit(&context.served, &target.name);
         return Ok(halves(&opener, None));
     }
     caller.names.connected(node, left, &target.name, target.deadline).await?;
@@ -293,10 +310,12 @@ async fn request(
     let (id, transport) = (streams.next_id(), StreamTransport::Link(guard));
     let endpoint = StreamEndpoint::new(id, None, transport, times);
     let halves = halves(&endpoint, Some(streams.add(&link, &endpoint)?));
-    let remaining = target.deadline.saturating_duration_since(TokioClock.now());
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let request = StreamOpenRequest {
         to: &target.name,
-        within_ms: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
+        within_ms: millis(deadline.saturating_duration_since(TokioClock.now())),
+        idle_ms: Some(millis(target.within)),
+        depth: (depth > 0).then_some(depth),
         credit: WINDOW.into(),
         headers: (!target.headers.is_empty()).then_some(Cow::Borrowed(&target.headers)),
     };

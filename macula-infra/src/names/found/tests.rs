@@ -1,26 +1,33 @@
-//! Tests of the cache: lifetime of results, and their removal.
+//! Tests of the cache: lifetime of results, their removal, and the number of lookups.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Keypair, NodeId};
-use macula_core::network::AnnouncedProvider;
-use tokio::sync::Notify;
+use macula_core::network::{AnnouncedProvider, NameStoreError};
 
-use crate::names::Resolver;
+use super::{
+    FOLLOW_AFTER, FOLLOW_RATE, Freshness, NAMES_MAX, NODES_MAX, REFRESH_AFTER, ResolverCache,
+    SLOW_AFTER, TTL,
+};
+use crate::names::{LocateError, Resolver};
 
-use super::{NAMES_MAX, NEGATIVE_TTL, RENEW_BEFORE, RENEW_WITHIN, ResolverCache, TTL};
+const ANY: Freshness = Freshness::Within(TTL);
 
 impl Resolver {
     /// Adds a node to the cache as the only one that serves a name.
     pub(crate) async fn cache(&self, name: &str, node: NodeId) {
-        let found = vec![AnnouncedProvider { node, metadata: Bytes::new() }];
-        let find = || std::future::ready(Ok::<_, ()>(found));
-        self.0.found.get(TokioClock.now(), name, find).await.unwrap();
+        self.lookup(name, Freshness::Since(TokioClock.now()), None).await;
+        let mut cache = self.0.found.lock();
+        let entry = cache.names.get_mut(name).unwrap();
+        entry.found.nodes = [AnnouncedProvider { node, metadata: Bytes::new() }].into();
+        entry.found_at = TokioClock.now();
     }
+}
+
+const fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
 }
 
 fn id(number: u8) -> NodeId {
@@ -31,119 +38,139 @@ fn node(number: u8) -> AnnouncedProvider {
     AnnouncedProvider { node: id(number), metadata: Bytes::new() }
 }
 
-/// Returns the nodes of a name, and whether a search was necessary.
-async fn ask(
-    found: &ResolverCache,
+/// Returns the nodes that a caller gets, and whether a lookup began. The lookup ends at once with `truth`.
+fn ask(
+    cache: &mut ResolverCache,
     now: Instant,
     name: &str,
     truth: &[AnnouncedProvider],
 ) -> (Vec<AnnouncedProvider>, bool) {
-    let mut searched = false;
-    let find = || {
-        searched = true;
-        std::future::ready(Ok::<_, ()>(truth.to_vec()))
-    };
-    let nodes = found.get(now, name, find).await.unwrap();
-    (nodes, searched)
+    let cached = cache.get(now, name, ANY);
+    if let Some(lookup) = &cached.start {
+        cache.finish(lookup, Ok(truth.to_vec()));
+    }
+    let found = cached.wait.map_or(cached.known, |(result, _)| result.borrow().clone().unwrap());
+    (found.nodes.to_vec(), cached.start.is_some())
 }
 
-#[tokio::test]
-async fn resolver_cache_returns_nodes_until_ttl() {
-    let (found, now) = (ResolverCache::default(), TokioClock.now());
+fn cache() -> (ResolverCache, Instant) {
+    let now = TokioClock.now();
+    (ResolverCache::new(now), now)
+}
+
+#[test]
+fn resolver_cache_returns_nodes_until_ttl() {
+    let (mut cache, now) = cache();
     let (one, two) = (vec![node(1)], vec![node(2)]);
-    assert_eq!(ask(&found, now, "a", &one).await, (one.clone(), true));
-    assert_eq!(ask(&found, now, "a", &two).await, (one.clone(), false));
-    assert_eq!(ask(&found, now, "b", &two).await, (two.clone(), true), "names are apart");
-    let later = now + TTL;
-    assert_eq!(ask(&found, later, "a", &two).await, (two, true));
-    assert_eq!(ask(&found, now, "nobody", &[]).await, (vec![], true));
-    assert_eq!(ask(&found, now, "nobody", &one).await, (vec![], false));
-    assert_eq!(ask(&found, now + NEGATIVE_TTL, "nobody", &one).await, (one, true));
+    assert_eq!(ask(&mut cache, now, "a", &one), (one.clone(), true));
+    assert_eq!(ask(&mut cache, now, "a", &two), (one, false));
+    assert_eq!(ask(&mut cache, now, "b", &two), (two.clone(), true), "names are apart");
+    assert_eq!(ask(&mut cache, now + TTL, "a", &two), (two, true));
+    assert_eq!(cache.names.len(), 1, "an unused name is still cached");
 }
 
-#[tokio::test]
-async fn resolver_cache_searches_again_after_last_node_is_forgotten() {
-    let (found, now) = (ResolverCache::default(), TokioClock.now());
+#[test]
+fn resolver_cache_forgets_node_for_one_name_or_for_all() {
+    let (mut cache, now) = cache();
     let both = vec![node(1), node(2)];
-    ask(&found, now, "a", &both).await;
-    ask(&found, now, "b", &both).await;
-    found.forget("a", id(1));
-    found.forget("a", id(9));
-    assert_eq!(ask(&found, now, "a", &both).await, (vec![node(2)], false));
-    assert_eq!(ask(&found, now, "b", &both).await, (both.clone(), false));
-    found.gone(id(2));
-    assert_eq!(ask(&found, now, "a", &both).await, (both.clone(), true));
-    assert_eq!(ask(&found, now, "b", &both).await, (vec![node(1)], false));
+    ask(&mut cache, now, "a", &both);
+    ask(&mut cache, now, "b", &both);
+    cache.forget("a", id(1));
+    cache.forget("a", id(9));
+    assert_eq!(ask(&mut cache, now, "a", &both).0, [node(2)]);
+    assert_eq!(ask(&mut cache, now, "b", &both).0, both);
+    cache.gone(id(2));
+    assert_eq!(ask(&mut cache, now, "a", &both).0, []);
+    assert_eq!(ask(&mut cache, now, "b", &both).0, [node(1)]);
 }
 
-#[tokio::test]
-async fn resolver_cache_shares_searches_but_not_failures() {
-    let (found, searches) = (Arc::new(ResolverCache::default()), Arc::new(AtomicUsize::new(0)));
-    let (now, go) = (TokioClock.now(), Arc::new(Notify::new()));
-    let asking: Vec<_> = (0..10)
-        .map(|_| {
-            let (found, searches, go) =
-                (Arc::clone(&found), Arc::clone(&searches), Arc::clone(&go));
-            tokio::spawn(async move {
-                let find = || async {
-                    go.notified().await;
-                    // The first search fails, but only for the caller that started it.
-                    if searches.fetch_add(1, Ordering::Relaxed) == 0 {
-                        Err(())
-                    } else {
-                        Ok(vec![node(1)])
-                    }
-                };
-                found.get(now, "a", find).await
-            })
-        })
-        .collect();
-    go.notify_one();
-    let mut failed = 0;
-    for asked in asking {
-        go.notify_one();
-        match asked.await.unwrap() {
-            Ok(nodes) => assert_eq!(nodes, [node(1)]),
-            Err(()) => failed += 1,
+#[test]
+fn callers_share_a_lookup_unless_it_began_before_their_call() {
+    let (mut cache, now) = cache();
+    let first = cache.get(now, "a", Freshness::Since(now)).start.unwrap();
+    let joined = cache.get(now + ms(1), "a", Freshness::Since(now));
+    let later = cache.get(now + ms(1), "a", Freshness::Since(now + ms(1)));
+    assert!(joined.start.is_none());
+    // The newer lookup ends first, and the older one does not replace its result.
+    cache.finish(&later.start.unwrap(), Ok(vec![node(2)]));
+    cache.finish(&first, Ok(vec![node(1)]));
+    for (result, _) in [joined.wait.unwrap(), later.wait.unwrap()] {
+        assert_eq!(*result.borrow().clone().unwrap().nodes, [node(2)]);
+    }
+}
+
+#[test]
+fn resolver_cache_limits_number_of_names() {
+    let (mut cache, now) = cache();
+    for number in 0..NAMES_MAX + 100 {
+        let later = now + ms(u64::try_from(number).unwrap());
+        ask(&mut cache, later, &number.to_string(), &[]);
+    }
+    assert_eq!(cache.names.len(), NAMES_MAX);
+    assert!(cache.names.contains_key("4195") && !cache.names.contains_key("0"));
+}
+
+#[test]
+fn resolver_cache_refreshes_used_name_without_delaying_callers() {
+    for (name, every) in [("actor", REFRESH_AFTER), ("!procedure", FOLLOW_AFTER)] {
+        let (mut cache, mut now) = cache();
+        ask(&mut cache, now, name, &[node(0)]);
+        for number in 0..10 {
+            let (old, new) = (vec![node(number)], vec![node(number + 1)]);
+            assert_eq!(ask(&mut cache, now + every - ms(1), name, &new), (old.clone(), false));
+            now += every;
+            assert_eq!(ask(&mut cache, now, name, &new), (old, true));
+            assert_eq!(ask(&mut cache, now, name, &new), (new, false));
         }
     }
-    assert_eq!((failed, searches.load(Ordering::Relaxed)), (1, 2));
 }
 
-#[tokio::test]
-async fn resolver_cache_limits_number_of_names() {
-    let (found, now) = (ResolverCache::default(), TokioClock.now());
-    for number in 0..NAMES_MAX + 100 {
-        let later = now + Duration::from_millis(u64::try_from(number).unwrap());
-        ask(&found, later, &number.to_string(), &[node(1)]).await;
-    }
-    assert_eq!(found.0.lock().len(), NAMES_MAX);
-    assert!(found.0.lock().get_mut(&"4195".into()).is_some());
-    assert!(found.0.lock().get_mut(&"0".into()).is_none());
+#[test]
+fn refreshes_of_many_procedures_stay_within_their_rate() {
+    let (mut cache, start) = cache();
+    let (names, truth): (Vec<_>, _) = ((0..1_000).map(|n| format!("!{n}")).collect(), [node(1)]);
+    let mut lookups_at =
+        |at| names.iter().filter(|name| ask(&mut cache, at, name, &truth).1).count();
+    assert_eq!(lookups_at(start), 1_000);
+    let lookups: usize = (1..=100).map(|step| lookups_at(start + ms(100 * step))).sum();
+    let max = usize::try_from(FOLLOW_RATE.per_s * 10).unwrap();
+    assert!((max - 5..=max).contains(&lookups), "{lookups} lookups in ten seconds");
 }
 
-#[tokio::test]
-async fn resolver_cache_refreshes_used_name_before_expiry() {
-    let (found, mut now) = (ResolverCache::default(), TokioClock.now());
-    let (one, two) = (vec![node(1)], vec![node(2)]);
-    assert_eq!(ask(&found, now, "a", &one).await, (one.clone(), true));
-    for _ in 0..10 {
-        assert!(!found.is_due(now, "a"), "it is young");
-        now += TTL - RENEW_BEFORE;
-        assert!(found.is_due(now, "a"));
-        assert!(!found.is_due(now, "a"), "somebody looks already");
-        found.renewed(now, "a", one.clone());
-        assert_eq!(ask(&found, now, "a", &two).await, (one.clone(), false), "nobody waits");
+#[test]
+fn calls_of_missing_name_cause_fewer_than_three_lookups_a_second() {
+    let (mut cache, start) = cache();
+    let mut lookups = 0;
+    for now in (0..10_000).map(|step| start + ms(step)) {
+        if let Some(lookup) = cache.get(now, "!a", Freshness::Since(now)).start {
+            cache.finish(&lookup, Ok(Vec::new()));
+            lookups += 1;
+        }
     }
-    // If a refresh does not complete, another caller starts one, and finally the result expires.
-    now += TTL - RENEW_BEFORE;
-    assert!(found.is_due(now, "a") && found.is_due(now + RENEW_WITHIN, "a"));
-    now += RENEW_BEFORE;
-    assert!(!found.is_due(now, "a"));
-    assert_eq!(ask(&found, now, "a", &two).await, (two.clone(), true));
-    // A result removed during a refresh is not cached again.
-    found.gone(id(2));
-    found.renewed(now, "a", two);
-    assert_eq!(ask(&found, now, "a", &one).await, (one, true));
-    assert!(!found.is_due(now, "b"), "nobody has asked for it");
+    assert!((20..30).contains(&lookups), "{lookups} lookups in ten seconds");
+}
+
+#[test]
+fn slow_or_failed_lookup_leaves_known_nodes_to_callers() {
+    let (mut cache, start) = cache();
+    ask(&mut cache, start, "!a", &[node(1)]);
+    let (recent, now) = (Freshness::Within(ms(1_500)), start + ms(5_000));
+    let first = cache.get(now, "!a", recent);
+    let second = cache.get(now + ms(2_000), "!a", recent);
+    assert_eq!(second.wait.unwrap().1, Some(now + SLOW_AFTER), "a later caller waits again");
+    cache.finish(&first.start.unwrap(), Err(NameStoreError::Unavailable("busy".into())));
+    let found = cache.get(now + ms(2_000), "!a", ANY).known;
+    assert_eq!(*found.nodes, [node(1)]);
+    assert!(matches!(found.doubt, Some(LocateError::Directory(_))), "{found:?}");
+}
+
+#[test]
+fn list_of_too_many_providers_says_that_it_is_incomplete() {
+    let (mut cache, now) = cache();
+    let many: Vec<_> = (0..).take(NODES_MAX + 1).map(node).collect();
+    assert_eq!(ask(&mut cache, now, "!all", &many[..NODES_MAX]).0.len(), NODES_MAX);
+    assert_eq!(cache.get(now, "!all", ANY).known.doubt, None);
+    assert_eq!(ask(&mut cache, now, "!more", &many).0.len(), NODES_MAX);
+    let doubt = cache.get(now, "!more", ANY).known.doubt;
+    assert_eq!(doubt, Some(LocateError::TooMany("more".to_owned())));
 }

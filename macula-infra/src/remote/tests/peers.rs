@@ -72,7 +72,8 @@ impl Peer {
     fn ask<Q: Serialize>(&self, id: u64, to: &str, question: &Q) {
         let body = to_body(question, 1024).unwrap();
         let body = serde_bytes::Bytes::new(&body);
-        let call = CallRequest { to, within_ms: 60_000, body, bulk_len: None, headers: None };
+        let call =
+            CallRequest { to, within_ms: 60_000, body, bulk_len: None, headers: None, depth: None };
         self.rpc.send((CALL, HeaderFlags::default(), id), &call).unwrap();
     }
 
@@ -172,6 +173,7 @@ async fn expired_request_is_not_handled() {
         body: serde_bytes::Bytes::new(&[]),
         bulk_len: None,
         headers: None,
+        depth: None,
     };
     let body = to_body(&zeros(10), 1024).unwrap();
     let short = CallRequest { body: serde_bytes::Bytes::new(&body), ..call.clone() };
@@ -200,7 +202,14 @@ async fn handler_is_notified_when_request_expires() {
     // Long enough to reach the handler, and it waits until it is over.
     let body = to_body(&(), 16).unwrap();
     let body = serde_bytes::Bytes::new(&body);
-    let call = CallRequest { to: "slow", within_ms: 300, body, bulk_len: None, headers: None };
+    let call = CallRequest {
+        to: "slow",
+        within_ms: 300,
+        body,
+        bulk_len: None,
+        headers: None,
+        depth: None,
+    };
     peer.rpc.send((CALL, HeaderFlags::default(), 1), &call).unwrap();
     let frame = peer.answers().await.next().await.unwrap().unwrap();
     let failure: CallFailure = from_body(&frame.body, &Limits::default()).unwrap();

@@ -22,7 +22,7 @@ pub(crate) struct CallPlan {
     /// Providers of the procedure.
     pub(crate) candidates: Vec<CandidateProvider>,
     pub(crate) balance: Balance,
-    /// Maximum number of providers that are tried.
+    /// Maximum number of providers that are tried, without those that are skipped or not reached.
     pub(crate) attempts_max: usize,
     /// True if a second provider is tried when the first is slow and repetition is allowed.
     pub(crate) hedges: bool,
@@ -46,11 +46,34 @@ pub(crate) enum AttemptResult {
         /// True if the provider is at fault, and not just overloaded.
         is_fault: bool,
     },
+    /// The handler has panicked or has dropped the request, which it may have handled.
+    Crashed,
+    /// The provider has not taken the request, and has had no work with it.
+    Skipped {
+        /// True if the provider may take the request soon, for example after the restart of its actor.
+        is_temporary: bool,
+    },
     /// The provider is unreachable, and no longer works on the call.
     Lost {
         /// True if the provider may have handled the request.
         may_have_run: bool,
     },
+}
+
+impl AttemptResult {
+    /// Returns the outcome for the load balancer, and true if the provider may have handled a request that failed.
+    const fn outcome(self) -> (CallOutcome, bool) {
+        match self {
+            Self::Answered => (CallOutcome::Well, false),
+            Self::Failed { is_fault: true, may_have_run } => (CallOutcome::Badly, may_have_run),
+            Self::Failed { is_fault: false, may_have_run } => (CallOutcome::Declined, may_have_run),
+            Self::Crashed => (CallOutcome::Crashed, true),
+            Self::Skipped { .. } => (CallOutcome::Skipped, false),
+            Self::Lost { may_have_run } => (CallOutcome::Lost, may_have_run),
+            Self::Late => (CallOutcome::Late, true),
+            Self::Final => (CallOutcome::Unknown, false),
+        }
+    }
 }
 
 /// Next action for the caller.
@@ -60,7 +83,7 @@ pub(crate) enum CallStep {
     Ask(NodeId),
     /// Nothing.
     Wait,
-    /// Return the last result.
+    /// Return the last result, unless the call can [resume](CallAttempts::resume).
     Return,
     /// Fail, because no provider can be tried.
     Refuse(SelectError),
@@ -71,6 +94,12 @@ pub(crate) enum CallStep {
 pub(crate) struct CallAttempts {
     plan: CallPlan,
     tried: BTreeSet<NodeId>,
+    /// Providers that were missing. They are tried again if a repeated lookup has no others.
+    missing: BTreeSet<NodeId>,
+    /// Number of attempts that count towards the maximum.
+    attempts: usize,
+    /// Reason of the next attempt. `None` while no provider has taken the request.
+    next_reason: Option<AttemptReason>,
     under_way: BTreeMap<NodeId, Pick>,
     /// Time of the next hedged request, or of the next check for silent providers.
     hedge_at: Option<Instant>,
@@ -90,17 +119,48 @@ impl CallAttempts {
 
     /// Starts the call.
     pub(crate) fn start(&mut self, now: Instant, balancer: &mut LoadBalancer) -> CallStep {
-        match self.ask(now, balancer, AttemptReason::First, false) {
+        let reason = self.next_reason.unwrap_or(AttemptReason::First);
+        match self.ask(now, balancer, reason, self.may_have_run) {
             Ok(node) => {
                 let is_idempotent = self.plan.candidates.iter().all(|one| one.is_idempotent);
                 self.may_hedge = self.plan.hedges && is_idempotent;
-                if self.may_hedge && self.plan.attempts_max > 1 {
+                // A key moves to another provider only if its own is silent.
+                self.is_hedged |= matches!(self.plan.balance, Balance::Sticky(_));
+                if self.may_hedge && self.attempts < self.plan.attempts_max {
                     let after = balancer.slow_after(&self.plan.procedure);
                     self.hedge_at = Some(now + after.unwrap_or(SILENT_AFTER));
                 }
                 CallStep::Ask(node)
             }
             Err(error) => CallStep::Refuse(error),
+        }
+    }
+
+    /// Returns true if a call that has run out of providers may go on with further ones.
+    pub(crate) const fn may_resume(&self) -> bool {
+        !self.is_final && self.attempts < self.plan.attempts_max
+    }
+
+    /// Goes on with the providers of a repeated lookup, after the call has run out of providers.
+    pub(crate) fn resume(
+        &mut self,
+        now: Instant,
+        balancer: &mut LoadBalancer,
+        found: Vec<CandidateProvider>,
+    ) -> CallStep {
+        if found.iter().all(|one| self.tried.contains(&one.node)) {
+            self.tried.retain(|node| !self.missing.contains(node));
+        }
+        self.plan.candidates = found;
+        self.start(now, balancer)
+    }
+
+    /// Adds providers that became known while the call waits. Only idempotent ones can get a request that is under way.
+    pub(crate) fn add_candidates(&mut self, found: Vec<CandidateProvider>) {
+        for new in found.into_iter().filter(|new| new.is_idempotent) {
+            if self.plan.candidates.iter().all(|known| known.node != new.node) {
+                self.plan.candidates.push(new);
+            }
         }
     }
 
@@ -113,21 +173,27 @@ impl CallAttempts {
         result: AttemptResult,
     ) -> CallStep {
         let Some(pick) = self.under_way.remove(&node) else { return CallStep::Wait };
-        let (outcome, may_have_run) = match result {
-            AttemptResult::Answered => (CallOutcome::Well, false),
-            AttemptResult::Failed { is_fault: true, may_have_run } => {
-                (CallOutcome::Badly, may_have_run)
-            }
-            AttemptResult::Failed { is_fault: false, may_have_run } => {
-                (CallOutcome::Declined, may_have_run)
-            }
-            AttemptResult::Lost { may_have_run } => (CallOutcome::Lost, may_have_run),
-            AttemptResult::Late => (CallOutcome::Late, true),
-            AttemptResult::Final => (CallOutcome::Unknown, false),
-        };
+        let (mut outcome, may_have_run) = result.outcome();
+        let is_unreached = result == AttemptResult::Lost { may_have_run: false };
+        let is_missing = is_unreached || result == AttemptResult::Skipped { is_temporary: true };
+        if !is_missing {
+            self.missing.remove(&node);
+        } else if !self.missing.insert(node) {
+            // A call counts against a provider once.
+            outcome = CallOutcome::Unknown;
+        }
+        if is_unreached || matches!(result, AttemptResult::Skipped { .. }) {
+            self.attempts -= 1;
+            self.next_reason = self.next_reason.and(Some(AttemptReason::Move));
+        } else if matches!(result, AttemptResult::Lost { .. }) {
+            self.next_reason = Some(AttemptReason::Move);
+        } else {
+            self.next_reason = Some(AttemptReason::Retry);
+        }
         balancer.ended(now, &self.plan.procedure, &pick, outcome);
         if result == AttemptResult::Answered {
             self.end_all(now, balancer, CallOutcome::Overtaken);
+            self.is_final = true;
             return CallStep::Return;
         }
         self.may_have_run |= may_have_run;
@@ -141,11 +207,11 @@ impl CallAttempts {
         }
         let repeats_all = planted!(balancer.bug, super::bug::BalancerDefect::RepeatsAll);
         let only_idempotent = self.may_have_run && !repeats_all;
-        if only_idempotent && !self.is_idempotent(node) {
+        if may_have_run && only_idempotent && !self.is_idempotent(node) {
+            self.is_final = true;
             return CallStep::Return;
         }
-        let is_lost = matches!(result, AttemptResult::Lost { .. });
-        let reason = if is_lost { AttemptReason::Move } else { AttemptReason::Retry };
+        let Some(reason) = self.next_reason else { return self.start(now, balancer) };
         let next = self.ask(now, balancer, reason, only_idempotent);
         self.schedule_check(now, balancer);
         next.map_or(CallStep::Return, CallStep::Ask)
@@ -170,9 +236,9 @@ impl CallAttempts {
         asked.map_or(CallStep::Wait, CallStep::Ask)
     }
 
-    /// Schedules the next check for silent providers, if another one can be tried.
+    /// Schedules the next check for silent providers, if another one may be tried.
     fn schedule_check(&mut self, now: Instant, balancer: &LoadBalancer) {
-        let is_another = !self.under_way.is_empty() && self.left() > self.under_way.len();
+        let is_another = !self.under_way.is_empty() && self.attempts < self.plan.attempts_max;
         let silent_at = self.silent_at(balancer).filter(|at| *at > now);
         self.hedge_at =
             (self.may_hedge && is_another).then(|| silent_at.unwrap_or(now + RETRY_DELAY));
@@ -204,9 +270,9 @@ impl CallAttempts {
     /// Returns the number of providers that can still respond: those under way, and those that can
     /// still be tried.
     pub(crate) fn left(&self) -> usize {
-        let untried = self.plan.candidates.len().saturating_sub(self.tried.len());
-        let attempts = self.plan.attempts_max.saturating_sub(self.tried.len());
-        untried.min(attempts) + self.under_way.len()
+        let untried = self.plan.candidates.iter().filter(|one| !self.tried.contains(&one.node));
+        let attempts = self.plan.attempts_max.saturating_sub(self.attempts);
+        untried.count().min(attempts) + self.under_way.len()
     }
 
     /// Returns true if a request that this provider may have handled may be repeated.
@@ -221,7 +287,7 @@ impl CallAttempts {
         reason: AttemptReason,
         only_idempotent: bool,
     ) -> Result<NodeId, SelectError> {
-        if self.tried.len() >= self.plan.attempts_max {
+        if self.attempts >= self.plan.attempts_max {
             return Err(SelectError::Nobody);
         }
         let may = |one: &CandidateProvider| {
@@ -232,6 +298,7 @@ impl CallAttempts {
         let called = (&self.plan.procedure, &self.plan.balance);
         let pick = balancer.choose(now, called, &untried, reason)?;
         self.tried.insert(pick.node);
+        self.attempts += 1;
         self.under_way.insert(pick.node, pick);
         Ok(pick.node)
     }

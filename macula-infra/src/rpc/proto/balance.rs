@@ -6,6 +6,9 @@ use std::time::Duration;
 use macula_core::identity::{NodeId, digest};
 use macula_core::random::SeededRng;
 
+/// Difference of two latencies that says nothing about their providers.
+const LATENCY_NOISE: Duration = Duration::from_millis(1);
+
 /// Load-balancing policy for the providers of a procedure.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -39,11 +42,16 @@ pub(crate) struct Choice {
 }
 
 impl Choice {
-    /// Returns the cost of one more call. An unknown provider costs next to nothing, and so becomes
-    /// known.
-    fn cost(&self) -> u128 {
-        let latency = self.latency.map_or(1, |latency| latency.as_micros().max(1));
-        latency * u128::from(self.outstanding + 1)
+    /// Returns true if one more call costs less here than at another provider. Latencies count only if both are known
+    /// and differ clearly. Otherwise one provider would get all calls of a caller that makes one at a time.
+    fn is_cheaper_than(&self, other: &Self) -> bool {
+        let cost = |latency: Duration, calls: u32| latency.as_micros() * (u128::from(calls) + 1);
+        match self.latency.zip(other.latency) {
+            Some((own, others)) if own.abs_diff(others) > own.min(others) + LATENCY_NOISE => {
+                cost(own, self.outstanding) < cost(others, other.outstanding)
+            }
+            _ => self.outstanding < other.outstanding,
+        }
     }
 }
 
@@ -81,7 +89,7 @@ fn better_of_two(choices: &[Choice], entropy: &mut SeededRng) -> Option<Choice> 
     let second = if second >= first { second + 1 } else { second };
     let (first, second) = (choices.get(first).copied(), choices.get(second).copied());
     match (first, second) {
-        (Some(one), Some(other)) if other.cost() < one.cost() => Some(other),
+        (Some(one), Some(other)) if other.is_cheaper_than(&one) => Some(other),
         (one, _) => one,
     }
 }

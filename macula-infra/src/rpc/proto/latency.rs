@@ -6,6 +6,12 @@ use std::time::{Duration, Instant};
 /// Time without new latencies after which the last one counts for half.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
+/// Minimum age at which a latency is outdated.
+const OUTDATED_AFTER_MIN: Duration = Duration::from_millis(500);
+
+/// Age at which a latency is outdated, as a multiple of it. Callers thus spend little time on measuring a slow provider.
+const OUTDATED_AFTER_FACTOR: u32 = 32;
+
 /// Minimum time for which the shortest latency is kept. The maximum is twice as long.
 const FLOOR_TTL: Duration = Duration::from_secs(60);
 
@@ -26,7 +32,7 @@ pub(crate) struct Latency {
 impl Latency {
     /// Adds a latency. A longer one counts at once, a shorter one gradually.
     pub(crate) fn sample(&mut self, now: Instant, latency: Duration) {
-        let smoothed = match self.smoothed(now) {
+        let smoothed = match self.current(now) {
             Some(before) if latency < before => (before * 7 + latency) / 8,
             _ => latency,
         };
@@ -46,9 +52,15 @@ impl Latency {
         self.smoothed = Some((longest, now));
     }
 
-    /// Returns the current latency, or `None` if it is unknown. The value decays, so that a slow
-    /// provider is tried again.
-    pub(crate) fn smoothed(&self, now: Instant) -> Option<Duration> {
+    /// Returns the latency, or `None` if it is unknown or outdated. A provider that was slow once is then measured again.
+    pub(crate) fn current(&self, now: Instant) -> Option<Duration> {
+        let (smoothed, at) = self.smoothed?;
+        let age_max = smoothed.saturating_mul(OUTDATED_AFTER_FACTOR).max(OUTDATED_AFTER_MIN);
+        self.smoothed(now).filter(|_| now.saturating_duration_since(at) < age_max)
+    }
+
+    /// Returns the last latency. The value decays, so that a slow provider is tried again.
+    fn smoothed(&self, now: Instant) -> Option<Duration> {
         let (smoothed, at) = self.smoothed?;
         let silence = now.saturating_duration_since(at).as_secs() / HALF_LIFE.as_secs();
         let halves = u32::try_from(silence).unwrap_or(u32::MAX).min(31);

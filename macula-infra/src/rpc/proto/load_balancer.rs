@@ -18,6 +18,9 @@ const PROCEDURES_MAX: usize = 4_096;
 /// Maximum number of providers of one procedure whose state is kept.
 const PROVIDERS_MAX: usize = 64;
 
+/// Time without calls after which the state of a procedure or a provider is removed.
+const UNUSED_AFTER: Duration = Duration::from_secs(300);
+
 /// Number of further calls to a provider per thousand first ones.
 const RETRY_PER_MILLE: u32 = 100;
 
@@ -54,6 +57,8 @@ pub(crate) enum AttemptReason {
 pub(crate) struct Pick {
     pub(crate) node: NodeId,
     is_probe: bool,
+    /// True if the call probes the circuit for crashes.
+    is_crash_probe: bool,
     started_at: Instant,
 }
 
@@ -85,6 +90,11 @@ pub(crate) enum CallOutcome {
     Well,
     /// The provider has failed and is at fault.
     Badly,
+    /// The handler has panicked, or has dropped the request. The request may be at fault, so a provider that does so
+    /// again and again is avoided only while another one is available.
+    Crashed,
+    /// The provider did not take the request, which says nothing about its health.
+    Skipped,
     /// The provider is unreachable, or its connection was lost.
     Lost,
     /// The provider did not respond before the deadline. The provider is at fault if most responses
@@ -103,7 +113,11 @@ pub(crate) enum CallOutcome {
 struct ProviderHealth {
     outstanding: u32,
     latency: Latency,
+    /// True after the first response, whose latency may include a dial.
+    has_responded: bool,
     breaker: Breaker,
+    /// Circuit for [crashes](CallOutcome::Crashed).
+    crashes: Breaker,
     budget: RetryThrottle,
     used: Instant,
     /// Time of the first request since the last response. `None` if none is pending.
@@ -126,6 +140,8 @@ pub(crate) struct LoadBalancer {
     node: NodeId,
     procedures: BTreeMap<Arc<str>, Procedure>,
     entropy: SeededRng,
+    /// Time of the next removal of unused state.
+    sweep_at: Option<Instant>,
     #[cfg(any(test, feature = "turmoil"))]
     pub(super) bug: Option<super::bug::BalancerDefect>,
 }
@@ -135,7 +151,9 @@ impl ProviderHealth {
         Self {
             outstanding: 0,
             latency: Latency::default(),
+            has_responded: false,
             breaker: Breaker::default(),
+            crashes: Breaker::default(),
             budget: RetryThrottle::new(RETRY_PER_MILLE, RETRY_BURST),
             used: now,
             unanswered_since: None,
@@ -154,6 +172,7 @@ impl LoadBalancer {
             node,
             procedures: BTreeMap::new(),
             entropy,
+            sweep_at: None,
             #[cfg(any(test, feature = "turmoil"))]
             bug: None,
         }
@@ -173,6 +192,7 @@ impl LoadBalancer {
     ) -> Result<Pick, SelectError> {
         let asks_open = planted!(self.bug, super::bug::BalancerDefect::AsksTheOpen);
         let is_free = planted!(self.bug, super::bug::BalancerDefect::SpendsNothing);
+        self.sweep(now);
         make_room(&mut self.procedures, PROCEDURES_MAX, procedure, |entry| entry.used);
         let entry = self.procedures.entry(Arc::clone(procedure)).or_insert_with(|| Procedure {
             providers: BTreeMap::new(),
@@ -182,7 +202,7 @@ impl LoadBalancer {
         });
         entry.used = now;
         let silent_after = entry.silent_after();
-        let (mut choices, mut error) = (Vec::new(), SelectError::Nobody);
+        let (mut choices, mut crashing, mut error) = (Vec::new(), Vec::new(), SelectError::Nobody);
         for candidate in candidates {
             let provider = entry.provider(now, candidate.node);
             let is_probe = match provider.breaker.admission(now) {
@@ -194,32 +214,30 @@ impl LoadBalancer {
                     continue;
                 }
             };
-            let is_affordable = match reason {
-                AttemptReason::First => true,
-                AttemptReason::Retry => provider.budget.has_one(),
-                // A call can do without a hedge, and leaves the rest of the budget to retries.
-                AttemptReason::Hedge => provider.budget.has(HEDGE_RESERVE + 1),
-                AttemptReason::Move => {
-                    !provider.is_silent(now, silent_after) || provider.budget.has_one()
-                }
-            };
-            if !is_affordable && !is_free {
+            if !provider.has_budget(now, reason, silent_after) && !is_free {
                 error = SelectError::NoBudget;
                 continue;
             }
             let is_here = candidate.node == self.node;
             let floor = if is_here { Some(Duration::ZERO) } else { provider.latency.floor() };
-            choices.push(Choice {
+            // Other callers have not seen the crashes, and all have to agree on the provider of a key.
+            let crashes = match balance {
+                Balance::Sticky(_) => CircuitDecision::Free,
+                _ => provider.crashes.admission(now),
+            };
+            let is_crashing = matches!(crashes, CircuitDecision::Closed(_));
+            (if is_crashing { &mut crashing } else { &mut choices }).push(Choice {
                 node: candidate.node,
                 outstanding: provider.outstanding,
-                latency: provider.latency.smoothed(now),
+                latency: provider.latency.current(now),
                 floor,
-                is_probe,
+                is_probe: is_probe || crashes == CircuitDecision::Probe,
             });
         }
+        let choices = if choices.is_empty() { crashing } else { choices };
         let choice = pick(balance, &choices, entry.last, &mut self.entropy).ok_or(error)?;
         entry.last = Some(choice.node);
-        Ok(entry.provider(now, choice.node).begin(now, &choice, (reason, silent_after)))
+        Ok(entry.provider(now, choice.node).begin(now, choice.node, reason, silent_after))
     }
 
     /// Records the outcome of an attempt.
@@ -240,7 +258,8 @@ impl LoadBalancer {
         let Some(provider) = entry.providers.get_mut(&pick.node) else { return };
         provider.outstanding = provider.outstanding.saturating_sub(1);
         let is_silent = provider.is_silent(now, silent_after);
-        if matches!(outcome, CallOutcome::Well | CallOutcome::Badly | CallOutcome::Declined) {
+        provider.record_crash(now, pick, outcome);
+        if outcome.is_response() {
             provider.unanswered_since = (provider.outstanding > 0).then_some(now);
         } else if provider.outstanding == 0 && !is_silent {
             // No request is left that the provider could answer.
@@ -249,7 +268,9 @@ impl LoadBalancer {
         let took = now.saturating_duration_since(pick.started_at);
         let is_fault = match outcome {
             CallOutcome::Well => {
-                provider.latency.sample(now, took);
+                if std::mem::replace(&mut provider.has_responded, true) {
+                    provider.latency.sample(now, took);
+                }
                 entry.latencies.sample(took);
                 return provider.breaker.succeeded(pick.is_probe);
             }
@@ -264,7 +285,7 @@ impl LoadBalancer {
                 provider.latency.at_least(now, took);
                 is_silent && took >= silent_after
             }
-            CallOutcome::Unknown => false,
+            CallOutcome::Crashed | CallOutcome::Skipped | CallOutcome::Unknown => false,
         };
         if is_fault {
             provider.breaker.failed(now, pick.is_probe);
@@ -287,9 +308,30 @@ impl LoadBalancer {
 
     /// Forgets a node that has left the mesh.
     pub(crate) fn gone(&mut self, node: NodeId) {
-        for procedure in self.procedures.values_mut() {
+        self.procedures.retain(|_, procedure| {
             procedure.providers.remove(&node);
+            !procedure.providers.is_empty()
+        });
+    }
+
+    /// Forgets the procedures and providers that are no longer called.
+    fn sweep(&mut self, now: Instant) {
+        if self.sweep_at.is_some_and(|at| now < at) {
+            return;
         }
+        self.sweep_at = Some(now + UNUSED_AFTER);
+        self.procedures.retain(|_, procedure| {
+            procedure
+                .providers
+                .retain(|_, one| one.outstanding > 0 || now < one.used + UNUSED_AFTER);
+            !procedure.providers.is_empty()
+        });
+    }
+
+    /// Returns the number of procedures and of providers whose state is kept.
+    #[cfg(test)]
+    pub(crate) fn table_lens(&self) -> (usize, usize) {
+        (self.procedures.len(), self.procedures.values().map(|entry| entry.providers.len()).sum())
     }
 
     /// Returns the number of calls under way.
@@ -331,11 +373,31 @@ impl Procedure {
 }
 
 impl ProviderHealth {
+    fn has_budget(&self, now: Instant, reason: AttemptReason, silent_after: Duration) -> bool {
+        match reason {
+            AttemptReason::First => true,
+            AttemptReason::Retry => self.budget.has_one(),
+            // A call can do without a hedge, and leaves the rest of the budget to retries.
+            AttemptReason::Hedge => self.budget.has(HEDGE_RESERVE + 1),
+            AttemptReason::Move => !self.is_silent(now, silent_after) || self.budget.has_one(),
+        }
+    }
+
+    /// Updates the circuit for crashes. A single response closes it.
+    fn record_crash(&mut self, now: Instant, pick: &Pick, outcome: CallOutcome) {
+        match outcome {
+            CallOutcome::Well => self.crashes = Breaker::default(),
+            CallOutcome::Crashed => self.crashes.failed(now, pick.is_crash_probe),
+            _ => self.crashes.passed(pick.is_crash_probe),
+        }
+    }
+
     fn begin(
         &mut self,
         now: Instant,
-        choice: &Choice,
-        (reason, silent_after): (AttemptReason, Duration),
+        node: NodeId,
+        reason: AttemptReason,
+        silent_after: Duration,
     ) -> Pick {
         let is_silent = self.is_silent(now, silent_after);
         self.unanswered_since.get_or_insert(now);
@@ -347,10 +409,21 @@ impl ProviderHealth {
                 self.budget.withdraw();
             }
         }
-        if choice.is_probe {
-            self.breaker.probe();
-        }
-        Pick { node: choice.node, is_probe: choice.is_probe, started_at: now }
+        let [is_probe, is_crash_probe] = [&mut self.breaker, &mut self.crashes].map(|circuit| {
+            let is_probe = circuit.admission(now) == CircuitDecision::Probe;
+            if is_probe {
+                circuit.probe();
+            }
+            is_probe
+        });
+        Pick { node, is_probe, is_crash_probe, started_at: now }
+    }
+}
+
+impl CallOutcome {
+    /// Returns true if the provider has sent anything in return.
+    const fn is_response(self) -> bool {
+        matches!(self, Self::Well | Self::Badly | Self::Crashed | Self::Skipped | Self::Declined)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,12 @@ const MEMORY_STEP: usize = 16 * 1024;
 /// Maximum number of short items that a reader takes at once, besides the first.
 const AHEAD_MAX: usize = 31;
 
+/// Number of checks for progress within the idle limit of a stream.
+const IDLE_CHECKS: u32 = 8;
+
+/// Minimum interval of these checks.
+const IDLE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
 /// Transport to the other endpoint.
 pub(super) enum StreamTransport {
     /// Over a connection, which stays in use until the stream has ended.
@@ -61,9 +68,14 @@ pub(super) struct StreamEndpoint {
     transport: StreamTransport,
     /// Memory of the stream and its unread items. Changed only while `side` is locked.
     memory: Option<Mutex<MemoryPermit>>,
+    /// Latest end of the whole stream.
     pub(super) deadline: Instant,
-    /// Timeout of the whole stream.
+    /// Idle limit: the time without progress after which the opener ends the stream.
     pub(super) within: Duration,
+    /// True if the stream has made progress since the last check.
+    has_progress: AtomicBool,
+    /// Cancelled when the stream has ended on this side.
+    ended: CancellationToken,
     /// Cancelled when the caller cancels the stream.
     pub(super) cancelled: CancellationToken,
 }
@@ -97,6 +109,8 @@ impl StreamEndpoint {
             memory: memory.map(Mutex::new),
             deadline,
             within,
+            has_progress: AtomicBool::new(false),
+            ended: CancellationToken::new(),
             cancelled: CancellationToken::new(),
         })
     }
@@ -197,6 +211,7 @@ impl StreamEndpoint {
 
     /// Handles items from the other endpoint.
     pub(super) fn items(self: &Arc<Self>, mut items: impl Iterator<Item = Bytes>) {
+        self.record_progress();
         let mut side = self.side.lock();
         let before = side.unread_len();
         let arrived = items.try_for_each(|item| side.arrived(item));
@@ -228,6 +243,7 @@ impl StreamEndpoint {
         let limits = Limits::for_body(CONTROL_LEN_MAX);
         let is_legal = match kind {
             CREDIT => {
+                self.record_progress();
                 let credit = from_body::<Credit>(body, &limits);
                 credit.map(|credit| self.side.lock().granted(credit.into())).is_ok()
             }
@@ -263,6 +279,7 @@ impl StreamEndpoint {
     pub(super) fn end(&self, end: Result<(), CallError>) -> bool {
         let is_first = self.side.lock().ended(end);
         self.changed.notify_waiters();
+        self.ended.cancel();
         is_first
     }
 
@@ -276,6 +293,42 @@ impl StreamEndpoint {
     /// Accepts the stream: the other endpoint may send.
     pub(super) fn accept(self: &Arc<Self>) {
         self.send_frame(CREDIT, &Credit::from(WINDOW));
+    }
+
+    fn record_progress(&self) {
+        self.has_progress.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits for the next check, and returns true if the stream has made progress since the last one.
+    async fn check_progress(&self) -> bool {
+        tokio::time::sleep((self.within / IDLE_CHECKS).max(IDLE_CHECK_INTERVAL_MIN)).await;
+        self.has_progress.swap(false, Ordering::Relaxed)
+    }
+
+    /// Reports progress to the opener, for ever. A handler that reads slowly grants credit too rarely to show it.
+    pub(super) fn report_progress(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            loop {
+                if self.check_progress().await {
+                    self.send_frame(CREDIT, &Credit::from(CreditGrant::default()));
+                }
+            }
+        })
+    }
+
+    /// Ends the opener's stream at its deadline, or when it has been idle for its limit.
+    pub(super) async fn enforce_limits(self: Arc<Self>) {
+        let idle = async {
+            let mut idle_checks = 0;
+            // A further check allows for the delay of the handler's reports.
+            while idle_checks <= IDLE_CHECKS {
+                idle_checks = if self.check_progress().await { 0 } else { idle_checks + 1 };
+            }
+        };
+        let limit = tokio::time::timeout_at(self.deadline.into(), idle);
+        if self.ended.run_until_cancelled(limit).await.is_some() {
+            self.cancel(CallError::TimedOut { within: self.within });
+        }
     }
 
     /// Waits until the other endpoint has accepted the stream.
@@ -310,6 +363,7 @@ impl StreamEndpoint {
                 ItemSendError::Ended(CallError::Interrupted(Interruption::Ended))
             }
         })?;
+        self.record_progress();
         self.try_send_frame(ITEM, item).map_err(|error| match error {
             SendFrameError::Full { .. } => {
                 self.side.lock().unsend(item.len());
@@ -334,9 +388,8 @@ impl StreamEndpoint {
                         self.wait_for(|side| side.may_send().then_some(Ok(()))).await?;
                     }
                     Err(ItemSendError::NoCapacity) => {
-                        let capacity =
-                            tokio::time::timeout_at(self.deadline.into(), self.capacity());
-                        capacity.await.map_err(|_elapsed| self.time_out())?;
+                        // After the end of the stream, the next attempt returns the reason.
+                        self.ended.run_until_cancelled(self.capacity()).await;
                     }
                 }
             }
@@ -350,6 +403,7 @@ impl StreamEndpoint {
         ahead: &mut VecDeque<Bytes>,
     ) -> Result<Option<Bytes>, CallError> {
         if let Some(item) = ahead.pop_front() {
+            self.record_progress();
             return Ok(Some(item));
         }
         let next = self.wait_for(|side| {
@@ -373,15 +427,16 @@ impl StreamEndpoint {
             Some(Ok(Some((item, granted))))
         });
         let Some((item, granted)) = next.await? else { return Ok(None) };
+        self.record_progress();
         if granted != CreditGrant::default() {
             self.send_frame(CREDIT, &Credit::from(granted));
         }
         Ok(Some(item))
     }
 
-    /// Waits until `poll` returns a result, or the stream times out.
+    /// Waits until `poll` returns a result.
     async fn wait_for<T>(
-        self: &Arc<Self>,
+        &self,
         mut poll: impl FnMut(&mut StreamSide<CallError>) -> Option<Result<T, CallError>>,
     ) -> Result<T, CallError> {
         // Most items need no wait.
@@ -389,26 +444,16 @@ impl StreamEndpoint {
         if let Some(result) = result {
             return result;
         }
-        let waiting = async {
-            loop {
-                let changed = self.changed.notified();
-                tokio::pin!(changed);
-                changed.as_mut().enable();
-                let result = poll(&mut self.side.lock());
-                if let Some(result) = result {
-                    return result;
-                }
-                changed.await;
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            let result = poll(&mut self.side.lock());
+            if let Some(result) = result {
+                return result;
             }
-        };
-        let result = tokio::time::timeout_at(self.deadline.into(), waiting).await;
-        result.unwrap_or_else(|_elapsed| Err(self.time_out()))
-    }
-
-    fn time_out(self: &Arc<Self>) -> CallError {
-        let timed_out = CallError::TimedOut { within: self.within };
-        self.cancel(timed_out.clone());
-        timed_out
+            changed.await;
+        }
     }
 
     /// Finishes sending.

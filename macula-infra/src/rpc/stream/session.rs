@@ -55,24 +55,41 @@ pub(super) struct InboundStreamRequest {
 }
 
 impl InboundStreamRequest {
-    /// `streams` has the stream until its end. `None` for a local stream.
+    /// `peer` is the connection, and its table that has the stream until its end. `None` for a local stream.
     pub(super) fn new(
         endpoint: Arc<StreamEndpoint>,
         caller: NodeId,
         headers: Headers,
-        streams: Option<Weak<ConnectionStreams>>,
+        depth: u8,
+        peer: Option<(&PeerConnection, Weak<ConnectionStreams>)>,
     ) -> Self {
+        let (link, streams) = peer.unzip();
         let call = InboundCall::new(InboundCallParts {
             id: endpoint.id,
             caller,
-            peer: None,
+            peer: link.map(|link| Arc::clone(link.opener())),
             within: endpoint.within,
             deadline: endpoint.deadline,
             headers,
+            depth,
             cancelled: endpoint.cancelled.clone(),
             sink: Arc::new(StreamResponder { endpoint: Arc::clone(&endpoint), streams }),
         });
         Self { call: Arc::new(call), endpoint }
+    }
+
+    /// Passes the stream to the handler of a name, or ends it with the reason why there is none.
+    pub(super) fn submit(self, served: &ServiceRegistry, name: &str) {
+        let handler = served.admit(name, &self.call).and_then(|handler| {
+            let handler: Arc<dyn Any + Send + Sync> = handler;
+            let is_other =
+                |_| CallError::Unsupported(format!("{name:?} accepts requests, not streams"));
+            handler.downcast::<ProcedureStreamHandler>().map_err(is_other)
+        });
+        match handler {
+            Ok(handler) => handler.submit(self),
+            Err(error) => self.call.turn_down(&error),
+        }
     }
 }
 
@@ -101,16 +118,6 @@ pub(super) fn handler(
     run: Box<HandlerFn<InboundStreamRequest>>,
 ) -> Arc<dyn CallHandler> {
     Arc::new(ProcedureStreamHandler::new(tasks, options, run))
-}
-
-/// Returns the handler of the streams to a name.
-pub(super) fn stream_handler(
-    served: &ServiceRegistry,
-    name: &str,
-) -> Result<Arc<ProcedureStreamHandler>, CallError> {
-    let handler: Arc<dyn Any + Send + Sync> = served.handler(name)?;
-    let is_other = |_| CallError::Unsupported(format!("{name:?} accepts requests, not streams"));
-    handler.downcast().map_err(is_other)
 }
 
 /// Reports the result of a handler as the end of its stream.
@@ -194,10 +201,10 @@ impl ConnectionStreams {
                 CallError::Unsupported(format!("malformed stream request: {error}"))
             })?;
         self.served.authorize_call(link.peer(), request.to)?;
-        let handler = stream_handler(&self.served, request.to)?;
         let within = Duration::from_millis(request.within_ms).min(WITHIN_MAX);
         let transport = StreamTransport::Link(link.take_up_for_peer());
-        let times = (TokioClock.now() + within, within);
+        let idle_max = request.idle_ms.map_or(within, Duration::from_millis).min(within);
+        let times = (TokioClock.now() + within, idle_max);
         let credit = Some(request.credit.into());
         let endpoint = StreamEndpoint::new(frame.id, credit, transport, times);
         endpoint
@@ -213,8 +220,9 @@ impl ConnectionStreams {
             accepted.insert(frame.id, Arc::clone(&endpoint));
         }
         let headers = request.headers.as_deref().cloned().unwrap_or_default();
-        let streams = Some(self.me.clone());
-        handler.submit(InboundStreamRequest::new(endpoint, link.node(), headers, streams));
+        let (depth, peer) = (request.depth.unwrap_or(0), Some((&**link, self.me.clone())));
+        InboundStreamRequest::new(endpoint, link.node(), headers, depth, peer)
+            .submit(&self.served, request.to);
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ pub(super) const FIRST_KIND: u8 = 0x40;
 pub(super) const OPEN: MessageKind = MessageKind(0x40);
 /// Item of the stream: the body is the item itself.
 pub(super) const ITEM: MessageKind = MessageKind(0x41);
-/// Further credit: the body is a [`Credit`]. The first one accepts the stream.
+/// Further credit: the body is a [`Credit`]. The first one accepts the stream. An empty one reports progress.
 pub(super) const CREDIT: MessageKind = MessageKind(0x42);
 /// The opener has finished sending.
 pub(super) const FINISH: MessageKind = MessageKind(0x43);
@@ -37,6 +37,12 @@ pub(super) struct StreamOpenRequest<'a> {
     pub(super) to: &'a str,
     /// Timeout of the caller for the whole stream, in milliseconds.
     pub(super) within_ms: u64,
+    /// Time without progress after which the caller ends the stream, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) idle_ms: Option<u64>,
+    /// Number of handlers that wait for this stream, each for the next one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) depth: Option<u8>,
     /// Initial credit of the other side.
     pub(super) credit: Credit,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -92,6 +98,8 @@ mod tests {
         let open = StreamOpenRequest {
             to: "!game.match",
             within_ms: 5000,
+            idle_ms: None,
+            depth: None,
             credit: WINDOW.into(),
             headers: None,
         };

@@ -1,5 +1,9 @@
 //! Procedures are called in a mesh of three nodes, wherever they are provided.
 
+mod drain;
+mod following;
+mod options;
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;

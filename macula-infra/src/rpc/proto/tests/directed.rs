@@ -58,7 +58,7 @@ fn nearest_balancing_prefers_lowest_latency_and_local_node() {
     let near = node(3);
     let latency = |of| if of == near { ms(1) } else { ms(20) };
     let asked = spread(&mut balancer, &Balance::Nearest, &all, latency);
-    assert_eq!(asked[&near], 997, "{asked:?}");
+    assert_eq!(asked[&near], 994, "each other one is called twice: {asked:?}");
     all.push(CandidateProvider { node: node(0), is_idempotent: false });
     let asked = spread(&mut balancer, &Balance::Nearest, &all, latency);
     assert_eq!(asked[&node(0)], 1000);
@@ -420,4 +420,98 @@ fn silent_provider_opens_circuit_after_repeated_hedge_wins() {
         breaker = overtaken_after(&mut balancer, ms(1_000));
     }
     assert!(matches!(breaker, Breaker::Open { .. }), "{breaker:?}");
+}
+
+#[test]
+fn new_provider_gets_its_share_although_its_first_call_is_slow() {
+    let (mut balancer, all) = (balancer(1), candidates(2, false));
+    spread(&mut balancer, &Balance::PowerOfTwo, &all[..1], |_| Duration::from_micros(200));
+    let is_first = std::cell::Cell::new(true);
+    let latency = |of| match of == node(2) {
+        true if is_first.replace(false) => ms(50),
+        true => Duration::from_micros(300),
+        false => Duration::from_micros(200),
+    };
+    let asked = spread(&mut balancer, &Balance::PowerOfTwo, &all, latency);
+    assert!(asked.values().all(|count| (400..600).contains(count)), "{asked:?}");
+}
+
+#[test]
+fn skipped_providers_cost_no_attempt_and_no_budget() {
+    let (mut balancer, now) = (balancer(1), TokioClock.now());
+    for _ in 0..100 {
+        let mut call = CallAttempts::new(plan(candidates(10, false)));
+        let mut step = call.start(now, &mut balancer);
+        while step != CallStep::Ask(node(1)) {
+            let CallStep::Ask(other) = step else { panic!("the call ended with {step:?}") };
+            step = call.ended(
+                now,
+                &mut balancer,
+                other,
+                AttemptResult::Skipped { is_temporary: false },
+            );
+        }
+        call.ended(now, &mut balancer, node(1), AttemptResult::Answered);
+    }
+}
+
+#[test]
+fn resumed_call_tries_new_providers_before_missing_ones() {
+    let (mut balancer, now, all) = (balancer(1), TokioClock.now(), candidates(2, false));
+    let mut call = CallAttempts::new(plan(all[..1].to_vec()));
+    assert_eq!(call.start(now, &mut balancer), CallStep::Ask(node(1)));
+    call.ended(now, &mut balancer, node(1), AttemptResult::Skipped { is_temporary: true });
+    assert_eq!(call.resume(now, &mut balancer, all.clone()), CallStep::Ask(node(2)));
+    call.ended(now, &mut balancer, node(2), AttemptResult::Skipped { is_temporary: false });
+    assert_eq!(call.resume(now, &mut balancer, all), CallStep::Ask(node(1)));
+    assert_eq!(call.ended(now, &mut balancer, node(1), AttemptResult::Crashed), CallStep::Return);
+    assert!(!call.may_resume(), "a request that may have been handled is repeated");
+}
+
+#[test]
+fn call_at_silent_provider_moves_to_one_that_became_known_meanwhile() {
+    let (mut balancer, now, all) = (balancer(1), TokioClock.now(), candidates(2, true));
+    let mut call = CallAttempts::new(plan(all[..1].to_vec()));
+    call.start(now, &mut balancer);
+    assert_eq!(call.handle_timeout(call.poll_timeout().unwrap(), &mut balancer), CallStep::Wait);
+    call.add_candidates(all);
+    let step = call.handle_timeout(call.poll_timeout().unwrap(), &mut balancer);
+    assert_eq!(step, CallStep::Ask(node(2)));
+}
+
+#[test]
+fn sticky_key_stays_with_provider_that_is_slow_or_has_crashed() {
+    let (mut balancer, now, all) = (balancer(1), TokioClock.now(), candidates(3, true));
+    spread(&mut balancer, &Balance::RoundRobin, &all, |_| ms(10));
+    let plan = CallPlan { balance: Balance::Sticky("key".into()), ..plan(all) };
+    let mut providers = Vec::new();
+    for _ in 0..10 {
+        let mut call = CallAttempts::new(plan.clone());
+        let CallStep::Ask(provider) = call.start(now, &mut balancer) else { panic!("it begins") };
+        assert_eq!(call.handle_timeout(now + ms(500), &mut balancer), CallStep::Wait);
+        call.ended(now, &mut balancer, provider, AttemptResult::Crashed);
+        call.cancel(now, &mut balancer);
+        providers.push(provider);
+    }
+    assert!(providers.iter().all(|provider| *provider == providers[0]), "{providers:?}");
+}
+
+#[test]
+fn balancer_forgets_unused_procedures_and_departed_providers() {
+    let (mut balancer, start) = (balancer(1), TokioClock.now());
+    for minute in 0..100_u8 {
+        let (now, one) = (
+            start + ms(60_000) * minute.into(),
+            [CandidateProvider { node: node(minute), is_idempotent: false }],
+        );
+        for name in [procedure(), minute.to_string().into()] {
+            let pick =
+                balancer.choose(now, (&name, &Balance::RoundRobin), &one, AttemptReason::First);
+            balancer.ended(now, &name, &pick.unwrap(), CallOutcome::Well);
+        }
+        let (procedures, providers) = balancer.table_lens();
+        assert!(procedures <= 11 && providers <= 20, "{procedures} and {providers}");
+    }
+    (0..100).for_each(|number| balancer.gone(node(number)));
+    assert_eq!(balancer.table_lens(), (0, 0));
 }

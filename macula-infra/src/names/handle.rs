@@ -129,9 +129,9 @@ fn ask_any<'a>(
         let headers = &Headers::default();
         let asked = NamedRequest { name, headers, body, deadline };
         let (calling, mut search) = (names.calling(), ProviderSearch::new(names, name, deadline));
-        // A node that serves the name itself needs no directory.
-        let mut nodes = if calling.served.metadata(name).is_some() && !calling.served.is_draining()
-        {
+        // A node that serves the name itself needs no directory, unless its actor does not take the request.
+        let mut is_local = calling.served.metadata(name).is_some() && !calling.served.is_draining();
+        let mut nodes = if is_local {
             vec![calling.node()]
         } else {
             names.by_preference(search.first(false).await)
@@ -153,6 +153,11 @@ fn ask_any<'a>(
                     _ => return Err(error),
                 };
                 last = Some(error.or_earlier(last));
+            }
+            if std::mem::take(&mut is_local) {
+                nodes = names.by_preference(search.first(false).await);
+                nodes.retain(|node| *node != calling.node());
+                continue;
             }
             let Some(found) = search.again(ProviderShortage::after(last.as_ref())).await else {
                 let none = || search.unavailable(Unavailability::NotServed(name.to_string()));

@@ -162,12 +162,12 @@ impl Mesh {
     /// Stops accepting calls, and withdraws the names of actors and procedures from the directory. Callers
     /// then use other nodes. Open calls are finished.
     pub fn drain(&self) {
-        self.calling.served.drain();
+        self.calling.drain();
     }
 
     /// Accepts calls again after a [drain](Self::drain), and publishes the names again.
     pub fn cancel_drain(&self) {
-        self.calling.served.cancel_drain();
+        self.calling.cancel_drain();
     }
 
     /// Returns the signal by which the subsystems of the node take part in a drain.
@@ -182,7 +182,7 @@ impl Mesh {
         self.calling.served.is_draining()
     }
 
-    /// Returns the number of unfinished calls of this node's actors and procedures.
+    /// Returns the number of unfinished calls and streams of this node's actors and procedures.
     #[must_use]
     pub fn open_calls(&self) -> u64 {
         self.calling.served.open_calls()

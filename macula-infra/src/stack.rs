@@ -294,6 +294,7 @@ fn build(
     let realm = *RealmId::named(&discovery.realm).as_bytes();
     let access = Authorizer::new(credentials.clone(), realm, config.access);
     let (slot, served) = (EndpointSlot::default(), ServiceRegistry::new(access.clone()));
+    served.set_names_max(names_max(&discovery.dht));
     if discovery.role == MemberRole::Bootstrap {
         served.close();
     }
@@ -355,6 +356,13 @@ fn build(
         build_services(&mesh, own, relay, (incarnation, counters), discovery, entropy)?;
     services.services = services.services.child(handlers);
     Ok((mesh, endpoint, policy, services))
+}
+
+/// Returns the number of actors and procedures that a node may serve. A 64th of what it can publish stays free for
+/// other entries.
+fn names_max(config: &dht::proto::node::Config) -> usize {
+    let published_max = config.published.count_max.min(config.providers.node_count_max);
+    published_max - published_max / 64
 }
 
 /// Returns the memory budget for data of other nodes.

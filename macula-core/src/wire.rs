@@ -53,12 +53,14 @@
 //! [MessagePack]: https://github.com/msgpack/msgpack/blob/master/spec.md
 
 mod body;
+mod canonical;
 mod decode;
 mod deserializer;
 mod error;
 mod frame;
 mod limits;
 mod scan;
+mod value;
 
 pub use body::{
     body_len, decode, decode_next, encode, encode_frame, encode_raw, from_body, to_body,
@@ -69,6 +71,7 @@ pub use error::{BodyError, EncodeError, MalformedFrame, SerializeError};
 pub use frame::{FixedHeader, Frame, HEADER_LEN, HeaderFlags, MessageKind, VERSION};
 pub use limits::{COUNT_CAP, Limits};
 pub use scan::{count_allocations, validate};
+pub use value::{encode_over, encode_readable, encode_sorted, is_all_of, normal_form, normalize};
 
 #[cfg(test)]
 mod tests;

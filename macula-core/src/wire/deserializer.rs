@@ -2,8 +2,9 @@
 //!
 //! `rmp-serde` compiles its whole reader again for each type that a program decodes: an eighth of the
 //! code of `macula-infra`. Here only the calls of the visitor are generic. The result is the same, as
-//! the test `deserializer_agrees_with_rmp_serde` checks, with two exceptions. A visitor gets a number
-//! in the width that it requests or in 64 bits, and not in the encoded width. Enums count as a level.
+//! the test `deserializer_agrees_with_rmp_serde` checks, with three exceptions. A visitor gets a number
+//! in the width that it requests or in 64 bits, and not in the encoded width. Enums count as a level. And
+//! a value that would be read as another one is an error, such as -1 as a `u128`, or a blob as a struct.
 
 use std::fmt::Display;
 
@@ -13,11 +14,10 @@ use serde::de::{
 };
 use serde::forward_to_deserialize_any;
 
+use super::canonical::EXTENSION;
+
 /// Maximum nesting of a value. Each level takes space on the stack.
 const DEPTH_MAX: usize = 1024;
-
-/// Name of newtype structs that `rmp-serde` encodes as extensions.
-const EXTENSION: &str = "_ExtStruct";
 
 /// Error of decoding, as text.
 #[derive(Debug, thiserror::Error)]
@@ -224,9 +224,33 @@ impl<'de> BodyDeserializer<'de> {
         self.visit(token, visitor)
     }
 
-    /// Reads a number of 128 bits, which is encoded as a blob.
-    fn wide(&mut self) -> Result<i128, DecodeError> {
+    /// Reads the fields of a struct. A blob, such as a number of 128 bits, has none.
+    fn fields<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value, DecodeError> {
         match self.token()? {
+            Token::Bytes(_) => Err(misread("bytes", "a struct")),
+            token => self.visit(token, visitor),
+        }
+    }
+
+    /// Reads a value for a float with this number of binary digits, and this maximum.
+    fn float(&mut self, digits: u32, max: f64) -> Result<Token<'de>, DecodeError> {
+        let fits = |number: u64| number.leading_zeros() + number.trailing_zeros() + digits >= 64;
+        match self.token()? {
+            Token::Unsigned(number) if !fits(number) => Err(misread(number, "this float")),
+            Token::Signed(number) if !fits(number.unsigned_abs()) => {
+                Err(misread(number, "this float"))
+            }
+            Token::Float(number) if number.is_finite() && number.abs() > max => {
+                Err(misread(format_args!("{number:e}"), "this float"))
+            }
+            token => Ok(token),
+        }
+    }
+
+    /// Reads a number of 128 bits, which is encoded as a blob.
+    fn wide(&mut self, is_signed: bool) -> Result<i128, DecodeError> {
+        match self.token()? {
+            Token::Signed(number @ ..0) if !is_signed => Err(misread(number, "a u128")),
             Token::Unsigned(number) => Ok(number.into()),
             Token::Signed(number) => Ok(number.into()),
             Token::Bytes(bytes) => {
@@ -241,6 +265,11 @@ impl<'de> BodyDeserializer<'de> {
 #[cold]
 fn truncated() -> DecodeError {
     DecodeError::custom("the value is incomplete")
+}
+
+#[cold]
+fn misread(found: impl Display, expected: &str) -> DecodeError {
+    DecodeError::custom(format_args!("cannot read {found} as {expected} without a change"))
 }
 
 #[cold]
@@ -326,11 +355,11 @@ impl<'de> Deserializer<'de> for &mut BodyDeserializer<'de> {
     }
 
     fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        visitor.visit_i128(self.wide()?)
+        visitor.visit_i128(self.wide(true)?)
     }
 
     fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        visitor.visit_u128(self.wide()?.cast_unsigned())
+        visitor.visit_u128(self.wide(false)?.cast_unsigned())
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
@@ -360,7 +389,7 @@ impl<'de> Deserializer<'de> for &mut BodyDeserializer<'de> {
         _fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        self.array(visitor)
+        self.fields(visitor)
     }
 
     narrow_numbers! {
@@ -374,14 +403,20 @@ impl<'de> Deserializer<'de> for &mut BodyDeserializer<'de> {
 
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         if !self.is_next(|first| first == 0xca) {
-            return self.deserialize_any(visitor);
+            let token = self.float(f32::MANTISSA_DIGITS, f32::MAX.into())?;
+            return self.visit(token, visitor);
         }
         self.take(1)?;
         visitor.visit_f32(f32::from_be_bytes(self.number()?))
     }
 
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        let token = self.float(f64::MANTISSA_DIGITS, f64::MAX)?;
+        self.visit(token, visitor)
+    }
+
     forward_to_deserialize_any! {
-        bool i64 u64 f64 char str string bytes byte_buf unit map identifier ignored_any
+        bool i64 u64 char str string bytes byte_buf unit map identifier ignored_any
     }
 }
 
@@ -398,12 +433,13 @@ impl<'a, 'de> Elements<'a, 'de> {
         Ok(Self { deserializer, len, left: len })
     }
 
-    /// Returns the decoded value, if all elements were read. The rest of a blob is skipped.
+    /// Returns the decoded value, if all elements were read.
     fn end<T>(self, value: T) -> Result<T, DecodeError> {
         self.deserializer.depth += 1;
-        let is_blob = !std::mem::take(&mut self.deserializer.elements).is_empty();
-        let is_read = self.left == 0 || is_blob;
-        if is_read { Ok(value) } else { Err(incorrect(self.len - self.left)) }
+        if !std::mem::take(&mut self.deserializer.elements).is_empty() {
+            return Err(misread(format_args!("{} bytes", self.len), "a shorter array"));
+        }
+        if self.left == 0 { Ok(value) } else { Err(incorrect(self.len - self.left)) }
     }
 }
 
@@ -505,7 +541,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         _fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        self.data("struct variant")?.array(visitor)
+        self.data("struct variant")?.fields(visitor)
     }
 }
 

@@ -60,16 +60,20 @@ pub fn validate(body: &[u8], limits: &Limits) -> Result<(), BodyError> {
 /// Checks that bytes are exactly one MessagePack value, of any depth.
 pub(super) fn whole(bytes: &[u8]) -> Result<(), BodyError> {
     let mut walk = Walk { rest: bytes, len: bytes.len() };
-    let mut left = 1_usize;
-    while left > 0 {
-        left -= 1;
-        if let Some(values) = walk.value()? {
-            // Each value has one byte at least.
-            walk.holds(values)?;
-            left = left.saturating_add(values);
-        }
-    }
+    walk.whole_value()?;
     walk.finish()
+}
+
+/// Returns the bytes of each element of an array, or of the keys and values of a map in turn.
+pub(super) fn elements(bytes: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut walk = Walk { rest: bytes, len: bytes.len() };
+    let len = walk.value().ok()??;
+    let next = |_index| {
+        let start = walk.offset();
+        walk.whole_value().ok()?;
+        bytes.get(start..walk.offset())
+    };
+    (0..len).map(next).collect()
 }
 
 /// Counts the texts, blobs, arrays and maps in a body: the values that take memory of their own once they
@@ -140,6 +144,20 @@ impl Walk<'_> {
         };
         self.rest = rest;
         Ok(digits.iter().fold(0, |number, digit| (number << 8) | usize::from(*digit)))
+    }
+
+    /// Walks over a value with all its elements.
+    fn whole_value(&mut self) -> Result<(), BodyError> {
+        let mut left = 1_usize;
+        while left > 0 {
+            left -= 1;
+            if let Some(values) = self.value()? {
+                // Each value has one byte at least.
+                self.holds(values)?;
+                left = left.saturating_add(values);
+            }
+        }
+        Ok(())
     }
 
     /// Walks over a value. For an array or a map, only over its head, and returns the number of

@@ -41,6 +41,10 @@ struct Fields {
 fn agree<T: DeserializeOwned + Debug>(bytes: &[u8]) {
     let ours = T::deserialize(&mut BodyDeserializer::new(bytes));
     let theirs: Result<T, _> = rmp_serde::from_slice(bytes);
+    if ours.as_ref().is_err_and(|error| error.to_string().ends_with("without a change")) {
+        // The test `number_is_not_read_as_another_one` has these cases.
+        return;
+    }
     // As text, because a NaN does not equal itself.
     let [a, b] = [ours.as_ref().ok(), theirs.as_ref().ok()].map(|value| format!("{value:?}"));
     assert_eq!(a, b, "{bytes:x?}: {ours:?}, {theirs:?}");

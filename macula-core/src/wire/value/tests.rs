@@ -1,0 +1,148 @@
+//! Values that two releases of a program read and write.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{encode_over, encode_readable, encode_sorted, normal_form, normalize};
+use crate::wire::{decode, encode};
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Seat {
+    name: String,
+    row: u32,
+}
+
+/// Returns a stored value after a release with the type `T` has changed it.
+fn changed<T: Serialize + DeserializeOwned>(stored: &Value, change: impl FnOnce(&mut T)) -> Value {
+    let stored = encode(stored).unwrap();
+    let mut value: T = decode(&stored).unwrap();
+    change(&mut value);
+    decode(&encode_over(&value, &stored).unwrap()).unwrap()
+}
+
+fn seat(name: &str, row: u32, is_paid: bool) -> Value {
+    json!({ "name": name, "row": row, "paid": is_paid })
+}
+
+#[test]
+fn change_keeps_unknown_fields_at_any_depth_and_removes_known_ones() {
+    #[derive(Serialize, Deserialize)]
+    struct Room {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        note: Option<String>,
+        seats: HashMap<String, Seat>,
+    }
+    let seats = json!({ "a": seat("ada", 1, true), "b": seat("ben", 2, false) });
+    let stored = json!({ "note": "cold", "locked": true, "seats": seats });
+    let room = changed(&stored, |room: &mut Room| {
+        room.note = None;
+        room.seats.remove("b");
+        room.seats.get_mut("a").unwrap().row = 5;
+    });
+    assert_eq!(room, json!({ "locked": true, "seats": { "a": seat("ada", 5, true) } }));
+}
+
+#[test]
+fn unknown_fields_follow_their_elements_in_lists_and_sets() {
+    let (ada, ben, eve) = (seat("ada", 1, true), seat("ben", 2, false), seat("eve", 3, true));
+    let (stored, dan) = (json!([eve, ben, ada]), json!({ "name": "dan", "row": 9 }));
+    let new = || Seat { name: "dan".to_owned(), row: 9 };
+    assert_eq!(changed(&stored, |all: &mut Vec<Seat>| drop(all.remove(0))), json!([ben, ada]));
+    let moved = changed(&stored, |all: &mut Vec<Seat>| all[1].row = 7);
+    assert_eq!(moved, json!([eve, seat("ben", 7, false), ada]));
+    assert_eq!(changed(&stored, |all: &mut Vec<Seat>| all[0] = new()), json!([dan, ben, ada]));
+    let set = changed(&stored, |all: &mut BTreeSet<Seat>| assert!(all.insert(new())));
+    assert_eq!(set, json!([ada, ben, dan, eve]));
+}
+
+#[test]
+fn change_keeps_unknown_variant_and_drops_old_name_of_renamed_field() {
+    #[derive(Serialize, Deserialize)]
+    enum State {
+        Open,
+        #[serde(other)]
+        Unknown,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Job {
+        #[serde(alias = "tries")]
+        attempts: u32,
+        state: State,
+    }
+    let stored = json!({ "tries": 1, "state": "Paused", "owner": "ada" });
+    let job = changed(&stored, |job: &mut Job| job.attempts += 1);
+    assert_eq!(job, json!({ "attempts": 2, "state": "Paused", "owner": "ada" }));
+    assert_eq!(changed(&job, |job: &mut Job| job.state = State::Open)["state"], "Open");
+}
+
+#[test]
+fn value_is_made_readable_or_refused() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Login { from: IpAddr },
+        Paid { cents: u128 },
+    }
+    let login = Event::Login { from: "192.0.2.7".parse().unwrap() };
+    assert_eq!(decode::<Event>(&encode_readable(&login).unwrap()).unwrap(), login);
+    let refused = encode_readable(&Event::Paid { cents: 7 }).unwrap_err().to_string();
+    assert!(refused.starts_with("its type could not read it back"), "{refused}");
+}
+
+#[test]
+fn equal_values_have_one_normal_form() {
+    #[derive(Serialize, Deserialize)]
+    struct Tags {
+        set: HashSet<u32>,
+        map: HashMap<String, u32>,
+        #[serde(flatten)]
+        rest: HashMap<String, u32>,
+    }
+    let map = || (0..20).map(|n| (n.to_string(), n)).collect();
+    let tags = || encode(&Tags { set: (0..20).collect(), map: map(), rest: map() }).unwrap();
+    assert_eq!(normalize::<Tags>(&tags()).unwrap(), normalize::<Tags>(&tags()).unwrap());
+    assert_ne!(normal_form(&vec![1, 2]), normal_form(&vec![2, 1]));
+    let stored = encode(&seat("ada", 1, true)).unwrap();
+    let ada = Seat { name: "ada".to_owned(), row: 1 };
+    assert_eq!(normalize::<Seat>(&stored), normal_form(&ada).ok());
+}
+
+/// Nodes of earlier releases compare the bytes of elements.
+#[test]
+fn sorted_encoding_equals_plain_one_without_hash_tables() {
+    #[derive(Serialize, Deserialize)]
+    struct Marker;
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename = "_ExtStruct")]
+    struct Extension((i8, serde_bytes::ByteBuf));
+    #[derive(Serialize, Deserialize)]
+    enum Shape {
+        Unit,
+        Newtype(Option<char>, Option<Marker>),
+        Wrapped(Extension),
+        Struct { z: f32, a: i128 },
+    }
+    let wrapped = Shape::Wrapped(Extension((3, vec![1, 2].into())));
+    let shapes =
+        [Shape::Unit, Shape::Newtype(None, Some(Marker)), wrapped, Shape::Struct { z: 0.5, a: -1 }];
+    let map: BTreeMap<String, i64> = (0..20).map(|n| (n.to_string(), -n)).collect();
+    let value = (shapes, map, vec![(); 70_000], IpAddr::from([10, 0, 0, 1]));
+    assert_eq!(encode_sorted(&value).unwrap(), encode(&value).unwrap());
+}
+
+#[test]
+fn number_is_not_read_as_another_one() {
+    fn read<T: DeserializeOwned>(value: impl Serialize) -> Option<T> {
+        decode(&encode(&value).unwrap()).ok()
+    }
+    assert_eq!((read::<u128>(-1), read::<u128>(1), read::<i128>(-1)), (None, Some(1), Some(-1)));
+    assert_eq!((read::<Duration>(5_000_u128), read::<(u8, u8)>(5_000_u128)), (None, None));
+    assert_eq!((read::<f64>(u64::MAX), read::<f64>(22)), (None, Some(22.0)));
+    assert_eq!((read::<f32>(16_777_217), read::<f32>(1e300)), (None, None));
+    assert_eq!((read::<f32>(0.1), read::<f32>(-16_777_216)), (Some(0.1), Some(-16_777_216.0)));
+}

@@ -4,14 +4,13 @@ use std::fmt::Debug;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use macula_core::wire::decode;
+use macula_core::wire::{decode, encode_over, encode_readable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::Kv;
 use super::command::{Compare, KeyValue, Revision};
 use super::error::Error;
-use super::wire;
 
 /// The keys of a [`Kv`] whose values are of one type, as MessagePack with the names of its fields.
 ///
@@ -66,9 +65,18 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
     ///
     /// # Errors
     ///
-    /// [`Error::Encode`].
+    /// [`Error::Encode`], also if `T` could not read the value back.
     pub fn encode(value: &T) -> Result<Bytes, Error> {
-        wire::write(value).map_err(Error::Encode)
+        encode_readable(value).map_err(|error| Error::Encode(error.to_string()))
+    }
+
+    /// Encodes the new value of a key, with the fields of the `stored` value that `T` does not know.
+    ///
+    /// # Errors
+    ///
+    /// As [`encode`](Self::encode).
+    pub fn encode_over(value: &T, stored: &[u8]) -> Result<Bytes, Error> {
+        encode_over(value, stored).map_err(|error| Error::Encode(error.to_string()))
     }
 
     /// Returns the value of a key, and its revision, or `None` if the key does not exist. The read is linearizable.
@@ -81,7 +89,7 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
         item.map(|item| Ok((Self::decode(&item)?, item.modified))).transpose()
     }
 
-    /// Sets the value of a key. Returns the revision of the change.
+    /// Replaces the whole value of a key. Returns the revision of the change.
     ///
     /// # Errors
     ///
@@ -95,6 +103,8 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
     /// Sets the value of a key if its last change was at `revision`, or, for `None`, if it does not exist. Returns the
     /// revision of the change, or `None` if the condition does not hold.
     ///
+    /// Stored fields that `T` does not know stay. For that, the call first reads the key.
+    ///
     /// # Errors
     ///
     /// [`Error`].
@@ -104,7 +114,15 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
         revision: Option<Revision>,
         value: &T,
     ) -> Result<Option<Revision>, Error> {
-        let value = Self::encode(value)?;
+        let key: Bytes = key.into();
+        let stored = match revision {
+            Some(_) => self.kv.get(key.clone()).await?,
+            None => None,
+        };
+        let value = match stored {
+            Some(stored) => Self::encode_over(value, &stored.value)?,
+            None => Self::encode(value)?,
+        };
         let holds = revision.map_or(Compare::Absent, Compare::ModifiedAt);
         Ok(self.kv.compare_and_set(key, holds, value).await?.ok())
     }

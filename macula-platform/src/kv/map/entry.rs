@@ -129,20 +129,25 @@ impl<T: Serialize + DeserializeOwned> Entry<T> {
     /// Saves the value unless the entry was changed or deleted since it was read. Returns whether it was saved.
     ///
     /// After `false`, read the entry again. A saved entry has the new revision and can be saved again. The entry
-    /// keeps its lease, if it has one.
+    /// keeps its lease, if it has one. Stored fields that `T` does not know stay.
     ///
     /// # Errors
     ///
     /// [`Error`]. The entry keeps its revision. If the value [was saved all the same](Error::may_be_done), the next
     /// call returns `false`.
     pub async fn save(&mut self) -> Result<bool, Error> {
-        let (value, lease) = (TypedStore::encode(&*self.record.value)?, self.record.lease);
+        let value = match &self.record.stored {
+            Some(stored) => TypedStore::encode_over(&*self.record.value, stored)?,
+            None => TypedStore::encode(&*self.record.value)?,
+        };
+        let (stored, lease) =
+            (self.record.stored.is_some().then(|| value.clone()), self.record.lease);
         let (reads, key) = (self.origin.reads(), self.origin.client.key(&self.key));
         let holds = Some(Compare::ModifiedAt(self.record.revision));
         let put = TxnOp::Put { key, value, lease };
         let Some(done) = self.origin.client.change_if(holds, put).await? else { return Ok(false) };
         let revision = done.revision;
-        self.record.revision = revision;
+        (self.record.revision, self.record.stored) = (revision, stored);
         let (key, record) = (Arc::clone(&self.key), Some(Ok(self.record.clone())));
         self.origin.show(reads, ReadEntry { key, revision, record });
         Ok(true)

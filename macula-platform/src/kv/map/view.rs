@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use imbl::OrdMap;
+use macula_core::wire::is_all_of;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -21,11 +23,13 @@ pub(super) struct StoredValue<T> {
     pub(super) value: Arc<T>,
     pub(super) revision: Revision,
     pub(super) lease: Option<LeaseId>,
+    /// Stored bytes, if they may have fields that `T` does not know.
+    pub(super) stored: Option<Bytes>,
 }
 
 impl<T> Clone for StoredValue<T> {
     fn clone(&self) -> Self {
-        Self { value: Arc::clone(&self.value), ..*self }
+        Self { value: Arc::clone(&self.value), stored: self.stored.clone(), ..*self }
     }
 }
 
@@ -75,7 +79,10 @@ impl<T: Serialize + DeserializeOwned> ReadEntry<T> {
                 error => error,
             });
             let value = Arc::new(value?);
-            Ok(StoredValue { value, revision: item.modified, lease: item.lease })
+            // A copy does not keep a whole page in memory.
+            let stored =
+                (!is_all_of(&*value, &item.value)).then(|| Bytes::copy_from_slice(&item.value));
+            Ok(StoredValue { value, revision: item.modified, lease: item.lease, stored })
         });
         Self { key: text.into(), revision, record }
     }
@@ -171,7 +178,7 @@ mod tests {
     }
 
     fn put(revision: u64, value: u32) -> ReadEntry<u32> {
-        let record = StoredValue { value: Arc::new(value), revision, lease: None };
+        let record = StoredValue { value: Arc::new(value), revision, lease: None, stored: None };
         ReadEntry { key: "a".into(), revision, record: Some(Ok(record)) }
     }
 

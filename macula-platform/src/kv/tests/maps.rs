@@ -111,3 +111,41 @@ async fn listing_continues_after_value_of_another_type() {
     let valid = rooms.entries().valid().await.unwrap();
     assert_eq!(valid.iter().map(|room| room.key()).collect::<Vec<_>>(), ["a", "c"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn changes_keep_fields_that_their_type_does_not_know() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct OldRoom {
+        seats: u32,
+    }
+    let mut world = World::of(1, raft::Config::default()).await;
+    let (kv, rooms) = (world.client().with_timeout(Duration::MAX), rooms(&mut world));
+    let stored = async || rooms.get("blue").await.unwrap().unwrap().into_value();
+    rooms.insert("blue", &room("ada", 4)).await.unwrap();
+    let old = kv.map::<OldRoom>("rooms/");
+    old.update("blue", |room| room.seats += 1).await.unwrap();
+    assert_eq!(stored().await, room("ada", 5));
+    let mut entry = old.live().await.unwrap().get("blue").unwrap();
+    for seats in [6, 7] {
+        entry.seats = seats;
+        assert!(entry.save().await.unwrap());
+        assert_eq!(stored().await, room("ada", seats));
+    }
+    let (typed, revision) = (kv.typed::<OldRoom>(), Some(entry.revision()));
+    typed.compare_and_set("rooms/blue", revision, &OldRoom { seats: 8 }).await.unwrap();
+    assert_eq!(stored().await, room("ada", 8));
+}
+
+#[tokio::test(start_paused = true)]
+async fn value_that_its_type_cannot_read_is_not_stored() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Paid { cents: u128 },
+    }
+    let mut world = World::of(1, raft::Config::default()).await;
+    let events = world.client().map("events/");
+    let refused = events.insert("1", &Event::Paid { cents: 7 }).await;
+    assert!(matches!(refused, Err(Error::Encode(_))), "{refused:?}");
+    assert!(events.get("1").await.unwrap().is_none());
+}

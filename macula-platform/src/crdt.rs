@@ -61,6 +61,7 @@ mod bucket_store;
 mod client;
 pub mod codec;
 pub mod config;
+mod elements;
 mod error;
 pub mod guide;
 #[cfg(test)]

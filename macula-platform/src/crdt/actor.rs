@@ -31,6 +31,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Update interval of the metrics.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Minimum interval between two writes of the file of members.
+const SAVE_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Connections of the actor to the mesh.
 #[derive(Debug, Clone)]
 pub struct ReplicationTransport {
@@ -65,6 +68,7 @@ async fn run(store: BucketStore, transport: ReplicationTransport) {
     let mut tasks = JoinSet::new();
     tasks.spawn(open_initial(store.clone()));
     tasks.spawn(report_metrics(store.clone()));
+    tasks.spawn(save_members(store.clone()));
     let mut queues: BTreeMap<NodeId, mpsc::Sender<BucketFrame>> = BTreeMap::new();
     let (mut is_near_open, mut is_mesh_open) = (true, true);
     loop {
@@ -107,7 +111,17 @@ async fn open_initial(store: BucketStore) {
     for bucket in store.initial() {
         if let Err(error) = store.open(&bucket).await {
             tracing::error!(%error, bucket = &*bucket, "failed to open the bucket");
+            store.forget_remembered(&bucket);
         }
+    }
+}
+
+/// Stores the members of all buckets whenever they change, until the future is dropped.
+async fn save_members(store: BucketStore) {
+    loop {
+        store.outputs().members_changed().await;
+        store.save_members(None).await;
+        tokio::time::sleep(SAVE_INTERVAL).await;
     }
 }
 

@@ -1,13 +1,16 @@
 //! Store of the replicas of all buckets that a node holds. The store outlives the actor.
 
 mod disk;
+mod hand_over;
+mod members_file;
 mod open_bucket;
 mod outputs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +29,7 @@ use super::replication::{
 use super::state::Kinds;
 use crate::raft::media::{FileStorage, Folder};
 use disk::BucketFile;
+use members_file::{MembersByBucket, MembersFile};
 use open_bucket::PATIENCE;
 
 pub(super) use open_bucket::{ChangeReceiver, OpenBucket};
@@ -74,6 +78,12 @@ struct Shared {
     initial: Vec<Arc<str>>,
     /// Buckets among these that the node has left.
     left: Mutex<BTreeSet<Arc<str>>>,
+    /// File of the members, if the node has one. Locked by threads that may block.
+    members_file: OnceLock<Mutex<MembersFile>>,
+    /// Members from before the start, of the buckets that are not open yet.
+    remembered: Mutex<MembersByBucket>,
+    /// True once the node has begun to leave all buckets.
+    is_stopping: AtomicBool,
     rng: Mutex<SeededRng>,
     own_rights: OwnRights,
 }
@@ -158,6 +168,9 @@ impl BucketStore {
             start: AtomicU64::new(origin.new_life),
             initial,
             left: Mutex::default(),
+            members_file: OnceLock::new(),
+            remembered: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
             rng: Mutex::new(SeededRng::from_seed(origin.seed)),
             own_rights: OwnRights::default(),
         })))
@@ -182,6 +195,50 @@ impl BucketStore {
         self.0.buckets.read().keys().cloned().collect()
     }
 
+    fn open_buckets(&self) -> Vec<Arc<OpenBucket>> {
+        self.0.buckets.read().values().cloned().collect()
+    }
+
+    /// Reads the members of the last run from a file, and stores them there from now on.
+    pub(super) fn remember_members_in(&self, path: PathBuf) {
+        let file = MembersFile::open(path);
+        self.0.remembered.lock().clone_from(&file.saved);
+        drop(self.0.members_file.set(Mutex::new(file)));
+    }
+
+    /// Gives up a remembered bucket that cannot be opened.
+    pub(super) fn forget_remembered(&self, name: &str) {
+        self.0.remembered.lock().remove(name);
+    }
+
+    fn members_to_remember(&self) -> MembersByBucket {
+        let mut all = self.0.remembered.lock().clone();
+        for bucket in self.open_buckets() {
+            let members = bucket.look(Replica::members_to_remember).unwrap_or_default();
+            if !members.members.is_empty() {
+                all.insert(Arc::clone(bucket.name()), members);
+            }
+        }
+        all
+    }
+
+    /// Stores the current members, or the `last` ones before the node ends.
+    pub(super) async fn save_members(&self, last: Option<MembersByBucket>) {
+        if self.0.members_file.get().is_none() {
+            return;
+        }
+        let store = self.clone();
+        let save = move || {
+            let Some(mut file) = store.0.members_file.get().map(Mutex::lock) else { return };
+            let is_final = last.is_some();
+            if is_final || !store.is_stopping() {
+                file.save(last.unwrap_or_else(|| store.members_to_remember()));
+                file.is_final |= is_final;
+            }
+        };
+        drop(tokio::task::spawn_blocking(save).await);
+    }
+
     /// Returns a bucket if it is open.
     pub(super) fn get(&self, bucket: &str) -> Option<Arc<OpenBucket>> {
         self.0.buckets.read().get(bucket).cloned()
@@ -195,6 +252,9 @@ impl BucketStore {
             return Ok(bucket);
         }
         check_name(name)?;
+        if self.is_stopping() {
+            return Err(UpdateFailure::Leaving.into());
+        }
         if !self.0.settings.is_durable(name) {
             let buckets = self.0.buckets.write();
             if let Some(bucket) = buckets.get(name) {
@@ -263,8 +323,13 @@ impl BucketStore {
         let (outputs, len_max) = (Arc::clone(&self.0.outputs), self.0.settings.changes_len_max);
         let bucket = OpenBucket::new(Arc::clone(name), replica, disk, outputs, len_max);
         let bucket = Arc::new(bucket);
+        // No caller may find a replica that takes itself for the only member.
+        bucket.tell(Event::KnowsMesh(false));
+        let remembered = self.0.remembered.lock().get(name).cloned();
+        bucket.tell(Event::Remembered(remembered.unwrap_or_default()));
         buckets.insert(Arc::clone(name), Arc::clone(&bucket));
         drop(buckets);
+        self.forget_remembered(name);
         self.0.left.lock().remove(name);
         let _in_order = self.0.mesh_update.lock();
         bucket.tell(Event::Near(self.0.outputs.reachable()));
@@ -319,14 +384,17 @@ impl BucketStore {
             self.0.left.lock().insert(Arc::clone(name));
         }
         self.0.buckets.write().remove(name);
+        self.0.outputs.note_members_change();
         metrics::forget(name);
         Ok(())
     }
 
     /// Returns the buckets that the node opens without a request.
     pub(super) fn initial(&self) -> Vec<Arc<str>> {
+        let remembered: Vec<Arc<str>> = self.0.remembered.lock().keys().cloned().collect();
         let left = self.0.left.lock();
-        self.0.initial.iter().filter(|name| !left.contains(*name)).cloned().collect()
+        let configured = self.0.initial.iter().filter(|name| !left.contains(*name));
+        configured.cloned().chain(remembered).collect()
     }
 
     /// Records that a node accepts no frames of a bucket.
@@ -338,8 +406,7 @@ impl BucketStore {
 
     /// Passes an event to all replicas.
     fn tell_all(&self, event: impl Fn() -> Event) {
-        let buckets: Vec<Arc<OpenBucket>> = self.0.buckets.read().values().cloned().collect();
-        buckets.iter().for_each(|bucket| bucket.tell(event()));
+        self.open_buckets().iter().for_each(|bucket| bucket.tell(event()));
     }
 
     /// Sets the reachable nodes.
@@ -377,11 +444,12 @@ impl BucketStore {
     }
 
     fn handle(&self, name: &str, event: Event) -> bool {
-        let bucket = self.get(name);
-        if let Some(bucket) = &bucket {
+        let Some(bucket) = self.get(name) else { return self.is_opening(name) };
+        let is_held = bucket.look(Replica::has_left) != Ok(true);
+        if is_held {
             bucket.tell(event);
         }
-        bucket.is_some() || self.is_opening(name)
+        is_held
     }
 
     /// Fires the timer of one replica that is due. Returns `true` if there was one.

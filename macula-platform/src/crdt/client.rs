@@ -6,10 +6,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::bucket::KeyDelta;
+use super::bucket::{Bucket, KeyDelta};
 use super::bucket_store::{BucketStore, ChangeReceiver, OpenBucket, check_name};
+use super::elements::{Normalize, SharedElementIndex};
 use super::error::Error;
 use super::kind::Kind;
 use super::limits::UpdateRefused;
@@ -95,6 +97,12 @@ impl Crdts {
         self.key(key)
     }
 
+    /// Returns a map with keys of the type `K`, whose values are of the replicated type `V`.
+    #[must_use]
+    pub fn or_map<K, V: Crdt>(&self, key: &str) -> ReplicatedKey<types::OrMap<V>, K> {
+        self.key(key)
+    }
+
     /// A counter that grows and shrinks.
     #[must_use]
     pub fn counter(&self, key: &str) -> ReplicatedKey<types::PnCounter, ()> {
@@ -171,6 +179,25 @@ impl Crdts {
         tokio::spawn(leaving).await.unwrap_or(Err(Error::NoAnswer))
     }
 
+    /// Waits until other nodes have all data that this node has now. The node remains a member, and accepts writes.
+    ///
+    /// Returns the buckets that no other node has taken over within the time limit, although there are others. The
+    /// drain of a node calls this method.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hand_over(&self, within: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
+        Box::pin(self.0.hand_over(within))
+    }
+
+    /// Hands all buckets over and leaves them, just before the node stops. Further writes are refused, and files stay.
+    ///
+    /// Returns as [`hand_over`](Self::hand_over) does. The node remains a member where it reaches no majority.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn leave_all(&self, within: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
+        Box::pin(self.0.leave_all(within))
+    }
+
     /// Checks that a key names a bucket, and that neither is too long. The key need not exist.
     ///
     /// # Errors
@@ -194,9 +221,13 @@ impl Crdts {
     ///
     /// # Errors
     ///
-    /// As [`open`](Self::open).
+    /// As [`open`](Self::open), and [`UpdateFailure::NotLoaded`](super::UpdateFailure::NotLoaded).
     pub async fn keys(&self, bucket: &str, prefix: &str) -> Result<Vec<(Arc<str>, Kind)>, Error> {
         let bucket = self.0.open(&bucket.into()).await?;
+        let is_there = |bucket: &Bucket| {
+            bucket.keys(Bound::Included(prefix)).next().is_some_and(|key| key.starts_with(prefix))
+        };
+        bucket.load(Duration::from_millis(self.0.settings().within_ms), is_there).await?;
         bucket.look(|replica| {
             let entries = replica.bucket().entries(Bound::Included(prefix));
             let entries = entries.take_while(|(key, _)| key.starts_with(prefix));
@@ -211,7 +242,7 @@ impl Crdts {
     /// [`Error`].
     pub async fn remove(&self, key: &str, level: ConsistencyLevel) -> Result<UpdateOutcome, Error> {
         let key: ReplicatedKey<types::EwFlag, ()> = self.key(key);
-        key.with_level(level).write(KeyMutation::removal()).await
+        key.with_level(level).remove().await
     }
 
     /// The members of a bucket, by their [numbers](super::tree::number_of), this node among them.
@@ -349,13 +380,28 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
         Self { session: Some(session.clone()), ..self }
     }
 
+    /// Returns the types that the key has on this node now, without a wait for other nodes.
+    ///
+    /// # Errors
+    ///
+    /// As [`Crdts::open`].
+    #[doc(hidden)]
+    pub async fn local_kinds(&self) -> Result<Vec<Kind>, Error> {
+        self.open().await?.look(|replica| {
+            replica.bucket().slot(&self.key).iter().map(|entry| entry.state().kind()).collect()
+        })
+    }
+
     /// Reads the state, which is bottom if the key does not exist. `look` should return soon, because it
     /// blocks the bucket.
+    ///
+    /// A node that has just begun to hold the bucket first waits for the data of the other nodes.
     ///
     /// # Errors
     ///
     /// [`Error`] if too few members answered, updates that the session had seen are missing, the key is
-    /// of another type, or the bucket is not served.
+    /// of another type, or the bucket is not served. [`UpdateFailure::NotLoaded`] if the data of the other
+    /// nodes does not arrive in time, and this node does not have the key.
     pub async fn read<R>(&self, look: impl FnOnce(&C) -> R) -> Result<R, Error> {
         let bucket = self.open().await?;
         let (level, within) = (self.level, self.within);
@@ -367,6 +413,7 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
             let key = Arc::clone(&self.key);
             bucket.ask(within, |ticket| Event::Read { ticket, key, level, within }).await?;
         }
+        bucket.load(within, |bucket| self.is_in(bucket)).await?;
         let (result, token) = bucket.look(|replica| {
             let state = replica.bucket().read::<C>(&self.key);
             let result = state.map(|state| match state {
@@ -402,7 +449,27 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     ///
     /// As [`update`](Self::update).
     pub async fn remove(&self) -> Result<UpdateOutcome, Error> {
+        self.load().await?;
         self.write(KeyMutation::removal()).await
+    }
+
+    /// Waits for the data of the other nodes as a read does, since a removal affects only what is here.
+    pub(super) async fn load(&self) -> Result<(), Error> {
+        self.open().await?.load(self.within, |bucket| self.is_in(bucket)).await
+    }
+
+    fn is_in(&self, bucket: &Bucket) -> bool {
+        !bucket.slot(&self.key).is_empty()
+    }
+
+    /// Reads the state that is here now. Returns `None` if the key has no state of this type.
+    pub(super) async fn peek<R>(&self, look: impl FnOnce(&C) -> R) -> Result<Option<R>, Error> {
+        let bucket = self.open().await?;
+        bucket.look(|replica| replica.bucket().read::<C>(&self.key).ok().flatten().map(look))
+    }
+
+    pub(super) async fn index(&self, normalize: Normalize) -> Result<SharedElementIndex, Error> {
+        Ok(self.open().await?.element_index(&self.key, normalize))
     }
 
     /// Opens the bucket, if the key is valid.
@@ -413,6 +480,9 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
 
     async fn write(&self, change: KeyMutation) -> Result<UpdateOutcome, Error> {
         let bucket = self.open().await?;
+        if self.store.is_stopping() {
+            return Err(UpdateFailure::Leaving.into());
+        }
         let (key, level, within) = (Arc::clone(&self.key), self.level, self.within);
         let write = |ticket| Event::Write { ticket, key, change, level, within };
         let done = bucket.ask(within, write).await?;

@@ -60,7 +60,7 @@ pub enum Error {
     /// is kept.
     #[error("the replicator did not respond")]
     NoAnswer,
-    /// The element or value cannot be put into bytes. Nothing was written.
+    /// The element or value cannot be encoded, or its type could not read it back. Nothing was written.
     #[error("the value for {key:?} cannot be encoded: {why}")]
     Encode {
         /// The key.

@@ -5,12 +5,14 @@
 //! | `api` | inputs, outputs and constructor arguments |
 //! | `replica` | the state, and the dispatch of inputs |
 //! | `membership`, `members` | hello messages, and the member table |
+//! | `remembered` | members from before a restart |
 //! | `hearsay` | what members report about others |
 //! | `delta_sync`, `buffer` | delta push and acknowledgements |
 //! | `anti_entropy` | two members find their differences, and exchange them |
 //! | `gc` | causal stability, garbage collection, and members that missed one |
 //! | `quorum`, `consistency` | writes and reads that wait for other members |
-//! | `leave` | leaving the bucket |
+//! | `loading` | the first data of a replica that starts empty |
+//! | `hand_over`, `leave` | handover of the data, and leaving the bucket |
 //! | `journal` | data that must be on disk before messages depend on it |
 //! | `message`, `fragments` | encoding, and messages longer than a frame |
 //!
@@ -24,20 +26,24 @@ mod consistency;
 mod delta_sync;
 mod fragments;
 mod gc;
+mod hand_over;
 mod hearsay;
 mod journal;
 mod leave;
+mod loading;
 mod members;
 mod membership;
 mod message;
 mod peer;
 mod quorum;
+mod remembered;
 mod replica;
 
 pub use api::{
-    BucketWriteBatch, Checkpoint, Event, Input, KeyMutation, MemberEviction, Output, ReplicaParts,
-    ReplicaStartError, SavedBucket, Skew, Stats,
+    BucketWriteBatch, Checkpoint, Event, Input, KeyMutation, MemberEviction, Output,
+    RememberedMembers, ReplicaParts, ReplicaStartError, SavedBucket, Skew, Stats,
 };
+pub(crate) use consistency::deadline;
 pub use consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
 pub use replica::Replica;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! RPC service that accepts frames from other nodes.
 //!
 //! A request is the length of the bucket's name in two bytes, the name, and a frame. The response
-//! is one byte: whether the bucket is held here.
+//! is one byte: whether the bucket is held here. An empty frame invites this node to hold the bucket.
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
@@ -33,8 +33,17 @@ fn parts(request: &Bytes) -> Option<(&str, Bytes)> {
 #[derive(Debug, Clone)]
 pub(super) struct BucketFrameHandler(pub(super) BucketStore);
 
+fn response(is_held: bool) -> Bytes {
+    Bytes::from_static(if is_held { &[ACCEPTED] } else { &[NOT_HELD] })
+}
+
 impl BucketFrameHandler {
-    fn answer(&self, caller: &Caller, request: &Bytes) -> Result<Bytes, RequestRefusal> {
+    /// Passes a frame on at once, so that frames keep their order. Only an invitation waits.
+    fn answer(
+        &self,
+        caller: &Caller,
+        request: &Bytes,
+    ) -> Result<BoxedFuture<'static, Bytes>, RequestRefusal> {
         let invalid = || RequestRefusal::Failed("invalid replication frame".to_owned());
         let (bucket, frame) = parts(request).ok_or_else(invalid)?;
         let from = caller.node();
@@ -43,19 +52,23 @@ impl BucketFrameHandler {
             self.0.receive(from, bucket, Replica::stranger());
             return Err(RequestRefusal::Forbidden(why));
         }
+        if frame.is_empty() {
+            let (store, bucket) = (self.0.clone(), bucket.into());
+            return Ok(Box::pin(async move { response(store.accept_invitation(bucket).await) }));
+        }
         let is_held = if may_evict(caller) {
             self.0.receive(from, bucket, frame)
         } else {
             self.0.receive_restricted(from, bucket, frame)
         };
-        Ok(Bytes::from_static(if is_held { &[ACCEPTED] } else { &[NOT_HELD] }))
+        Ok(Box::pin(std::future::ready(response(is_held))))
     }
 }
 
 impl RequestHandler for BucketFrameHandler {
     fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        let response = self.answer(&Caller::unrestricted(from), &request);
-        Box::pin(std::future::ready(response.map_err(|refusal| refusal.to_string())))
+        let response = self.serve_caller(Caller::unrestricted(from), request);
+        Box::pin(async move { response.await.map_err(|refusal| refusal.to_string()) })
     }
 
     fn serve_caller(
@@ -63,7 +76,8 @@ impl RequestHandler for BucketFrameHandler {
         caller: Caller,
         request: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
-        Box::pin(std::future::ready(self.answer(&caller, &request)))
+        let response = self.answer(&caller, &request);
+        Box::pin(async move { Ok(response?.await) })
     }
 }
 

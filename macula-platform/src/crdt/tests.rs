@@ -2,6 +2,8 @@
 
 pub(crate) mod audited;
 mod buckets;
+mod deploys;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -187,7 +189,7 @@ async fn write_reaches_all_members_and_reports_consistency_level() {
 async fn rejected_operations_report_type_or_limit_and_change_no_data() {
     let mut mesh = Mesh::default();
     let limits = Limits { element_len_max: 8, ..Limits::default() };
-    let bucket = Config { limits, ..Config::default() };
+    let bucket = Config { limits, ..settings().bucket };
     let node = mesh.start(1, ReplicationConfig { bucket, ..settings() }).await;
     let crdts = &node.crdts;
     let set = crdts.or_set::<String>("lobby/players");

@@ -1,6 +1,7 @@
 //! The part of a node's supervision tree that replicates types, and what it is made of.
 
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use macula_core::audit::ChangeRecorder;
@@ -48,6 +49,12 @@ impl Replicator {
     /// Sets how to find out whether this node votes. Voters may evict members without a role.
     pub(crate) fn set_votes(&self, votes: impl Fn() -> bool + Send + Sync + 'static) {
         self.crdts.0.own_rights().set_votes(votes);
+    }
+
+    /// Stores the members of the node's buckets in a file, and reads those of the last run from it. Call this
+    /// before the start. The node then holds these buckets again, and counts their members for levels.
+    pub fn remember_members_in(&self, path: PathBuf) {
+        self.crdts.0.remember_members_in(path);
     }
 
     /// Reports evictions of members to the audit of this node. The origin of an eviction is the node that

@@ -1,55 +1,95 @@
 //! Keys whose elements and values are of a type, as `MessagePack` with named fields.
 
+mod maps;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use macula_core::wire::{decode, encode};
+use macula_core::wire::{
+    SerializeError, decode, encode_over, encode_readable, encode_sorted, normal_form, normalize,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::ReplicatedKey;
+use super::elements::ElementQuery;
 use super::error::Error;
+use super::limits::UpdateRefused;
 use super::replication::UpdateOutcome;
-use super::traits::Crdt;
+use super::traits::{Crdt, Delta};
 use super::types::{GSet, LwwElementSet, LwwRegister, MvRegister, OrSet, PnCounter};
 
 impl<C: Crdt, T> ReplicatedKey<C, T> {
-    fn bytes(&self, value: &T) -> Result<Arc<[u8]>, Error>
-    where
-        T: Serialize,
-    {
-        let bytes = encode(value).map(|bytes| Arc::from(&*bytes));
+    fn encoded<B>(&self, bytes: Result<B, SerializeError>) -> Result<B, Error> {
         bytes.map_err(|error| Error::Encode { key: Arc::clone(&self.key), why: error.to_string() })
     }
 
-    fn typed(&self, bytes: &[u8]) -> Result<T, Error>
-    where
-        T: DeserializeOwned,
-    {
+    /// Encodes a value with the fields of the values it replaces that its type does not know.
+    fn bytes_over<V: Serialize + DeserializeOwned>(
+        &self,
+        value: &V,
+        stored: &[Arc<[u8]>],
+    ) -> Result<Arc<[u8]>, Error> {
+        // Of concurrent values, the longest is the one of the release with the most fields.
+        let bytes = match stored.iter().max_by_key(|stored| stored.len()) {
+            Some(stored) => encode_over(value, stored),
+            None => encode_readable(value),
+        };
+        Ok(Arc::from(&*self.encoded(bytes)?))
+    }
+
+    fn typed<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<V, Error> {
         let value = decode(bytes);
         value.map_err(|error| Error::Decode { key: Arc::clone(&self.key), why: error.to_string() })
     }
+}
 
-    fn all_typed(&self, all: Vec<Arc<[u8]>>) -> Result<Vec<T>, Error>
-    where
-        T: DeserializeOwned,
-    {
-        all.iter().map(|bytes| self.typed(bytes)).collect()
+impl<C: Crdt, T: Serialize + DeserializeOwned> ReplicatedKey<C, T> {
+    /// Prepares the search for an element or a key.
+    async fn query(&self, element: &T) -> Result<ElementQuery, Error> {
+        let bytes = Arc::from(&*self.encoded(encode_sorted(element))?);
+        let normal = self.encoded(normal_form(&self.typed::<T>(&bytes)?))?;
+        Ok(ElementQuery { bytes, normal, index: self.index(normalize::<T>).await? })
     }
+
+    /// Returns the first of each group of equal elements.
+    fn distinct(&self, all: impl Iterator<Item = Result<T, Error>>) -> Result<Vec<T>, Error> {
+        let (mut seen, mut distinct) = (BTreeSet::new(), Vec::new());
+        for element in all {
+            let element = element?;
+            if seen.insert(self.encoded(normal_form(&element))?) {
+                distinct.push(element);
+            }
+        }
+        Ok(distinct)
+    }
+}
+
+/// Joins the deltas of different elements of one state.
+fn join_all<C: Crdt>(
+    mut deltas: impl Iterator<Item = Result<Delta<C>, UpdateRefused>>,
+) -> Result<Delta<C>, UpdateRefused> {
+    let first = deltas.next().transpose()?.unwrap_or_default();
+    deltas.try_fold(first, |mut all, delta| {
+        all.join(&delta?);
+        Ok(all)
+    })
 }
 
 /// Implements the common methods of sets.
 macro_rules! set {
     ($set:ty, { $($more:item)* }) => {
         impl<T: Serialize + DeserializeOwned> ReplicatedKey<$set, T> {
-            /// Adds an element.
+            /// Adds an element. Elements are equal if `T` reads them as the same value.
             ///
             /// # Errors
             ///
             /// [`Error`]; only after [`NotReached`](super::UpdateFailure::NotReached) the
             /// element is added all the same.
             pub async fn add(&self, element: &T) -> Result<UpdateOutcome, Error> {
-                let element = self.bytes(element)?;
-                self.update(move |set, write| set.add(element, write)).await
+                let query = self.query(element).await?;
+                self.update(move |set, write| set.add(query.target(&query.variants(set)), write))
+                    .await
             }
 
             /// Returns `true` if an element is in the set.
@@ -58,18 +98,28 @@ macro_rules! set {
             ///
             /// [`Error`].
             pub async fn contains(&self, element: &T) -> Result<bool, Error> {
-                let element = self.bytes(element)?;
-                self.read(move |set| set.contains(&element)).await
+                let query = self.query(element).await?;
+                self.read(move |set| !query.variants(set).is_empty()).await
             }
 
             /// The elements, in the order of their bytes.
             ///
             /// # Errors
             ///
-            /// [`Error`].
+            /// [`Error`]; [`Error::Decode`] if a single element is no `T`.
             pub async fn elements(&self) -> Result<Vec<T>, Error> {
-                let all = self.read(|set| set.iter().cloned().collect()).await?;
-                self.all_typed(all)
+                let all: Vec<_> = self.read(|set| set.iter().cloned().collect()).await?;
+                self.distinct(all.iter().map(|bytes| self.typed(bytes)))
+            }
+
+            /// Returns the elements that `T` can read. Others, such as variants of a later release, are skipped.
+            ///
+            /// # Errors
+            ///
+            /// [`Error`].
+            pub async fn valid_elements(&self) -> Result<Vec<T>, Error> {
+                let all: Vec<_> = self.read(|set| set.iter().cloned().collect()).await?;
+                self.distinct(all.iter().map(|bytes| self.typed(bytes)).filter(Result::is_ok))
             }
 
             $($more)*
@@ -84,8 +134,12 @@ set!(OrSet, {
     ///
     /// [`Error`].
     pub async fn take(&self, element: &T) -> Result<UpdateOutcome, Error> {
-        let element = self.bytes(element)?;
-        self.update(move |set, _| Ok(set.remove(&element))).await
+        self.load().await?;
+        let query = self.query(element).await?;
+        self.update(move |set, _| {
+            join_all(query.variants(set).iter().map(|variant| Ok(set.remove(variant))))
+        })
+        .await
     }
 });
 
@@ -96,21 +150,27 @@ set!(LwwElementSet, {
     ///
     /// [`Error`].
     pub async fn take(&self, element: &T) -> Result<UpdateOutcome, Error> {
-        let element = self.bytes(element)?;
-        self.update(move |set, write| set.remove(element, write)).await
+        let query = self.query(element).await?;
+        self.update(move |set, write| {
+            let mut variants = BTreeSet::from_iter(query.variants(set));
+            variants.insert(query.bytes);
+            join_all(variants.into_iter().map(|variant| set.remove(variant, write)))
+        })
+        .await
     }
 });
 
 set!(GSet, {});
 
 impl<T: Serialize + DeserializeOwned> ReplicatedKey<LwwRegister, T> {
-    /// Writes a value.
+    /// Writes a value. Stored fields that `T` does not know stay: [`remove`](Self::remove) drops them.
     ///
     /// # Errors
     ///
     /// [`Error`].
     pub async fn set(&self, value: &T) -> Result<UpdateOutcome, Error> {
-        let value = self.bytes(value)?;
+        let stored = self.peek(|register| register.get().cloned()).await?;
+        let value = self.bytes_over(value, stored.flatten().as_slice())?;
         self.update(move |register, write| register.set(value, write)).await
     }
 
@@ -126,13 +186,14 @@ impl<T: Serialize + DeserializeOwned> ReplicatedKey<LwwRegister, T> {
 }
 
 impl<T: Serialize + DeserializeOwned> ReplicatedKey<MvRegister, T> {
-    /// Writes a value that replaces all those known here.
+    /// Writes a value that replaces all those known here. Stored fields that `T` does not know stay.
     ///
     /// # Errors
     ///
     /// [`Error`].
     pub async fn set(&self, value: &T) -> Result<UpdateOutcome, Error> {
-        let value = self.bytes(value)?;
+        let stored = self.peek(|register| register.values().cloned().collect::<Vec<_>>()).await?;
+        let value = self.bytes_over(value, &stored.unwrap_or_default())?;
         self.update(move |register, write| register.set(value, write)).await
     }
 
@@ -142,8 +203,8 @@ impl<T: Serialize + DeserializeOwned> ReplicatedKey<MvRegister, T> {
     ///
     /// [`Error`].
     pub async fn get(&self) -> Result<Vec<T>, Error> {
-        let all = self.read(|register| register.values().cloned().collect()).await?;
-        self.all_typed(all)
+        let all: Vec<_> = self.read(|register| register.values().cloned().collect()).await?;
+        all.iter().map(|bytes| self.typed(bytes)).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use macula_core::hlc::ReplicaTimestamp;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{ChildSpec, Handle};
-use macula_core::wire::{decode, encode};
+use macula_core::wire::{decode, encode, encode_over};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -96,7 +96,8 @@ impl Registers {
         self.handle.call(|port| Message::Read(key, port)).await?
     }
 
-    /// Writes a value as `MessagePack`, with the names of its fields.
+    /// Writes a value as `MessagePack`, with the names of its fields. The whole value is replaced:
+    /// [`update`](Self::update) keeps the fields of other releases.
     ///
     /// # Errors
     ///
@@ -125,6 +126,30 @@ impl Registers {
         let register = self.read(Arc::clone(&key)).await?;
         let Some(Register { value, .. }) = register else { return Ok(None) };
         decode(&value).map(Some).map_err(|error| Error::Decode { key, why: error.to_string() })
+    }
+
+    /// Reads a value, changes it, and writes it. Stored fields that `T` does not know stay.
+    ///
+    /// Returns the timestamp of the write, or `None` if the register has no value. Of concurrent writes the last counts.
+    ///
+    /// # Errors
+    ///
+    /// As [`get`](Self::get) and [`put`](Self::put).
+    pub async fn update<T: Serialize + DeserializeOwned>(
+        &self,
+        key: impl Into<Arc<str>>,
+        change: impl FnOnce(&mut T),
+    ) -> Result<Option<ReplicaTimestamp>, Error> {
+        let key = key.into();
+        let Some(stored) = self.read(Arc::clone(&key)).await? else { return Ok(None) };
+        let bytes = {
+            let mut value: T = decode(&stored.value)
+                .map_err(|error| Error::Decode { key: Arc::clone(&key), why: error.to_string() })?;
+            change(&mut value);
+            encode_over(&value, &stored.value)
+                .map_err(|error| Error::Encode { key: Arc::clone(&key), why: error.to_string() })?
+        };
+        self.write(key, &*bytes).await.map(Some)
     }
 
     /// The keys of all registers that have a value and begin with `prefix`, in order.

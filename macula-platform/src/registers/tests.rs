@@ -332,3 +332,17 @@ async fn register_calls_fail_immediately_after_tree_has_stopped() {
     assert_eq!(error, Error::Call(ActorCallError::Unavailable(Availability::Down)));
     node.root.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn register_update_keeps_fields_that_its_type_does_not_know() {
+    #[derive(Serialize, Deserialize)]
+    struct Named {
+        name: String,
+    }
+    let alone = Shared::alone().await;
+    let profile = |name: &str| Profile { name: name.into(), scores: [("chess".into(), 3)].into() };
+    alone.registers.put("profile", &profile("ada")).await.unwrap();
+    alone.registers.update("profile", |old: &mut Named| old.name = "ben".into()).await.unwrap();
+    assert_eq!(alone.registers.get("profile").await.unwrap(), Some(profile("ben")));
+    alone.stop().await;
+}

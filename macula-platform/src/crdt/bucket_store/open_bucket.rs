@@ -6,13 +6,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, oneshot};
 
 use super::disk::BucketFile;
 use super::outputs::ReplicaOutputs;
-use crate::crdt::bucket::KeyDelta;
+use crate::crdt::bucket::{Bucket, KeyDelta};
+use crate::crdt::elements::{
+    ElementIndex, ElementIndexes, INDEXED_WEIGHT_MIN, Normalize, SharedElementIndex,
+};
 use crate::crdt::error::Error;
 use crate::crdt::replication::{
     BucketWriteBatch, Event, Input, Output, Replica, UpdateFailure, UpdateOutcome,
@@ -43,6 +47,9 @@ struct OpenBucketState {
     timer: Option<Instant>,
     /// Reason why the bucket is no longer served.
     closed: Option<String>,
+    /// True if a read has waited in vain for the data of other nodes.
+    has_load_failed: bool,
+    indexes: ElementIndexes,
 }
 
 impl Debug for OpenBucket {
@@ -60,9 +67,56 @@ impl OpenBucket {
         changes_len_max: usize,
     ) -> Self {
         let (changes, _) = broadcast::channel(changes_len_max.max(1));
-        let state =
-            OpenBucketState { replica, waiting: BTreeMap::new(), timer: None, closed: None };
+        let state = OpenBucketState {
+            replica,
+            waiting: BTreeMap::new(),
+            timer: None,
+            closed: None,
+            has_load_failed: false,
+            indexes: ElementIndexes::default(),
+        };
         Self { name, disk, outputs, changes, state: Mutex::new(state) }
+    }
+
+    pub(super) const fn name(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    /// Waits until the replica has the data of the other nodes. If that fails, a caller goes on for which
+    /// `is_there` finds local data.
+    pub(crate) async fn load(
+        self: &Arc<Self>,
+        within: Duration,
+        is_there: impl Fn(&Bucket) -> bool,
+    ) -> Result<(), Error> {
+        let is_ready = || {
+            let OpenBucketState { replica, has_load_failed, .. } = &*self.state.lock();
+            replica.is_loaded() || (*has_load_failed && is_there(replica.bucket()))
+        };
+        if is_ready() {
+            return Ok(());
+        }
+        let loaded = self.ask(within, |ticket| Event::Load { ticket, within }).await.map(drop);
+        if loaded == Err(UpdateFailure::NotLoaded.into())
+            && !std::mem::replace(&mut self.state.lock().has_load_failed, true)
+        {
+            tracing::warn!(
+                bucket = &*self.name,
+                "the other nodes have not sent the bucket in time: local values may be incomplete, and reads of other keys fail"
+            );
+        }
+        if is_ready() { Ok(()) } else { loaded }
+    }
+
+    /// Returns the index for one search among the elements of a key.
+    pub(crate) fn element_index(&self, key: &Arc<str>, normalize: Normalize) -> SharedElementIndex {
+        let mut state = self.state.lock();
+        let entries = state.replica.bucket().slot(key).iter();
+        if entries.map(|entry| entry.state().weight()).sum::<usize>() < INDEXED_WEIGHT_MIN {
+            return ElementIndex::shared(normalize);
+        }
+        state.replica.listen(true);
+        state.indexes.get(key, normalize)
     }
 
     /// Reads the replica.
@@ -129,7 +183,7 @@ impl OpenBucket {
         }
         let _cancel = CancelGuard { bucket: self, ticket };
         // The replica reports a timeout itself, unless no actor wakes it.
-        match tokio::time::timeout(within + PATIENCE, waiting).await {
+        match tokio::time::timeout(within.saturating_add(PATIENCE), waiting).await {
             Ok(Ok(result)) => Ok(result?),
             Ok(Err(_gone)) => Err(self.look(|_| ()).err().unwrap_or(Error::NoAnswer)),
             Err(_late) => Err(self.disk_full().unwrap_or(Error::NoAnswer)),
@@ -181,11 +235,24 @@ impl OpenBucket {
                     self.outputs.warn_of_skew(skew, state.replica.config().skew_ms_max);
                 }
                 Output::Changed { change, is_local } => {
-                    if self.changes.send((change, is_local)).is_err() {
+                    state.indexes.note(&change);
+                    if self.changes.send((change, is_local)).is_err() && state.indexes.is_empty() {
                         state.replica.listen(false);
                     }
                 }
             }
+        }
+        if state.replica.take_members_change() {
+            self.outputs.note_members_change();
+        }
+        if state.replica.take_isolation() {
+            let others = state.replica.members_to_remember().members.into_iter();
+            let members: Vec<_> = others.map(|node| NodeId::short_of(node.to_be_bytes())).collect();
+            tracing::warn!(
+                bucket = &*self.name,
+                ?members,
+                "no other member of the bucket is reachable: reads at the level `local` lack their data until one returns"
+            );
         }
         for eviction in state.replica.take_evictions() {
             self.outputs.report_eviction(&self.name, eviction);

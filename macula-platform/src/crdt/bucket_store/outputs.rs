@@ -40,6 +40,7 @@ pub(crate) struct ReplicaOutputs {
     /// Times at which the replicas of the buckets are woken.
     timers: Mutex<TimerQueue<Arc<str>>>,
     timer_changed: Notify,
+    members_changed: Notify,
     /// Time of the last log entry about a clock that is ahead: that of this node, or of another one.
     skews: Mutex<BTreeMap<(bool, u64), Instant>>,
     /// Id of this node, and its audit.
@@ -107,6 +108,16 @@ impl ReplicaOutputs {
     /// Waits until [`next_timer`](Self::next_timer) is sooner than before.
     pub(crate) async fn timer_changed(&self) {
         self.timer_changed.notified().await;
+    }
+
+    /// Records that the members of a bucket may have changed.
+    pub(super) fn note_members_change(&self) {
+        self.members_changed.notify_one();
+    }
+
+    /// Waits until the members of a bucket may have changed.
+    pub(crate) async fn members_changed(&self) {
+        self.members_changed.notified().await;
     }
 
     /// Returns a bucket whose timer is due.

@@ -169,3 +169,11 @@ pub struct Tidy<'a> {
     /// compact their data concurrently, so the result must not depend on the member.
     pub departed: &'a [ReplicaId],
 }
+
+impl Tidy<'_> {
+    /// Returns `true` if the node of a departed replica has left the bucket in order. Then `stable`
+    /// has the replica's greatest possible dot.
+    pub(crate) fn has_left(&self, replica: ReplicaId) -> bool {
+        self.stable.contains(Dot { replica, counter: u64::MAX })
+    }
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
 use crate::crdt::bucket::{Bucket, KeyDelta};
@@ -115,6 +116,25 @@ pub enum Event {
         /// Maximum time to wait.
         within: Duration,
     },
+    /// Wait until the replica [is loaded](super::Replica::is_loaded). Answered by [`Output::Done`].
+    Load {
+        /// Ticket that the output returns.
+        ticket: u64,
+        /// Maximum time to wait.
+        within: Duration,
+    },
+    /// Request to pass all data on to the reachable members, and to further nodes if these are too few.
+    /// [`Output::Done`] has the number of members with the data. The replica remains a member.
+    HandOver {
+        /// Ticket that the output returns.
+        ticket: u64,
+        /// Number of further nodes that are invited in any case.
+        spare: usize,
+        /// Maximum time to wait.
+        within: Duration,
+    },
+    /// Members that the node had stored before its start.
+    Remembered(RememberedMembers),
     /// Request to leave the bucket. [`Output::Done`] confirms that this node is no longer a member.
     /// The replica must not be used from then on.
     Leave {
@@ -276,6 +296,27 @@ pub struct ReplicaParts {
     pub seed: u64,
     /// Data on disk, or `None` if the bucket is not stored there.
     pub saved: Option<SavedBucket>,
+}
+
+/// Other members of a bucket, as a node stores them for its next start.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RememberedMembers {
+    /// Numbers of the members.
+    pub members: BTreeSet<u64>,
+    /// Version of the last departure that the node had seen.
+    pub last_departure: u64,
+}
+
+impl RememberedMembers {
+    /// Adds the members of another time.
+    pub(crate) fn join(&mut self, other: Self) {
+        if self.members.is_empty() {
+            *self = other;
+        } else if !other.members.is_empty() {
+            self.members.extend(other.members);
+            self.last_departure = self.last_departure.min(other.last_departure);
+        }
+    }
 }
 
 /// Data of a bucket on disk.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::gc::epoch::GcGeneration;
 use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};
@@ -17,9 +17,9 @@ pub enum ConsistencyLevel {
     Local,
     /// Given number of members, including this node.
     N(usize),
-    /// More than half of the nodes that hold the bucket. Reachable nodes that have not reported yet
-    /// whether they hold it count too, until they were asked six times. So a node that has just
-    /// started does not take itself for the only member.
+    /// More than half of the nodes that hold the bucket. A restarted node also counts the members
+    /// from before its restart, until it learns that they have left. Reachable nodes that have not
+    /// reported yet whether they hold the bucket count too, until they were asked six times.
     Majority,
     /// All nodes that hold the bucket, including unreachable ones, and those that may hold it.
     All,
@@ -139,6 +139,20 @@ pub enum UpdateFailure {
     /// The bucket has something in it, or had. It is held as it was.
     #[error("the bucket is in use")]
     Used,
+    /// Unknown value: this node has just begun to hold the bucket, and the other nodes have not sent
+    /// their data in time. Nothing changed.
+    #[error(
+        "the value is not known, because this node has not received the bucket from the other nodes yet; nothing changed: try again, or check the mesh with `macula peers`"
+    )]
+    NotLoaded,
+}
+
+/// Longest wait, which stands for all longer ones. An `Instant` cannot hold every sum.
+const WAIT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
+
+/// Returns the end of a wait of any duration.
+pub(crate) fn deadline(now: Instant, within: Duration) -> Instant {
+    now + within.min(WAIT_MAX)
 }
 
 /// Condition under which a waiting operation is complete.
@@ -152,6 +166,33 @@ pub(super) enum QuorumGoal {
     Read { key: Arc<str>, answered: BTreeSet<u64>, again: Instant },
     /// All updates of a token were seen here.
     Cover(CausalToken),
+    /// The replica is loaded.
+    Load,
+    /// Enough other nodes have all data.
+    HandOver(HandOverProgress),
+}
+
+/// Progress of the first synchronization.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LoadState {
+    /// The replica waits for the other nodes: for all of them until this time, once it is set.
+    Waiting(Option<Instant>),
+    /// The replica has reached none of the members, and that was not reported yet.
+    Isolated,
+    Loaded,
+}
+
+/// State of a handover.
+#[derive(Debug)]
+pub(super) struct HandOverProgress {
+    /// Sequence number of the last local change before the handover.
+    pub(super) number: u64,
+    /// Minimum number of other members that are to have the data.
+    pub(super) copies: usize,
+    /// Nodes that were invited to hold the bucket, in order.
+    pub(super) invited: Vec<u64>,
+    /// Time at which the next node is invited, if the last one does not respond.
+    pub(super) again: Instant,
 }
 
 /// Operation that waits for other members.

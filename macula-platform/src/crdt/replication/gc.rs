@@ -59,7 +59,7 @@ impl Replica {
 
     /// Returns `true` if this member evicts unreachable ones.
     fn runs_evictions(&self) -> bool {
-        self.is_first_reachable() || self.group.members.holders().any(|node| !self.is_there(node))
+        self.is_first_reachable() || self.known_members().any(|node| !self.is_there(node))
     }
 
     pub(crate) fn plan_survey(&mut self, now: Instant) {
@@ -218,7 +218,7 @@ impl Replica {
             self.stability.compaction = Some(compaction);
             self.timers.set(Timer::Compact, now + Config::ms(SCAN_PAUSE_MS));
         } else if compaction.is_settled {
-            self.stability.compacted = Some((compaction.members, compaction.stable));
+            self.stability.compacted = Some((compaction.members, compaction.surveyed));
         }
         self.push_all(now);
     }

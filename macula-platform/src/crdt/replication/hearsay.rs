@@ -112,7 +112,7 @@ impl Replica {
         let members = &self.group.members;
         let is_there = |node: &u64| self.reachable.contains(node) && members.holds(*node);
         self.hearsay.absent.retain(|node, _| is_there(node));
-        let voices = members.holders().filter(is_there).count() + self.possible_members();
+        let voices = members.holders().filter(is_there).count() + self.unanswered_nodes().count();
         let mut reports = BTreeMap::<u64, (usize, BucketMemberEntry)>::new();
         for (node, entry) in self.hearsay.absent.values().flatten() {
             let (count, latest) = reports.entry(*node).or_insert_with(|| (0, entry.clone()));

@@ -4,13 +4,14 @@
 //! all its data, including updates of other members. So members can leave one after the other, and
 //! data that most members acknowledged stays with most of those left. Then the member announces
 //! that it is no longer one, so that neither writes nor garbage collections wait for it. It has
-//! left once another member has confirmed the announcement. If the timeout expires first, it
-//! remains a member.
+//! left once a member with its data has confirmed the announcement. If the timeout expires first,
+//! or if all these members leave too, it remains a member.
 
 use std::time::{Duration, Instant};
 
 use super::buffer::SeqSet;
-use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
+use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome, deadline};
+use super::members::known_of_member;
 use super::message::Message;
 use super::replica::{LeaveStep, Leaving, Replica, Timer};
 use crate::crdt::config::Config;
@@ -29,13 +30,9 @@ impl Replica {
             return self.end(ticket, Err(failed));
         }
         let step = LeaveStep::HandingOver;
-        self.leaving = Some(Leaving { ticket, level, until: now + within, step });
+        self.leaving = Some(Leaving { ticket, level, until: deadline(now, within), step });
         if level != ConsistencyLevel::Local {
-            for peer in self.peers.values_mut() {
-                peer.needs_sync = true;
-                peer.resume();
-            }
-            self.sync_soon(now, 0);
+            self.sync_with_all(now);
         }
         self.continue_leaving(now);
     }
@@ -64,6 +61,22 @@ impl Replica {
         self.leaving.is_some_and(|leaving| leaving.step == step)
     }
 
+    /// Returns `true` if the replica has left the bucket.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.is_leaving_at(LeaveStep::Gone)
+    }
+
+    /// Returns `true` if a member has all data of this replica, with the local changes up to a number.
+    pub(super) fn has_all(&self, node: u64, number: u64) -> bool {
+        let mut all = SeqSet::default();
+        if number > 0 {
+            all.insert_to(number);
+        }
+        let peer = self.peers.get(&node);
+        peer.is_some_and(|peer| peer.active && !peer.needs_sync && peer.acked.includes(&all))
+    }
+
     /// Returns `true` if the replica has announced that it is no longer a member.
     pub(super) fn is_out(&self) -> bool {
         self.leaving.is_some() && !self.is_leaving_at(LeaveStep::HandingOver)
@@ -72,14 +85,8 @@ impl Replica {
     /// Returns how many members have all data of this replica, including itself, and how many must
     /// have it.
     pub(super) fn have_all(&self, level: ConsistencyLevel) -> (usize, usize) {
-        let mut all = SeqSet::default();
-        if self.buffer.last() > 0 {
-            all.insert_to(self.buffer.last());
-        }
-        let has = self.peers.iter().filter(|(node, peer)| {
-            let is_synced = peer.active && !peer.needs_sync && peer.acked.includes(&all);
-            is_synced && self.group.members.holds(**node)
-        });
+        let last = self.buffer.last();
+        let has = self.group.members.holders().filter(|node| self.has_all(*node, last));
         // Except at level `Local`, at least one other member must have the data.
         let least = if level == ConsistencyLevel::Local { 1 } else { 2 };
         (1 + has.count(), level.wanted(self.members_at(level)).max(least))
@@ -97,6 +104,10 @@ impl Replica {
             true if knows_members => Some(UpdateFailure::NotReached { reached, wanted, members }),
             true => Some(UpdateFailure::MembersUnknown { reached }),
             false if step == LeaveStep::HandingOver => self.has_no_successor(level),
+            // All members with the data are leaving too.
+            false if !self.group.members.holders().any(|node| self.is_successor(node)) => {
+                Some(UpdateFailure::NotReached { reached, wanted, members })
+            }
             false => None,
         };
         if let Some(failed) = failed {
@@ -112,7 +123,12 @@ impl Replica {
 
     /// Announces that this node is no longer a member.
     fn announce_leaving(&mut self, now: Instant, level: ConsistencyLevel) {
-        let known = self.bucket.context().of_node(self.node);
+        let known = known_of_member(self.bucket.context(), self.node);
+        let (last, members) = (self.buffer.last(), self.group.members.holders());
+        let successors: Vec<u64> = members.filter(|node| self.has_all(*node, last)).collect();
+        for (node, peer) in &mut self.peers {
+            peer.is_successor = successors.contains(node);
+        }
         self.set_leave_step(LeaveStep::Notifying);
         self.group.members.retire(self.node, known);
         self.members_changed(now);
@@ -147,10 +163,14 @@ impl Replica {
     }
 
     /// Records that another member has the same member table as this one.
-    pub(super) fn members_confirmed(&mut self) {
-        if self.is_leaving_at(LeaveStep::Notifying) {
+    pub(super) fn members_confirmed(&mut self, by: u64) {
+        if self.is_leaving_at(LeaveStep::Notifying) && self.is_successor(by) {
             self.finish_leaving();
         }
+    }
+
+    fn is_successor(&self, node: u64) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_successor)
     }
 
     fn finish_leaving(&mut self) {
@@ -177,7 +197,8 @@ impl Replica {
         self.leaving = None;
         self.timers.clear(Timer::Leave);
         if was_out {
-            self.members_changed(now);
+            // The other members may have learned that the present incarnation writes no more.
+            self.begin_incarnation(now);
         }
     }
 }

@@ -2,15 +2,39 @@
 
 use std::collections::BTreeMap;
 
+use macula_core::replica::ReplicaId;
+
 use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, hash};
 use crate::crdt::context::DotSet;
+use crate::crdt::dot::Dot;
+
+/// Counter of a marker dot: all updates of a node's earlier incarnations are known. No update has
+/// this counter.
+pub(super) const ALL_BEFORE: u64 = u64::MAX;
+
+/// Number of nodes that stay in the table after they have left in order, although nothing of them is
+/// in the context.
+pub(super) const LEFT_KEPT: usize = 16;
+
+/// Greatest version that orders departures. A greater one stems from a faulty member.
+const ORDERED_VERSION_MAX: u64 = 1 << 31;
+
+/// Returns the known updates of a member, with a marker that these are all of its incarnations up
+/// to the last one named. Earlier releases treat the marker as an ordinary dot.
+pub(super) fn known_of_member(context: &DotSet, node: u64) -> DotSet {
+    let mut known = context.of_node(node);
+    let last = known.replicas().last().unwrap_or(ReplicaId { node, incarnation: 0 });
+    known.insert(Dot { replica: last, counter: ALL_BEFORE });
+    known
+}
 
 /// Membership status of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum BucketMemberStatus {
     /// Member that writes as this incarnation or a later one.
     Holds(u64),
-    /// Node that has left or was evicted, with those of its updates that were known.
+    /// Node that has left or was evicted, with those of its updates that were known. A node that has
+    /// left in order has added the marker of [`known_of_member`].
     Retired(DotSet),
 }
 
@@ -18,7 +42,7 @@ pub(crate) enum BucketMemberStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BucketMemberEntry {
     /// Version, which grows with each change. Of two entries with the same version, an eviction
-    /// wins.
+    /// wins. The version of a departure exceeds those of all earlier departures.
     pub(crate) version: u64,
     pub(crate) status: BucketMemberStatus,
 }
@@ -30,6 +54,12 @@ impl BucketMemberEntry {
             BucketMemberStatus::Holds(incarnation) => Some(incarnation),
             BucketMemberStatus::Retired(_) => None,
         }
+    }
+
+    /// Returns the last incarnation with updates of a node that has left in order.
+    fn left_as(&self) -> Option<ReplicaId> {
+        let BucketMemberStatus::Retired(known) = &self.status else { return None };
+        known.replicas().find(|replica| known.last(*replica) == ALL_BEFORE)
     }
 
     /// Merges an entry that is later or has more data. Returns `true` if this one changed.
@@ -109,6 +139,52 @@ impl BucketMemberTable {
         }
     }
 
+    /// Returns `true` if a node has left in order.
+    pub(super) fn has_left(&self, node: u64) -> bool {
+        self.entry(node).is_some_and(|entry| entry.left_as().is_some())
+    }
+
+    /// Returns `true` if a replica has ended with the orderly departure of its node.
+    pub(super) fn has_ended(&self, replica: ReplicaId) -> bool {
+        let last = self.entry(replica.node).and_then(BucketMemberEntry::left_as);
+        last.is_some_and(|last| replica.incarnation <= last.incarnation)
+    }
+
+    /// Returns the versions and nodes of some entries, the earliest first.
+    fn ordered(&self, is_wanted: impl Fn(&BucketMemberEntry) -> bool) -> Vec<(u64, u64)> {
+        let wanted = self.entries().filter(|(_, entry)| is_wanted(entry));
+        let mut all: Vec<(u64, u64)> = wanted.map(|(node, entry)| (entry.version, node)).collect();
+        all.sort_unstable();
+        all
+    }
+
+    /// Returns the version of the latest departure, or 0.
+    pub(super) fn last_departure(&self) -> u64 {
+        let departed = self.entries.values().filter(|entry| entry.incarnation().is_none());
+        let versions = departed.map(|entry| entry.version);
+        versions.filter(|version| *version <= ORDERED_VERSION_MAX).max().unwrap_or(0)
+    }
+
+    /// Returns the number of nodes that have left in order after the departure with this version.
+    pub(super) fn left_after(&self, version: u64) -> usize {
+        self.ordered(|entry| entry.version > version && entry.left_as().is_some()).len()
+    }
+
+    /// Drops nodes that have left in order, apart from the latest ones and from those in a context.
+    pub(super) fn drop_left(&mut self, context: &DotSet) {
+        let left = self.ordered(|entry| entry.left_as().is_some());
+        let writers: Vec<u64> = context.replicas().map(|replica| replica.node).collect();
+        for (_, node) in left.iter().rev().skip(LEFT_KEPT) {
+            if writers.binary_search(node).is_err() {
+                self.remove(*node);
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, node: u64) {
+        self.entries.remove(&node);
+    }
+
     /// Merges the entry of a node. Returns `true` if anything changed.
     pub(crate) fn join_entry(
         &mut self,
@@ -146,19 +222,19 @@ impl BucketMemberTable {
 
     /// Evicts a member. Returns `true` if the node was one.
     pub(crate) fn retire(&mut self, node: u64, known: DotSet) -> bool {
+        let last = self.last_departure();
         let entry = self.entries.get_mut(&node).filter(|entry| entry.incarnation().is_some());
         let Some(entry) = entry else { return false };
-        entry.version = entry.version.saturating_add(1);
+        entry.version = entry.version.max(last).saturating_add(1);
         entry.status = BucketMemberStatus::Retired(known);
         true
     }
 
-    /// Drops evicted nodes, smallest id first, until at most `retired_max` are left.
+    /// Drops evicted nodes, the earliest first, until at most `retired_max` are left.
     pub(crate) fn trim(&mut self, retired_max: usize) {
-        let retired = self.entries.iter().filter(|(_, entry)| entry.incarnation().is_none());
-        let retired: Vec<u64> = retired.map(|(&node, _)| node).collect();
-        for node in retired.iter().take(retired.len().saturating_sub(retired_max)) {
-            self.entries.remove(node);
+        let retired = self.ordered(|entry| entry.incarnation().is_none());
+        for (_, node) in retired.iter().rev().skip(retired_max) {
+            self.remove(*node);
         }
     }
 
@@ -269,10 +345,10 @@ mod tests {
             let entry = BucketMemberEntry { version: 1, status: BucketMemberStatus::Holds(1) };
             assert_eq!(table.join_entry(node, &entry, 3), node < 3);
         }
-        for node in 0..3 {
+        for node in [1, 2, 0] {
             table.retire(node, DotSet::default());
         }
         table.trim(1);
-        assert!(table.known_of(1).is_none() && table.known_of(2).is_some());
+        assert!(table.known_of(2).is_none() && table.known_of(0).is_some(), "{table:?}");
     }
 }

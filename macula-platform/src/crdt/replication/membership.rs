@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use macula_core::backoff::exponential_delay;
 
+use super::api::MemberEviction;
 use super::gc::epoch::GroupAncestry;
 use super::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
 use super::message::{CrdtHeader, Message};
@@ -23,7 +24,41 @@ const SYNC_SOON_MS: u64 = 30;
 /// the maximum interval.
 const NOT_MEMBER_PAUSE: u32 = 10;
 
+/// Divisor of the step timeout that gives the pause between hello messages to a node that is joining again.
+const REJOIN_PAUSE_PART: u32 = 10;
+
+/// Number of garbage collection intervals after which a connected member has the current member table.
+const TABLE_KNOWN_AFTER: u32 = 2;
+
+/// Maximum number of evictions that wait for [`Replica::take_evictions`]. Further ones are not reported.
+const EVICTIONS_MAX: usize = 256;
+
 impl Replica {
+    /// The nodes that hold the bucket, as far as this one knows, itself among them.
+    #[must_use]
+    pub fn members(&self) -> Vec<u64> {
+        let mut members: Vec<u64> = self.known_members().collect();
+        members.sort_unstable();
+        members
+    }
+
+    /// Returns `true` if the members may have changed since the last call.
+    pub fn take_members_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_other_members)
+    }
+
+    /// Returns the evictions since the last call, at most 256.
+    pub fn take_evictions(&mut self) -> Vec<MemberEviction> {
+        std::mem::take(&mut self.evictions)
+    }
+
+    /// Records the eviction of a member for [`take_evictions`](Self::take_evictions).
+    pub(super) fn note_eviction(&mut self, by: u64, member: u64) {
+        if self.evictions.len() < EVICTIONS_MAX {
+            self.evictions.push(MemberEviction { by, member });
+        }
+    }
+
     /// Returns the connected members.
     pub(super) fn active_peers(&self) -> Vec<u64> {
         self.peers.iter().filter(|(_, peer)| peer.active).map(|(node, _)| *node).collect()
@@ -116,19 +151,28 @@ impl Replica {
         for node in reachable.difference(&self.reachable) {
             let peer = self.peers.entry(*node).or_default();
             (peer.hellos, peer.hello_at, peer.unreachable_since) = (0, None, None);
-            peer.has_reported = false;
+            (peer.has_reported, peer.lacks_bucket) = (false, false);
         }
         self.reachable = reachable;
         self.reachable.remove(&self.node);
+        self.pending.stale = true;
+        self.drop_departed_peers();
         self.note_unreachable(now);
         self.greet_silent(now);
         self.plan_survey(now);
     }
 
+    /// Drops the state of nodes that are neither reachable nor members.
+    fn drop_departed_peers(&mut self) {
+        let (table, remembered) = (&self.group.members, &self.remembered.members);
+        let stays = |node| self.reachable.contains(&node) || table.holds(node);
+        self.peers.retain(|node, _| stays(*node) || remembered.contains(node));
+    }
+
     /// Records the current time for members that have become unreachable.
     pub(super) fn note_unreachable(&mut self, now: Instant) {
         let is_unreachable = |node: &u64| *node != self.node && !self.reachable.contains(node);
-        for node in self.group.members.holders().filter(is_unreachable) {
+        for node in self.known_members().filter(is_unreachable).collect::<Vec<_>>() {
             self.peers.entry(node).or_default().unreachable_since.get_or_insert(now);
         }
     }
@@ -136,14 +180,20 @@ impl Replica {
     /// Handles the report of a node that it does not hold the bucket.
     ///
     /// The report is a response, and a hello message that the node sent later can overtake it. So a
-    /// node in the member table, even an evicted one, is asked again as if it had not answered.
+    /// node in the member table, even an evicted one, is asked again as if it had not answered. A
+    /// member that keeps denying it has restarted without the bucket, and is evicted.
     pub(super) fn not_a_member(&mut self, now: Instant, from: u64) {
         let pause = Config::ms(self.config.greet_ms_max) * NOT_MEMBER_PAUSE;
         let peer = self.peers.entry(from).or_default();
         let was_active = std::mem::replace(&mut peer.active, false);
-        peer.has_reported = true;
+        (peer.has_reported, peer.lacks_bucket) = (true, true);
         if self.group.members.entry(from).is_none() {
             peer.hello_at = Some(now + pause);
+        }
+        let keeps_denying = peer.hellos >= HELLOS_MAX;
+        self.forget_remembered(from);
+        if keeps_denying {
+            self.evict(now, from);
         }
         if was_active {
             self.set_hello_timer(now);
@@ -153,17 +203,25 @@ impl Replica {
 
     /// Records that a node accepts no frames, so that it is no member.
     pub(super) fn declined(&mut self, from: u64) {
-        self.peers.entry(from).or_default().has_reported = true;
+        let peer = self.peers.entry(from).or_default();
+        (peer.has_reported, peer.lacks_bucket) = (true, true);
+        self.forget_remembered(from);
         self.pending.stale = true;
     }
 
-    /// Returns the number of reachable nodes that may be members. They have not reported yet
-    /// whether they are, and have not ignored too many hello messages.
+    /// Returns the number of nodes that are not in the member table, and may be members.
     pub(super) fn possible_members(&self) -> usize {
+        let remembered = &self.remembered.members;
+        remembered.len() + self.unanswered_nodes().filter(|node| !remembered.contains(node)).count()
+    }
+
+    /// Returns the reachable nodes that may be members. They have not reported yet whether they
+    /// are, and have not ignored too many hello messages.
+    pub(super) fn unanswered_nodes(&self) -> impl Iterator<Item = u64> {
         let is_over = |peer: &CrdtPeerState| peer.has_reported || peer.hellos >= HELLOS_MAX;
-        let has_reported = |node: u64| self.peers.get(&node).is_some_and(is_over);
-        let is_possible = |node: &&u64| !has_reported(**node) && !self.group.members.holds(**node);
-        self.reachable.iter().filter(is_possible).count()
+        self.reachable.iter().copied().filter(move |node| {
+            !self.peers.get(node).is_some_and(is_over) && !self.group.members.holds(*node)
+        })
     }
 
     /// Handles a hello message from a node that holds the bucket.
@@ -209,21 +267,24 @@ impl Replica {
         peer.identify(start, incarnation);
         // An evicted node joins again once it has learned of its eviction, and is a member then.
         peer.has_reported = !is_evicted;
-        if !peer.active && holds {
-            peer.connect(last);
+        if is_evicted {
+            peer.hello_at = Some(now + Config::ms(self.config.step_ms) / REJOIN_PAUSE_PART);
+        } else if !peer.active && holds {
+            peer.connect(now, last);
         }
         peer.needs_sync |= differs;
         let needs_sync = peer.needs_sync;
         if asks {
             self.greet(now, from, false);
         }
-        if !holds || members != self.group.members.hash() {
-            self.send_members(now, from);
-        } else {
-            self.members_confirmed();
-        }
         if epoch < self.group.epoch {
             self.send_epoch(from, epoch, &ancestry);
+        }
+        if holds && members == self.group.members.hash() {
+            self.members_confirmed(from);
+        } else if epoch == self.group.epoch {
+            // A node in another epoch would ignore the table.
+            self.send_members(now, from);
         }
         if needs_sync {
             self.sync_soon(now, SYNC_SOON_MS);
@@ -252,7 +313,14 @@ impl Replica {
         table: &BucketMemberTable,
     ) {
         let before = self.group.members.hash();
-        let holders = self.members();
+        let version = |table: &BucketMemberTable| table.entry(self.node).map(|entry| entry.version);
+        let is_news = version(table) >= version(&self.group.members);
+        if is_news && table.known_of(self.node).is_some() && !self.is_out() {
+            // While this node was no member, the others may have dropped the entries of further ones.
+            self.doubt_members(|node| table.entry(node).is_none());
+        }
+        self.review_remembered(table);
+        let holders: Vec<u64> = self.group.members.holders().collect();
         let believed = self.believed(now, (from, may_evict), table);
         if self.group.members.join(&believed, self.config.members_max) {
             for member in holders {
@@ -284,8 +352,12 @@ impl Replica {
         let stays = !self.is_out();
         let was_evicted = stays && self.group.members.join_self(self.node, self.group.incarnation);
         self.group.members.trim(self.config.retired_max);
+        if self.is_table_known_to_all(now) {
+            self.group.members.drop_left(self.bucket.context());
+        }
+        self.remembered.members.retain(|node| !self.group.members.holds(*node));
         self.journal.group_changed();
-        self.pending.stale = true;
+        (self.has_other_members, self.pending.stale) = (true, true);
         let mut restarted = Vec::new();
         for (node, peer) in &mut self.peers {
             let incarnation = self.group.members.incarnation(*node);
@@ -307,6 +379,16 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if all members are connected for so long that they know of earlier departures.
+    fn is_table_known_to_all(&self, now: Instant) -> bool {
+        let time = Config::ms(self.config.collect_ms) * TABLE_KNOWN_AFTER;
+        let knows = |peer: &CrdtPeerState| {
+            peer.active && peer.connected_at.is_some_and(|at| now >= at + time)
+        };
+        self.known_members()
+            .all(|node| node == self.node || self.peers.get(&node).is_some_and(knows))
+    }
+
     pub(super) fn join_ancestry(&mut self, ancestry: &GroupAncestry) {
         if self.group.ancestry.join(ancestry) {
             self.journal.group_changed();
@@ -318,7 +400,7 @@ impl Replica {
     pub(super) fn evict_unreachable(&mut self, now: Instant) {
         let (members, reachable) = (&self.group.members, &self.reachable);
         let connected = 1 + members.holders().filter(|node| reachable.contains(node)).count();
-        if self.config.retire_ms == 0 || connected * 2 <= members.holders().count() {
+        if self.config.retire_ms == 0 || connected * 2 <= self.known_members().count() {
             return;
         }
         // One member evicts after the other, so that usually only the first one does. The first one may not
@@ -329,12 +411,18 @@ impl Replica {
             let since = self.peers.get(node).and_then(|peer| peer.unreachable_since);
             !reachable.contains(node) && since.is_some_and(|since| now >= since + patience)
         };
-        let lost: Vec<u64> = members.holders().filter(is_lost).collect();
+        let lost: Vec<u64> = self.known_members().filter(is_lost).collect();
         lost.into_iter().for_each(|node| self.evict(now, node));
     }
 
     /// Evicts a member, so that no operation waits for it.
     pub(super) fn evict(&mut self, now: Instant, node: u64) {
+        if self.forget_remembered(node) {
+            // The entry tells the members that remember the node too.
+            let entry = BucketMemberEntry { version: 0, status: BucketMemberStatus::Holds(0) };
+            self.group.members.join_entry(node, &entry, usize::MAX);
+            self.pending.stale = true;
+        }
         let known = self.bucket.context().of_node(node);
         if node == self.node || !self.group.members.retire(node, known) {
             return;

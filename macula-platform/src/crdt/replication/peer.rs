@@ -34,6 +34,14 @@ pub(super) struct CrdtPeerState {
     pub(super) tries: u32,
     /// True if the peer has reported, since it became reachable, whether it holds the bucket.
     pub(super) has_reported: bool,
+    /// True if the peer's last report is that it does not hold the bucket.
+    pub(super) lacks_bucket: bool,
+    /// True once this replica has got all data of the peer.
+    pub(super) has_synced: bool,
+    /// True if the peer had all data when this replica announced its departure.
+    pub(super) is_successor: bool,
+    /// Time of the peer's last connection.
+    pub(super) connected_at: Option<Instant>,
     /// True if the peer may lack data that is not pushed, and so needs anti-entropy.
     pub(super) needs_sync: bool,
     /// Number of consecutive sessions in which one side had no capacity for the other's data, and
@@ -58,16 +66,17 @@ impl CrdtPeerState {
     /// Records a hello message of the peer, with its start number and its incarnation.
     pub(super) fn identify(&mut self, start: u64, incarnation: u64) {
         (self.hellos, self.hello_at, self.unreachable_since) = (0, None, None);
-        self.incarnation = incarnation;
+        (self.incarnation, self.lacks_bucket) = (incarnation, false);
         if self.start != Some(start) {
             // The peer may have lost what it had acknowledged.
-            (self.start, self.active) = (Some(start), false);
-            (self.acked, self.settled) = Default::default();
+            (self.start, self.active, self.is_successor) = (Some(start), false, false);
+            (self.acked, self.settled, self.members_sent_at) = Default::default();
         }
     }
 
     /// Begins to push changes after `from`. The peer gets earlier ones by anti-entropy.
-    pub(super) fn connect(&mut self, from: u64) {
+    pub(super) fn connect(&mut self, now: Instant, from: u64) {
+        self.connected_at = Some(now);
         (self.active, self.from, self.tries) = (true, from, 0);
         (self.in_flight, self.needs_sync) = (SeqSet::default(), true);
         self.resume();
@@ -99,7 +108,7 @@ impl CrdtPeerState {
 
     /// Records that the peer has the same data as this replica.
     pub(super) const fn set_synced(&mut self) {
-        self.needs_sync = false;
+        (self.needs_sync, self.has_synced) = (false, true);
         self.resume();
     }
 }

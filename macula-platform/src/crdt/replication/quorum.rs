@@ -8,6 +8,7 @@ use macula_core::replica::ReplicaId;
 use super::api::Output;
 use super::consistency::{
     CausalToken, ConsistencyLevel, PendingOperation, QuorumGoal, UpdateFailure, UpdateOutcome,
+    deadline,
 };
 use super::gc::epoch::GcGeneration;
 use super::message::{KeyStates, Message};
@@ -27,7 +28,7 @@ impl Replica {
         (level, within): (ConsistencyLevel, Duration),
     ) {
         let waits_max = self.config.waits_max;
-        let operation = PendingOperation { goal, level, until: now + within };
+        let operation = PendingOperation { goal, level, until: deadline(now, within) };
         let members = self.members_at(level);
         if let Some(result) = self.outcome(&operation, members, now) {
             self.end(ticket, result);
@@ -77,6 +78,16 @@ impl Replica {
                 let covered = self.has_covered(token).then_some(Ok(done));
                 return covered.or_else(|| is_late.then_some(Err(UpdateFailure::NotCovered)));
             }
+            QuorumGoal::Load if self.is_loaded() => return Some(Ok(UpdateOutcome::default())),
+            QuorumGoal::Load => return is_late.then_some(Err(UpdateFailure::NotLoaded)),
+            QuorumGoal::HandOver(progress) => {
+                let (reached, wanted) = self.hand_over_counts(progress);
+                if reached >= wanted {
+                    return Some(Ok(UpdateOutcome { reached, members, ..Default::default() }));
+                }
+                let failure = UpdateFailure::NotReached { reached, wanted, members };
+                return is_late.then_some(Err(failure));
+            }
         };
         if !self.knows_members_at(level) {
             return is_late.then_some(Err(UpdateFailure::MembersUnknown { reached }));
@@ -119,6 +130,7 @@ impl Replica {
             return;
         }
         self.admit_absent(now);
+        self.update_loading(now);
         self.continue_leaving(now);
         if self.pending.operations.is_empty() {
             return self.timers.clear(Timer::Wait);
@@ -136,6 +148,10 @@ impl Replica {
         }
         let next = self.pending.operations.values().map(|operation| match &operation.goal {
             QuorumGoal::Read { again, .. } => operation.until.min(*again),
+            QuorumGoal::HandOver(progress) => operation.until.min(progress.again),
+            QuorumGoal::Load => {
+                operation.until.min(self.load_patience(now).unwrap_or(operation.until))
+            }
             QuorumGoal::Write { .. } | QuorumGoal::Nothing(_) | QuorumGoal::Cover(_) => {
                 operation.until
             }
@@ -145,7 +161,11 @@ impl Replica {
     }
 
     fn query_again(&mut self, now: Instant, ticket: u64, goal: &mut QuorumGoal) {
-        let QuorumGoal::Read { key, answered, again } = goal else { return };
+        let (key, answered, again) = match goal {
+            QuorumGoal::Read { key, answered, again } => (key, answered, again),
+            QuorumGoal::HandOver(progress) => return self.invite_next(now, progress),
+            _ => return,
+        };
         if now < *again {
             return;
         }

@@ -12,11 +12,12 @@ use macula_core::replica::ReplicaId;
 
 use super::anti_entropy::session::{SyncInitiator, SyncResponder};
 use super::api::{
-    Event, Input, KeyMutation, MemberEviction, Output, ReplicaParts, ReplicaStartError, Stats,
+    Event, Input, KeyMutation, MemberEviction, Output, RememberedMembers, ReplicaParts,
+    ReplicaStartError, Stats,
 };
 use super::buffer::{Buffer, SeqSet};
 use super::consistency::{
-    CausalToken, ConsistencyLevel, PendingQuorums, QuorumGoal, UpdateFailure,
+    CausalToken, ConsistencyLevel, LoadState, PendingQuorums, QuorumGoal, UpdateFailure,
 };
 use super::fragments::{self, InvalidCrdtFrame};
 use super::gc::epoch::{GcGeneration, GroupAncestry};
@@ -35,9 +36,6 @@ use crate::crdt::traits::Delta;
 
 /// Maximum number of outputs that wait for the disk. Further messages count as lost.
 const BLOCKED_MAX: usize = 16_384;
-
-/// Maximum number of evictions that wait for [`Replica::take_evictions`]. Further ones are not reported.
-const EVICTIONS_MAX: usize = 256;
 
 /// Bug that a test plants in a replica.
 #[cfg(test)]
@@ -134,6 +132,11 @@ pub struct Replica {
     pub(super) buffer: Buffer,
     pub(super) peers: BTreeMap<u64, CrdtPeerState>,
     pub(super) hearsay: MemberReports,
+    /// Members from before a restart that are not in the member table.
+    pub(super) remembered: RememberedMembers,
+    /// True if the members may have changed since [`Self::take_members_change`].
+    pub(super) has_other_members: bool,
+    pub(super) loading: LoadState,
     /// Reachable nodes, whether they hold the bucket or not.
     pub(super) reachable: BTreeSet<u64>,
     /// True once the node has discovered its mesh, so that all members may be among the reachable
@@ -164,7 +167,7 @@ pub struct Replica {
     /// Wall clock time at a monotonic instant.
     pub(super) wall_clock: Option<(Instant, Duration)>,
     reports_changes: bool,
-    evictions: Vec<MemberEviction>,
+    pub(super) evictions: Vec<MemberEviction>,
     pub(super) stats: Stats,
     #[cfg(test)]
     pub(super) bug: Option<ReplicationDefect>,
@@ -191,9 +194,8 @@ impl Replica {
         let mut bucket = bucket.with_kinds(kinds).with_stamps(stamps);
         restore(&mut journal, &mut bucket, &saved)?;
         bucket.write_as(replica, 0, u64::MAX);
-        group.members.join_self(node, group.incarnation);
-        journal.group_changed();
-        Ok(Self {
+        let (has_left, has_data) = (group.members.has_left(node), !bucket.context().is_empty());
+        let mut replica = Self {
             config,
             node,
             start,
@@ -202,6 +204,9 @@ impl Replica {
             buffer: Buffer::default(),
             peers: BTreeMap::new(),
             hearsay: MemberReports::default(),
+            remembered: RememberedMembers::default(),
+            has_other_members: true,
+            loading: if has_data { LoadState::Loaded } else { LoadState::Waiting(None) },
             reachable: BTreeSet::new(),
             knows_mesh: true,
             catches_up_until: None,
@@ -224,7 +229,13 @@ impl Replica {
             stats: Stats::default(),
             #[cfg(test)]
             bug: None,
-        })
+        };
+        if has_left {
+            replica.doubt_members(|_| true);
+        }
+        replica.group.members.join_self(node, replica.group.incarnation);
+        replica.journal.group_changed();
+        Ok(replica)
     }
 
     /// Returns the frame with which a node reports that it does not hold a bucket.
@@ -247,27 +258,9 @@ impl Replica {
         &self.config
     }
 
-    /// The nodes that hold the bucket, as far as this one knows, itself among them.
-    #[must_use]
-    pub fn members(&self) -> Vec<u64> {
-        self.group.members.holders().collect()
-    }
-
     /// Enables or disables [`Output::Changed`].
     pub const fn listen(&mut self, listens: bool) {
         self.reports_changes = listens;
-    }
-
-    /// Returns the evictions since the last call, at most 256.
-    pub fn take_evictions(&mut self) -> Vec<MemberEviction> {
-        std::mem::take(&mut self.evictions)
-    }
-
-    /// Records the eviction of a member for [`take_evictions`](Self::take_evictions).
-    pub(super) fn note_eviction(&mut self, by: u64, member: u64) {
-        if self.evictions.len() < EVICTIONS_MAX {
-            self.evictions.push(MemberEviction { by, member });
-        }
     }
 
     /// Returns the size and the statistics of the replica.
@@ -280,7 +273,7 @@ impl Replica {
             weight: bucket.weight(),
             spans: bucket.context().spans_len(),
             buffered: self.buffer.len(),
-            members: self.group.members.holders().count(),
+            members: self.known_members().count(),
             in_touch: self.active_peers().len(),
             skewed: stamps.refused(),
             set_back: stamps.set_back(),
@@ -547,6 +540,11 @@ impl Replica {
                 let (goal, level) = (QuorumGoal::Cover(token), ConsistencyLevel::Local);
                 self.wait(now, ticket, goal, (level, within));
             }
+            Event::Load { ticket, within } => {
+                self.wait(now, ticket, QuorumGoal::Load, (ConsistencyLevel::Local, within));
+            }
+            Event::HandOver { ticket, spare, within } => self.hand_over(now, ticket, spare, within),
+            Event::Remembered(members) => self.remember(members),
             Event::Leave { ticket, level, within } => self.leave(now, ticket, (level, within)),
             Event::LeaveUnused { ticket } => self.leave_unused(now, ticket),
             Event::Cancel(ticket) => {

@@ -1,5 +1,7 @@
 //! Counters.
 
+use std::collections::BTreeMap;
+
 use macula_core::replica::ReplicaId;
 
 use crate::crdt::codec::{ByteCursor, InvalidEncoding, put_ordered};
@@ -98,18 +100,16 @@ fn count<T: ReplicaTotal>(
 }
 
 /// Returns a delta that adds up the totals of each node's departed incarnations, under the last of
-/// them.
+/// them. All nodes that have left the bucket count as one.
 fn fold<T: ReplicaTotal>(of: &DotFun<T>, tidy: &Tidy<'_>) -> Option<Delta<DotFun<T>>> {
-    let mut groups: Vec<(Vec<Dot>, T)> = Vec::new();
-    // Totals whose sum would overflow stay separate.
+    let mut by_node: BTreeMap<Option<u64>, Vec<(Vec<Dot>, T)>> = BTreeMap::new();
     for (dot, tally) in tallies(of).filter(|(dot, _)| tidy.departed.contains(&dot.replica)) {
         // All dots of the replica, of which the last includes the others.
         let of_life = of.iter().map(|(dot, _)| dot).filter(|one| one.replica == dot.replica);
-        let is_same = |(dots, _): &&mut (Vec<Dot>, T)| {
-            dots.last().is_some_and(|last| last.replica.node == dot.replica.node)
-        };
-        let group = groups.last_mut().filter(is_same);
-        match group.and_then(|group| Some((group.1.plus(tally)?, group))) {
+        let node = Some(dot.replica.node).filter(|_| !tidy.has_left(dot.replica));
+        let groups = by_node.entry(node).or_default();
+        // Totals whose sum would overflow stay separate.
+        match groups.last_mut().and_then(|group| Some((group.1.plus(tally)?, group))) {
             Some((sum, group)) => {
                 group.1 = sum;
                 group.0.extend(of_life);
@@ -117,8 +117,8 @@ fn fold<T: ReplicaTotal>(of: &DotFun<T>, tidy: &Tidy<'_>) -> Option<Delta<DotFun
             None => groups.push((of_life.collect(), tally)),
         }
     }
-    groups.retain(|(dots, _)| dots.len() > 1);
-    (!groups.is_empty()).then(|| DotFun::folded(groups))
+    let groups = by_node.into_values().flatten().filter(|(dots, _)| dots.len() > 1);
+    Some(DotFun::folded(groups)).filter(|delta| !delta.is_empty())
 }
 
 /// Counter that only grows.

@@ -72,6 +72,7 @@ impl Replica {
         let (session, number) = (self.rng.next_u64(), self.buffer.seal());
         self.initiated = Some(SyncInitiator::new(peer, session, whole, number));
         self.request_step(now);
+        self.ask_about_remembered(peer);
     }
 
     /// Schedules the next session: one that no known difference causes, or one with a member that
@@ -124,8 +125,9 @@ impl Replica {
                 peer.needs_sync = true;
             }
         }
+        self.pending.stale = true;
         if self.peers.values().any(|peer| peer.is_due(now)) {
-            self.sync_soon(now, AGAIN_MS);
+            self.sync_soon(now, if good && self.is_sync_awaited() { 0 } else { AGAIN_MS });
         } else {
             self.plan_sync();
         }

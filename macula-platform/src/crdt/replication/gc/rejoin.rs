@@ -25,23 +25,11 @@ use super::epoch::{GcGeneration, GcRound, GroupAncestry};
 use crate::crdt::bucket::Bucket;
 use crate::crdt::config::Config;
 use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
 use crate::crdt::replication::buffer::Buffer;
+use crate::crdt::replication::consistency::LoadState;
+use crate::crdt::replication::members::{ALL_BEFORE, known_of_member};
 use crate::crdt::replication::message::Message;
 use crate::crdt::replication::replica::Replica;
-
-/// Counter of a marker dot: all updates of a node's earlier incarnations are known. No update has
-/// this counter.
-const ALL_BEFORE: u64 = u64::MAX;
-
-/// Returns the known updates of a member, with a marker that these are all of its incarnations up
-/// to the last one named. Earlier releases treat the marker as an ordinary dot.
-fn known_of_member(context: &DotSet, node: u64) -> DotSet {
-    let mut known = context.of_node(node);
-    let last = known.replicas().last().unwrap_or(ReplicaId { node, incarnation: 0 });
-    known.insert(Dot { replica: last, counter: ALL_BEFORE });
-    known
-}
 
 /// Returns the data that a replica retains when it resynchronizes, given its updates that others
 /// know. Also returns the updates of others that it has removed since its files were restored.
@@ -181,10 +169,19 @@ impl Replica {
         if !ancestry.is_too_old(theirs, self.group.epoch, &self.group.ancestry) {
             return;
         }
-        let all = self.bucket.context().clone();
+        let mut all = self.bucket.context().clone();
+        if known.is_none() {
+            // The others have dropped the entry of this node, and maybe those of further members.
+            self.doubt_members(|_| true);
+            if self.stats.compared == 0 {
+                // No member has the writes since the start.
+                all.forget(self.bucket.replica());
+            }
+        }
         (self.bucket, self.group.removed) =
             kept_part(&self.bucket, self.node, known.unwrap_or(&all));
         self.stats.resyncs += 1;
+        self.loading = LoadState::Waiting(None);
         self.catch_up(now);
         self.group.epoch = collection.epoch();
         self.group.ancestry.clone_from(ancestry);
@@ -195,7 +192,7 @@ impl Replica {
         self.journal.rewrite(None);
         self.discard_previous_epoch(now);
         for peer in self.peers.values_mut() {
-            (peer.active, peer.needs_sync) = (false, true);
+            (peer.active, peer.needs_sync, peer.has_synced) = (false, true, false);
         }
         let peers: Vec<u64> = self.peers.keys().copied().collect();
         peers.into_iter().for_each(|node| self.mark_unresponsive(now, node));

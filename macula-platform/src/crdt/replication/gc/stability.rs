@@ -8,7 +8,8 @@ use macula_core::replica::ReplicaId;
 
 use crate::crdt::bucket::Bucket;
 use crate::crdt::context::DotSet;
-use crate::crdt::replication::members::BucketMemberTable;
+use crate::crdt::dot::Dot;
+use crate::crdt::replication::members::{ALL_BEFORE, BucketMemberTable};
 
 /// Survey of all members, with their responses.
 #[derive(Debug)]
@@ -90,15 +91,23 @@ impl SurveyRound {
 
     /// Returns what is needed to compact keys, now that everything in the local context is stable.
     pub(super) fn into_compaction(self, table: &BucketMemberTable) -> Compaction {
-        // Replicas that were replaced by later incarnations send nothing more. An evicted node may.
-        let has_successor =
-            |replica: &ReplicaId| table.holds(replica.node) && self.is_known(*replica);
+        // Replicas that were replaced by later incarnations, or have left in order, send nothing more.
+        // An evicted node may.
+        let is_over = |replica: &ReplicaId| {
+            (table.holds(replica.node) || table.has_ended(*replica)) && self.is_known(*replica)
+        };
+        let departed: Vec<ReplicaId> = self.departed.iter().copied().filter(is_over).collect();
+        let mut stable = self.own.clone();
+        for replica in departed.iter().copied().filter(|replica| table.has_ended(*replica)) {
+            stable.insert(Dot { replica, counter: ALL_BEFORE });
+        }
         Compaction {
             members: self.members,
             is_settled: self.clean.is_empty(),
-            departed: self.departed.iter().copied().filter(has_successor).collect(),
+            departed,
             after: None,
-            stable: self.own,
+            stable,
+            surveyed: self.own,
         }
     }
 }
@@ -110,6 +119,9 @@ pub(super) struct Compaction {
     pub(super) members: u64,
     /// True if all members agree on what is live.
     pub(super) is_settled: bool,
+    /// Context that was surveyed.
+    pub(super) surveyed: DotSet,
+    /// That context, with a marker for each replica whose node has left.
     pub(super) stable: DotSet,
     pub(super) departed: Vec<ReplicaId>,
     /// The last scanned key.

@@ -1,0 +1,145 @@
+//! Handover of all buckets at a drain, and departure from them at an orderly stop.
+//!
+//! A node that stops cannot know whether it will return. So it always leaves its buckets, and keeps
+//! its files. A node that does return joins again.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use macula_core::clock::{Clock as _, TokioClock};
+
+use super::{BucketStore, OpenBucket};
+use crate::crdt::error::Error;
+use crate::crdt::replication::{ConsistencyLevel, Event, Replica, UpdateFailure, deadline};
+
+/// Time for which a handover waits for all reachable members. After it, one is enough.
+const ALL_WITHIN: Duration = Duration::from_secs(1);
+
+/// Time limit of an attempt to leave a bucket, and maximum number of attempts.
+const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+const LEAVE_ATTEMPTS_MAX: usize = 3;
+
+/// Divisor of `buckets_max` that gives the number of buckets which only the node itself may open.
+const RESERVED_PART: usize = 8;
+
+impl BucketStore {
+    /// Waits until other nodes have the data of all buckets. Returns the buckets for which that has failed.
+    pub(in crate::crdt) async fn hand_over(&self, within: Duration) -> Vec<Arc<str>> {
+        let until = deadline(TokioClock.now(), within);
+        let buckets = self.open_buckets();
+        let reached = join_all(buckets.iter().map(|bucket| copy(bucket, 0, until))).await;
+        self.stranded(&buckets, reached)
+    }
+
+    /// Refuses further writes, hands all buckets over, and leaves them. Returns as `hand_over` does.
+    pub(in crate::crdt) async fn leave_all(&self, within: Duration) -> Vec<Arc<str>> {
+        let until = deadline(TokioClock.now(), within);
+        // Members that leave at the same time may return too, and then count again.
+        let mut members = self.members_to_remember();
+        let is_alone = self.outputs().reachable().iter().all(|node| *node == self.0.node);
+        self.0.is_stopping.fetch_or(!is_alone, Ordering::AcqRel);
+        let buckets = self.open_buckets();
+        let reached = match is_alone {
+            true => vec![1; buckets.len()],
+            false => join_all(buckets.iter().map(|bucket| leave(bucket, until))).await,
+        };
+        for (name, later) in self.members_to_remember() {
+            members.entry(name).or_default().join(later);
+        }
+        // A bucket without data that the node has left needs no place after the next start.
+        let has_ended = |replica: &Replica| replica.has_left() && replica.bucket().is_empty();
+        members.retain(|name, _| {
+            self.0.initial.contains(name)
+                || self.0.settings.is_durable(name)
+                || self.get(name).is_none_or(|bucket| bucket.look(has_ended) != Ok(true))
+        });
+        self.save_members(Some(members)).await;
+        self.stranded(&buckets, reached)
+    }
+
+    /// Returns true once the node has begun to leave its buckets.
+    pub(in crate::crdt) fn is_stopping(&self) -> bool {
+        self.0.is_stopping.load(Ordering::Acquire)
+    }
+
+    /// Opens a bucket that another node wants to hand over. Returns true if the bucket is held now.
+    pub(in crate::crdt) async fn accept_invitation(&self, name: Arc<str>) -> bool {
+        let buckets_max = self.0.settings.buckets_max;
+        let is_full = self.0.buckets.read().len() >= buckets_max - buckets_max / RESERVED_PART;
+        if self.is_stopping() || (is_full && self.get(&name).is_none()) {
+            return false;
+        }
+        let is_held = self.open(&name).await.is_ok();
+        if is_held {
+            tracing::info!(bucket = &*name, "took over a bucket from a node that stops");
+        }
+        is_held
+    }
+
+    /// Logs and returns the buckets whose data has reached no other node, although there are others.
+    fn stranded(&self, buckets: &[Arc<OpenBucket>], reached: Vec<usize>) -> Vec<Arc<str>> {
+        let has_peers = self.outputs().reachable().iter().any(|node| *node != self.0.node);
+        let matters = |replica: &Replica| {
+            !replica.bucket().is_empty() && (has_peers || replica.members().len() > 1)
+        };
+        let stranded = buckets.iter().zip(reached).filter(|(_, reached)| *reached < 2);
+        let stranded = stranded.filter(|(bucket, _)| bucket.look(matters) == Ok(true));
+        let names: Vec<Arc<str>> = stranded.map(|(bucket, _)| Arc::clone(bucket.name())).collect();
+        if !names.is_empty() {
+            tracing::warn!(
+                buckets = ?names,
+                "no other node took over the replicated data: writes that only this node has end with it, unless `crdt.durable` names their bucket"
+            );
+        }
+        names
+    }
+}
+
+fn time_left(until: Instant) -> Duration {
+    until.saturating_duration_since(TokioClock.now())
+}
+
+/// Hands a bucket over. Returns the number of members that have its data, including this one.
+async fn copy(bucket: &Arc<OpenBucket>, spare: usize, until: Instant) -> usize {
+    loop {
+        let within = time_left(until).min(ALL_WITHIN);
+        match bucket.ask(within, |ticket| Event::HandOver { ticket, spare, within }).await {
+            Ok(outcome) => return outcome.reached,
+            Err(Error::Failed(UpdateFailure::NotReached { reached, .. })) => {
+                if reached > 1 || time_left(until).is_zero() {
+                    return reached;
+                }
+            }
+            Err(_unavailable) => return 1,
+        }
+    }
+}
+
+/// Hands a bucket over and leaves it, if a majority of its members is there. Returns as [`copy`] does.
+async fn leave(bucket: &Arc<OpenBucket>, until: Instant) -> usize {
+    let (level, mut reached) = (ConsistencyLevel::Majority, 1);
+    for attempt in 0..LEAVE_ATTEMPTS_MAX {
+        // An attempt fails if all members leave at once. Then a further node has to take the bucket.
+        reached = copy(bucket, attempt.min(1), until).await;
+        let members = bucket.look(|replica| replica.members().len()).unwrap_or(usize::MAX);
+        if reached < level.wanted(members).max(2) {
+            break;
+        }
+        let within = time_left(until).min(LEAVE_WITHIN);
+        if bucket.ask(within, |ticket| Event::Leave { ticket, level, within }).await.is_ok() {
+            return reached;
+        }
+        if time_left(until).is_zero() {
+            break;
+        }
+    }
+    if bucket.look(|replica| replica.members().len() > 1) == Ok(true) {
+        tracing::info!(
+            bucket = &**bucket.name(),
+            "remains a member of the bucket, since no majority confirmed the departure: if this node does not return, run `macula crdt retire` on another member"
+        );
+    }
+    reached
+}

@@ -1,0 +1,64 @@
+//! File with the buckets that a node shares with others, and their members.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use macula_core::identity::file::write_public;
+use macula_core::wire::{decode, encode};
+
+use crate::crdt::replication::RememberedMembers;
+
+/// Other members, by bucket.
+pub(crate) type MembersByBucket = BTreeMap<Arc<str>, RememberedMembers>;
+
+#[derive(Debug)]
+pub(super) struct MembersFile {
+    path: PathBuf,
+    /// Content of the file.
+    pub(super) saved: MembersByBucket,
+    /// True once the node has stored the members for its next start.
+    pub(super) is_final: bool,
+    /// True if the last write failed. Only the first failure is logged.
+    has_failed: bool,
+}
+
+impl MembersFile {
+    /// Reads the file. An unreadable file is logged, and replaced by the next write.
+    pub(super) fn open(path: PathBuf) -> Self {
+        let saved = match std::fs::read(&path) {
+            Ok(bytes) => decode(&bytes).map_err(|error| error.to_string()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
+            Err(error) => Err(error.to_string()),
+        };
+        let saved = saved.unwrap_or_else(|error| {
+            tracing::warn!(
+                error,
+                path = %path.display(),
+                "cannot read the members of the buckets: levels count only the members that this node learns of"
+            );
+            BTreeMap::new()
+        });
+        Self { path, saved, is_final: false, has_failed: false }
+    }
+
+    /// Replaces the content, if it differs. Waits for the disk.
+    pub(super) fn save(&mut self, members: MembersByBucket) {
+        if self.is_final || members == self.saved {
+            return;
+        }
+        let written = encode(&members)
+            .map_err(|error| error.to_string())
+            .and_then(|bytes| write_public(&self.path, &bytes).map_err(|error| error.to_string()));
+        match &written {
+            Ok(()) => self.saved = members,
+            Err(_logged) if self.has_failed => {}
+            Err(error) => tracing::warn!(
+                error,
+                "cannot save the members of the buckets, so levels may count too few after a restart: make node.data_folder writable"
+            ),
+        }
+        self.has_failed = written.is_err();
+    }
+}

@@ -1,0 +1,139 @@
+//! Maps whose keys are of a type.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use macula_core::wire::normal_form;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::join_all;
+use crate::crdt::client::ReplicatedKey;
+use crate::crdt::context::DotSet;
+use crate::crdt::error::Error;
+use crate::crdt::limits::UpdateRefused;
+use crate::crdt::replication::UpdateOutcome;
+use crate::crdt::traits::{Crdt, Delta};
+use crate::crdt::types::{LwwRegister, OrMap};
+use crate::crdt::write::MutationContext;
+
+/// Returns the join of the values under all variants of a key, or `None` if there are none.
+fn joined<'a, V: Crdt>(map: &'a OrMap<V>, variants: &[Arc<[u8]>]) -> Option<Cow<'a, V>> {
+    let (mut values, unseen) = (variants.iter().filter_map(|key| map.get(key)), DotSet::default());
+    let mut all = Cow::Borrowed(values.next()?);
+    for value in values {
+        all.to_mut().join(&unseen, value, &unseen);
+    }
+    Some(all)
+}
+
+impl<V: Crdt, K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<V>, K> {
+    /// Changes the value of an entry by a mutator of its type, which is given the value, or bottom.
+    ///
+    /// # Errors
+    ///
+    /// As [`update`](Self::update).
+    pub async fn update_entry(
+        &self,
+        key: &K,
+        change: impl FnOnce(&V, &mut MutationContext<'_>) -> Result<Delta<V>, UpdateRefused>
+        + Send
+        + 'static,
+    ) -> Result<UpdateOutcome, Error> {
+        let query = self.query(key).await?;
+        self.update(move |map, write| {
+            let variants = query.variants(map);
+            let (target, value) = (query.target(&variants), joined(map, &variants));
+            let change = |bottom: &V, write: &mut MutationContext<'_>| {
+                change(value.as_deref().unwrap_or(bottom), write)
+            };
+            let mut delta = map.update(Arc::clone(&target), write, change)?;
+            // The change also replaces updates under the other variants.
+            for other in variants.into_iter().filter(|other| *other != target) {
+                let replaced = map.update(other, write, |value, _| {
+                    Ok(Delta { state: V::default(), context: value.dots().meet(&delta.context) })
+                })?;
+                delta.join(&replaced);
+            }
+            Ok(delta)
+        })
+        .await
+    }
+
+    /// Reads the value of an entry. Returns `None` if the map does not have the key.
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read).
+    pub async fn read_entry<R>(
+        &self,
+        key: &K,
+        look: impl FnOnce(&V) -> R,
+    ) -> Result<Option<R>, Error> {
+        let query = self.query(key).await?;
+        self.read(|map| joined(map, &query.variants(map)).map(|value| look(&value))).await
+    }
+
+    /// Reads the values of all entries, and returns the results with their keys.
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read), and [`Error::Decode`] if a key is of another type.
+    pub async fn read_entries<R>(
+        &self,
+        mut look: impl FnMut(&V) -> R,
+    ) -> Result<Vec<(K, R)>, Error> {
+        let map = self.read(Clone::clone).await?;
+        let mut keys = BTreeMap::new();
+        for (bytes, _) in map.iter() {
+            let key: K = self.typed(bytes)?;
+            let normal = self.encoded(normal_form(&key))?;
+            keys.entry(normal).or_insert((key, Vec::new())).1.push(Arc::clone(bytes));
+        }
+        let read = |(key, variants): (K, Vec<_>)| Some((key, look(&*joined(&map, &variants)?)));
+        Ok(keys.into_values().filter_map(read).collect())
+    }
+
+    /// Removes an entry, as far as its value is known here.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn remove_entry(&self, key: &K) -> Result<UpdateOutcome, Error> {
+        self.load().await?;
+        let query = self.query(key).await?;
+        self.update(move |map, _| {
+            join_all(query.variants(map).iter().map(|key| Ok(map.remove(key))))
+        })
+        .await
+    }
+}
+
+impl<K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<LwwRegister>, K> {
+    /// Writes the value of an entry. Stored fields that `T` does not know stay.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn set_entry<T: Serialize + DeserializeOwned>(
+        &self,
+        key: &K,
+        value: &T,
+    ) -> Result<UpdateOutcome, Error> {
+        let query = self.query(key).await?;
+        let stored = self.peek(|map| joined(map, &query.variants(map))?.get().cloned()).await?;
+        let value = self.bytes_over(value, stored.flatten().as_slice())?;
+        self.update_entry(key, move |register, write| register.set(value, write)).await
+    }
+
+    /// Returns the value of an entry, or `None` if the map does not have the key.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn get_entry<T: DeserializeOwned>(&self, key: &K) -> Result<Option<T>, Error> {
+        let bytes = self.read_entry(key, |register| register.get().cloned()).await?;
+        bytes.flatten().map(|bytes| self.typed(&bytes)).transpose()
+    }
+}

@@ -2,52 +2,29 @@
 
 use std::fmt::{Formatter, Result as FmtResult};
 
-use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use data_encoding::HEXLOWER;
 use macula_core::identity::NodeId;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
-use serde::ser::{Error as _, Serializer};
+use serde::ser::Serializer;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+
+use super::exact_value::{JsonArgument, float};
 
 /// Value of any type that a program sends or stores, as JSON.
 ///
 /// A [`Value`] cannot be decoded from a message with bytes, such as a [`NodeId`]. This type can: node ids become their
 /// text, 128-bit numbers that fit into 64 bits become numbers, and other bytes become hexadecimal digits.
 ///
-/// In the other direction, the object `{"$bytes": "00ff"}` becomes bytes. A node id is written as its text.
+/// In the other direction, the object `{"$bytes": "00ff"}` becomes bytes, and so on for the other forms
+/// of `docs/changing-types.md`. A node id is written as its text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AnyValue(pub Value);
-
-/// Key of the object that becomes bytes.
-const BYTES: &str = "$bytes";
 
 impl Serialize for AnyValue {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         JsonArgument(&self.0).serialize(serializer)
     }
-}
-
-/// JSON that is encoded for a program.
-struct JsonArgument<'a>(&'a Value);
-
-impl Serialize for JsonArgument<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.0 {
-            Value::Array(items) => serializer.collect_seq(items.iter().map(JsonArgument)),
-            Value::Object(fields) => match fields.get(BYTES).filter(|_bytes| fields.len() == 1) {
-                Some(hex) => serializer.serialize_bytes(&bytes_of(hex).map_err(S::Error::custom)?),
-                None => {
-                    serializer.collect_map(fields.iter().map(|(name, it)| (name, JsonArgument(it))))
-                }
-            },
-            plain => plain.serialize(serializer),
-        }
-    }
-}
-
-fn bytes_of(hex: &Value) -> Result<Vec<u8>, String> {
-    let digits = hex.as_str().and_then(|hex| HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok());
-    digits.ok_or_else(|| format!("`{BYTES}` needs a text with hexadecimal digits, found {hex}"))
 }
 
 /// Returns a 128-bit number as JSON, if it fits into 64 bits. MessagePack has no such numbers, so they are sent as 16
@@ -98,7 +75,7 @@ impl<'de> Visitor<'de> for AnyVisitor {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<Value, E> {
-        Ok(value.into())
+        Ok(float(value))
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<Value, E> {

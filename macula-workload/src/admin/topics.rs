@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::{Pattern, Topic};
 use macula_infra::mesh::Mesh;
@@ -63,11 +64,17 @@ pub(super) fn list(mesh: &Mesh) -> Value {
     json!({ "published": topics.collect::<Vec<_>>(), "subscribed": patterns.collect::<Vec<_>>() })
 }
 
+/// Returns the options of a request to publish.
+pub(super) fn options(at_least_once: bool, retain: bool, keep: bool) -> PublishOptions {
+    let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
+    PublishOptions { qos, retain, keep, ..PublishOptions::default() }
+}
+
 /// Publishes a message, and returns the number of subscribers that it was sent to.
 pub(super) async fn publish(
     mesh: &Mesh,
     topic: &str,
-    value: String,
+    value: Bytes,
     options: PublishOptions,
 ) -> Result<Value, RequestFailure> {
     let topic: Topic = topic.parse().map_err(RequestFailure::wrong)?;

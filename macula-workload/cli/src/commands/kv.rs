@@ -7,7 +7,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use data_encoding::HEXLOWER;
 use macula_core::escape;
 use macula_workload::admin::{ExtendedRequest, Request};
 use macula_workload::kv::limits::VALUE_LEN_MAX;
@@ -47,7 +47,7 @@ pub(super) enum KvCommand {
         /// Print the value byte for byte on a terminal too.
         #[arg(long, conflicts_with = "json")]
         raw: bool,
-        /// Print the value of a program as JSON, also in a pipe. Fails if the value is not MessagePack.
+        /// Print the value of a program as JSON, which `put --typed` stores unchanged. Fails if the value is not MessagePack.
         ///
         /// Without this option a stored number from 32 to 127 is shown as the character with that code, since both are
         /// the same byte.
@@ -195,12 +195,12 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             asked: TimedTargetArgs { within, whom },
         } => {
             let given = value.clone().map_or_else(|| piped(key), |value| Ok(value.into()))?;
-            if !typed && matches!(given.first(), Some(b'{' | b'[')) {
+            if !typed && matches!(given[..], [b'{' | b'[', ..] | [b'0'..=b'9']) {
                 say(
                     "note: stored as text. Typed maps of programs read only values written with --typed.",
                 );
             }
-            let given = if *typed { encoded(&given)? } else { given };
+            let given = if *typed { typed::encode(&given)? } else { given };
             let (value, value_hex) = match String::from_utf8(given) {
                 Ok(value) => (value, None),
                 Err(binary) => (String::new(), Some(HEXLOWER.encode(binary.as_bytes()))),
@@ -226,7 +226,7 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             let range = Request::KvRange { prefix, from, after, keys_only, max, level, within_ms };
             let mut page = ask(whom, &range)?;
             if *typed {
-                decode_values(&mut page);
+                decode_values(&mut page, whom.json);
             }
             found(whom, keys_only, page)
         }
@@ -299,11 +299,11 @@ fn get(
     add_json(&mut found);
     match form {
         _ if whom.json => print_json(&found)?,
-        ValueForm::Raw => print_bytes(&value(&found))?,
+        ValueForm::Raw => print_bytes(&typed::bytes_of(&found))?,
         ValueForm::Readable => print(text(&found, "value").trim_end())?,
         ValueForm::Typed => {
             let none = || anyhow!("the value of {key:?} is not MessagePack");
-            print_json(&typed::decode(&value(&found)).ok_or_else(none)?)?;
+            print_json(&typed::decode_exactly(&typed::bytes_of(&found)).ok_or_else(none)?)?;
         }
     }
     Ok(())
@@ -324,22 +324,17 @@ fn piped(key: &str) -> Result<Vec<u8>, CommandFailure> {
     Ok(value)
 }
 
-/// Encodes a JSON text as programs store their values.
-fn encoded(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
-    typed::check_integers(json)?;
-    typed::encode(json).map_err(|error| {
-        let why = "the value is not JSON, which --typed needs (a text has quotes: '\"north\"')";
-        CommandFailure::Usage(anyhow!("{why}: {error}"))
-    })
-}
-
 /// Adds the JSON of all values of a page that are MessagePack, also of those that are text.
-fn decode_values(page: &mut Value) {
+fn decode_values(page: &mut Value, is_json: bool) {
     let items = page.get_mut("items").and_then(Value::as_array_mut);
     for item in items.into_iter().flatten() {
-        let bytes = value(item);
-        if let (Some(json), Some(fields)) = (typed::decode(&bytes), item.as_object_mut()) {
+        let json = typed::decode_exactly(&typed::bytes_of(item));
+        let (Some(json), Some(fields)) = (json, item.as_object_mut()) else { continue };
+        if is_json {
             fields.insert(typed::JSON.to_owned(), json);
+        } else {
+            // As a text, the JSON is not changed by the escapes of the table.
+            fields.insert("value".to_owned(), typed::line(&json).into());
         }
     }
 }
@@ -425,15 +420,6 @@ fn unexpected(key: &str, expected: u64, modified: u64) -> String {
         (expected, modified) => {
             format!("{key:?} was changed last at revision {modified}, and not at {expected}")
         }
-    }
-}
-
-/// The bytes of an item's value.
-fn value(item: &Value) -> Vec<u8> {
-    let of = |name: &str| item.get(name).and_then(Value::as_str);
-    match (of("value"), of("value_hex")) {
-        (None, Some(hex)) => HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).unwrap_or_default(),
-        (value, _) => value.unwrap_or_default().into(),
     }
 }
 

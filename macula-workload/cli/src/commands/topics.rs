@@ -1,15 +1,17 @@
 //! `macula pub` and `macula sub`: publishing and subscribing through a running node.
 
+use data_encoding::HEXLOWER;
 use macula_core::escape;
-use macula_workload::admin::Request;
+use macula_workload::admin::{ExtendedRequest, Request};
 use macula_workload::pubsub::PAYLOAD_LEN_MAX;
 use macula_workload::topic::pattern_here;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, tell, text};
 use super::follow::{EventDisposition, follow};
+use super::kv::exchange;
 use super::report::{count, details, number, report};
-use super::{CommandFailure, input, say};
+use super::{CommandFailure, input, say, typed};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PubArgs {
@@ -25,6 +27,10 @@ pub(super) struct PubArgs {
     /// Payload of the message, as in `mosquitto_pub`.
     #[arg(short = 'm', long = "message", value_name = "VALUE", hide = true)]
     message: Option<String>,
+    /// Read the value as JSON, and send it as programs do (in MessagePack). A program decodes only such messages.
+    /// Texts need quotes: '"north"'.
+    #[arg(long)]
+    typed: bool,
     /// Wait until each subscriber has received the message, and fail if one does not.
     #[arg(long)]
     at_least_once: bool,
@@ -64,6 +70,10 @@ pub(super) struct SubArgs {
     /// Begin with the retained message of each topic.
     #[arg(long)]
     retained: bool,
+    /// Print the messages of programs as JSON, which `macula pub --typed` sends unchanged. Other messages are
+    /// reported on standard error, and do not count.
+    #[arg(long, conflicts_with = "json")]
+    typed: bool,
     #[command(flatten)]
     whom: TargetArgs,
 }
@@ -85,7 +95,8 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
     refuse_foreign(&topic)?;
     let has_slash = topic.contains('/');
     let value = match args.message.as_ref().or(value) {
-        Some(value) => value.clone(),
+        Some(value) if args.typed => value.clone(),
+        Some(value) => unambiguous(value),
         None => piped(*retain)?,
     };
     let (at_least_once, retain, keep) = (*at_least_once, *retain, *keep);
@@ -94,8 +105,16 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
         (true, false) => ", and retained",
         (true, true) => ", and the retained value deleted",
     };
-    let asked = Request::Publish { topic, value, at_least_once, retain, keep };
-    let published = ask(whom, &asked)?;
+    let payload = if args.typed { typed::encode(value.as_bytes())? } else { value.into_bytes() };
+    let published = match String::from_utf8(payload) {
+        Ok(value) => ask(whom, &Request::Publish { topic, value, at_least_once, retain, keep })?,
+        Err(binary) => {
+            let value_hex = HEXLOWER.encode(binary.as_bytes());
+            let asked =
+                ExtendedRequest::PublishBytes { topic, value_hex, at_least_once, retain, keep };
+            exchange(whom, &asked, &[])?.0
+        }
+    };
     let subscribers = number(&published, "subscribers");
     tell(whom, &published, |published| {
         let (done, reached) = match published.get("delivered").and_then(Value::as_u64) {
@@ -114,6 +133,15 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
     Ok(())
 }
 
+/// Returns a text that no program decodes as another number. The byte of a single digit is a number in MessagePack.
+fn unambiguous(text: &str) -> String {
+    let [digit @ b'0'..=b'9'] = text.as_bytes() else { return text.to_owned() };
+    say(&format!(
+        "note: sent as the text \"{text} \", since programs would decode the digit alone as {digit}. Use --typed for a number, or standard input for exact bytes."
+    ));
+    format!("{text} ")
+}
+
 /// Reads a message from standard input. Refuses an empty one if it would delete the retained
 /// message.
 fn piped(retain: bool) -> Result<String, CommandFailure> {
@@ -128,7 +156,7 @@ fn piped(retain: bool) -> Result<String, CommandFailure> {
 
 /// Prints messages, one a line, until `--count` of them are printed.
 pub(super) fn subscribe(args: &SubArgs) -> Result<(), CommandFailure> {
-    let SubArgs { pattern, topic_flag, count, group, last, retained, whom } = args;
+    let SubArgs { pattern, topic_flag, count, group, last, retained, typed, whom } = args;
     let pattern = pattern.as_ref().or(topic_flag.as_ref()).cloned().unwrap_or_default();
     refuse_foreign(&pattern)?;
     let group = group.clone();
@@ -143,6 +171,7 @@ pub(super) fn subscribe(args: &SubArgs) -> Result<(), CommandFailure> {
         match (told.get("topic"), told.get("missed")) {
             (None, _) => EventDisposition::Silent,
             (Some(_), Some(_)) => EventDisposition::Aside(line(told)),
+            (Some(_), None) if *typed => typed_line(told),
             (Some(_), None) => EventDisposition::Counts(line(told)),
         }
     })
@@ -156,10 +185,24 @@ fn refuse_foreign(pattern: &str) -> Result<(), CommandFailure> {
     )))
 }
 
+fn typed_line(told: &Value) -> EventDisposition {
+    let topic = text(told, "topic");
+    let Some(value) = typed::decode_exactly(&typed::bytes_of(told)) else {
+        say(&format!("macula: a message of {} is not MessagePack", escape::line(&topic)));
+        return EventDisposition::Silent;
+    };
+    EventDisposition::Counts(format!("{topic} {}", typed::line(&value)))
+}
+
 fn line(told: &Value) -> String {
     let topic = text(told, "topic");
     match told.get("missed") {
         Some(missed) => format!("{topic} missed {missed}"),
-        None => format!("{topic} {}", text(told, "value")),
+        None => match text(told, "value") {
+            digit if matches!(digit.as_bytes(), [b'0'..=b'9', b' ']) => {
+                format!("{topic} {}", digit.trim_end())
+            }
+            value => format!("{topic} {value}"),
+        },
     }
 }

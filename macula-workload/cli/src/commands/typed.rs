@@ -5,8 +5,9 @@
 
 use anyhow::anyhow;
 use data_encoding::HEXLOWER_PERMISSIVE;
+use macula_core::escape;
 use macula_core::wire::{self, Limits, from_body};
-use macula_workload::admin::AnyValue;
+use macula_workload::admin::{AnyValue, ExactValue};
 use serde_json::Value;
 
 use super::CommandFailure;
@@ -17,15 +18,39 @@ const HEX: &str = "value_hex";
 /// Field that [`add_json`] adds.
 pub(super) const JSON: &str = "value_json";
 
-/// Decodes the MessagePack value of a program. Returns `None` if the bytes are something else.
-pub(super) fn decode(bytes: &[u8]) -> Option<Value> {
+/// Decodes the MessagePack value of a program for people. Returns `None` if the bytes are something else.
+fn decode(bytes: &[u8]) -> Option<Value> {
     from_body::<AnyValue>(bytes, &Limits::for_body(bytes.len())).ok().map(|any| any.0)
 }
 
-/// Encodes a JSON text as MessagePack, as typed maps store their values.
-pub(super) fn encode(json: &[u8]) -> anyhow::Result<Vec<u8>> {
-    let value: Value = serde_json::from_slice(json)?;
-    Ok(wire::encode(&AnyValue(value))?.into())
+/// Decodes the MessagePack value of a program, so that [`encode`] gives the same value again.
+pub(super) fn decode_exactly(bytes: &[u8]) -> Option<Value> {
+    from_body::<ExactValue>(bytes, &Limits::for_body(bytes.len())).ok().map(|exact| exact.0)
+}
+
+/// Encodes a JSON text as MessagePack, as programs store and send their values.
+pub(super) fn encode(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
+    check_integers(json)?;
+    let value: Value = serde_json::from_slice(json).map_err(|error| {
+        let why = "the value is not JSON, which --typed needs (a text has quotes: '\"north\"')";
+        CommandFailure::Usage(anyhow!("{why}: {error}"))
+    })?;
+    let bytes = wire::encode(&ExactValue(value));
+    Ok(bytes.map_err(|error| CommandFailure::Usage(error.into()))?.into())
+}
+
+/// Returns the bytes of the value of a key or a message.
+pub(super) fn bytes_of(item: &Value) -> Vec<u8> {
+    let of = |name: &str| item.get(name).and_then(Value::as_str);
+    match (of("value"), of(HEX)) {
+        (None, Some(hex)) => HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).unwrap_or_default(),
+        (value, _) => value.unwrap_or_default().into(),
+    }
+}
+
+/// Returns JSON as one line, which stays valid when it is printed.
+pub(super) fn line(value: &Value) -> String {
+    escape::json(&value.to_string()).into_owned()
 }
 
 /// Parses an argument that is JSON.
@@ -39,28 +64,8 @@ pub(super) fn argument(text: &str) -> Result<Value, CommandFailure> {
     })
 }
 
-/// Refuses JSON with an integer of more than 64 bits, which the parser would round to a float.
-pub(super) fn check_integers(json: &[u8]) -> Result<(), CommandFailure> {
-    let (mut is_in_text, mut is_escaped) = (false, false);
-    let is_separator = |byte: &u8| {
-        let is_quote = *byte == b'"' && !is_escaped;
-        is_escaped = is_in_text && *byte == b'\\' && !is_escaped;
-        is_in_text ^= is_quote;
-        is_in_text || !(byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
-    };
-    let is_large = |word: &&str| {
-        let digits = word.strip_prefix('-').unwrap_or(word);
-        let is_integer = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-        is_integer && word.parse::<u64>().is_err() && word.parse::<i64>().is_err()
-    };
-    let mut words = json.split(is_separator).filter_map(|word| std::str::from_utf8(word).ok());
-    let Some(large) = words.find(is_large) else { return Ok(()) };
-    let bits = large.parse::<u128>().or_else(|_signed| large.parse().map(i128::cast_unsigned));
-    let exact = bits.map(|bits| format!(r#"{{"$bytes": "{bits:032x}"}} for 128 bits, or "#));
-    Err(CommandFailure::Usage(anyhow!(
-        "the integer {large} does not fit into 64 bits: write {}{large}.0 for a float",
-        exact.unwrap_or_default()
-    )))
+fn check_integers(json: &[u8]) -> Result<(), CommandFailure> {
+    ExactValue::check_integers(json).map_err(|why| CommandFailure::Usage(anyhow!(why)))
 }
 
 /// Adds the JSON of all typed values to a response.
@@ -72,7 +77,7 @@ pub(super) fn add_json(answer: &mut Value) {
             let hex = fields.get(HEX).and_then(Value::as_str).filter(|_hex| !is_text);
             let bytes = hex.and_then(|hex| HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok());
             if let Some(value) = bytes.and_then(|bytes| decode(&bytes)) {
-                fields.insert(JSON.to_owned(), value);
+                fields.entry(JSON).or_insert(value);
             }
             let own = fields.iter_mut().filter(|(name, _)| *name != JSON);
             own.for_each(|(_, value)| add_json(value));
@@ -89,7 +94,7 @@ mod tests {
     use serde::Serialize;
     use serde_json::json;
 
-    use super::{CommandFailure, add_json, argument, check_integers, decode, encode};
+    use super::{CommandFailure, add_json, argument, decode, encode};
 
     #[derive(Serialize)]
     enum State {
@@ -119,21 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn integer_above_64_bits_is_refused_with_its_exact_form() {
-        let Err(CommandFailure::Usage(error)) = argument(r#"{"a\\": [18446744073709551616]}"#)
-        else {
-            panic!("the integer was rounded");
-        };
-        let exact = r#"{"$bytes": "00000000000000010000000000000000"}"#;
-        assert!(error.to_string().contains(exact), "{error}");
-        assert_eq!(encode(exact.as_bytes()).unwrap(), stored(&(1_u128 << 64)));
-        assert!(check_integers(b"-9223372036854775809").is_err());
-        for fits in [
-            "[18446744073709551615, -9223372036854775808]",
-            "[18446744073709551616.0, 0.18446744073709551616, 18446744073709551616e-3]",
-            r#""a \" 18446744073709551616""#,
+    fn integer_above_64_bits_needs_its_exact_form() {
+        assert!(matches!(argument("[18446744073709551616]"), Err(CommandFailure::Usage(_))));
+        assert!(matches!(encode(b"18446744073709551616"), Err(CommandFailure::Usage(_))));
+        for exact in [
+            r#"{"$bytes": "00000000000000010000000000000000"}"#,
+            r#"{"$int128": "18446744073709551616"}"#,
         ] {
-            assert!(check_integers(fits.as_bytes()).is_ok(), "{fits}");
+            assert_eq!(encode(exact.as_bytes()).unwrap(), stored(&(1_u128 << 64)));
         }
     }
 

@@ -8,6 +8,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
 use super::agreement::{run, until_done, until_failed};
+use super::endpoint::Endpoint;
 use super::{Folders, Running, macula, text, told};
 
 /// A bound for the worst machine.
@@ -183,4 +184,54 @@ fn durable_crdt_bucket_survives_kill_of_node() {
     assert_eq!(until_done(&folders, "a", &["crdt", "get", "disk/kept"]), expected);
     until_done(&folders, "a", &["crdt", "inc", "disk/sum"]);
     assert_eq!(until_done(&folders, "a", &["crdt", "get", "disk/sum"]), "42");
+}
+
+#[test]
+fn typed_values_are_put_back_unchanged_and_missed_level_is_an_http_error() {
+    let folders = Folders::new("crdt-typed");
+    let node = Running::start(&folders, "a", folders.init("a", None));
+    let done = |words: &[&str]| until_done(&folders, "a", words);
+    let value = r#"{"big":{"$int128":"18446744073709551616"},"key":{"$bytes":"01ff"},"lines":{"$map":[[1,"a\nb"]]}}"#;
+    done(&["kv", "put", "order", value, "--typed"]);
+    assert_eq!(done(&["kv", "get", "order", "--typed"]), value);
+    assert!(done(&["kv", "range", "order", "--typed"]).ends_with(value));
+    done(&["crdt", "add", "shop/orders", value, "--parse"]);
+    assert_eq!(done(&["crdt", "get", "shop/orders"]), value);
+    done(&["crdt", "remove", "shop/orders", value, "--parse"]);
+    for sent in [value, "7", "55"] {
+        done(&["pub", "room.7", sent, "--typed", "--retain"]);
+        let heard = done(&["sub", "room.7", "--typed", "--retained", "--count", "1"]);
+        assert_eq!(heard, format!("room.7 {sent}"));
+    }
+    // The text is no value of another number.
+    done(&["pub", "room.7", "7", "--retain"]);
+    let heard = done(&["sub", "room.7", "--retained", "--count", "1", "--json"]);
+    assert_eq!(serde_json::from_str::<Value>(&heard).unwrap()["value"], "7 ");
+
+    let (endpoint, path) = (Endpoint::of(&folders, "a"), "/api/v1/crdt/shop/sum");
+    let count = json!({ "deed": { "do": "count", "by": 1 }, "level": "2", "within_ms": 50 });
+    let missed = endpoint.change("POST", path, &count);
+    assert_eq!((missed.status, &missed.json()["wanted"]), (503, &json!(2)));
+    assert!(missed.json()["error"].as_str().unwrap().contains("do not repeat"));
+    let large = r#"{"deed": {"do": "set", "value": 18446744073709551617}}"#;
+    let refused = endpoint.change("POST", "/api/v1/crdt/shop/large", &large);
+    assert!(refused.status == 400 && refused.body.contains("64 bits"), "{}", refused.body);
+    node.stop();
+}
+
+#[test]
+fn stopped_node_hands_bucket_over_and_counts_members_after_restart() {
+    let folders = Folders::new("crdt-stop");
+    let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
+    let first = Running::start(&folders, "a", a.clone());
+    let other = Running::start_with(&folders, "b", b, &[&format!("mesh.seeds={}", first.address)]);
+    first.says(&format!("joined node={}", other.node));
+    until_done(&folders, "a", &["crdt", "inc", "lobby/score", "5"]);
+    first.stop();
+    assert_eq!(until_done(&folders, "b", &["crdt", "get", "lobby/score", "--level", "all"]), "5");
+    other.signal("KILL");
+    drop(other);
+    let _again = Running::start(&folders, "a", a);
+    let write = ["crdt", "inc", "lobby/score", "--level", "majority", "--within", "500ms"];
+    until_failed(&folders, "a", &write, "1 of 2 members were reached");
 }

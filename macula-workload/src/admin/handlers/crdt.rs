@@ -18,16 +18,13 @@ use macula_platform::crdt::{
 use serde_json::{Value, json};
 
 use super::super::context::NodeContext;
+use super::super::exact_value::ExactValue;
 use super::super::request::{CrdtUpdate, RequestFailure, StreamItem, node_of, waited, with};
 use shown::value_of;
 
 /// Time limit for the first synchronisation with another member, after the node has begun to hold a
 /// bucket.
 const FIRST_WITHIN: Duration = Duration::from_secs(2);
-const ANYBODY_WITHIN: Duration = Duration::from_millis(500);
-
-/// Interval of the checks for that.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Default timeout for other members when a bucket is released.
 const RELEASED_WITHIN: Duration = Duration::from_secs(30);
@@ -122,22 +119,22 @@ async fn hold(crdts: &Crdts, bucket: &str) -> Result<(), Error> {
     if !is_new {
         return Ok(());
     }
-    let mut waited = Duration::ZERO;
-    while waited < FIRST_WITHIN {
-        let stats = crdts.stats(bucket).await?;
-        if stats.compared > 0 || (stats.in_touch == 0 && waited >= ANYBODY_WITHIN) {
-            return Ok(());
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-        waited += LOOK_EVERY;
-    }
+    // A write does not depend on the result, and a read reports it later.
+    drop(crdts.key_in::<EwFlag, ()>(bucket, bucket).within(FIRST_WITHIN).read(|_flag| ()).await);
     Ok(())
 }
 
-/// Of which types there is something under a key.
+/// Returns the types that a key has on this node.
 async fn kinds_of(crdts: &Crdts, key: &str) -> Result<Vec<Kind>, Error> {
-    let keys = crdts.keys(bucket_of(key)?, key).await?;
-    Ok(keys.into_iter().filter(|(other, _)| **other == *key).map(|(_, kind)| kind).collect())
+    crdts.key::<EwFlag, ()>(key).local_kinds().await
+}
+
+/// Reads a key at a level, whatever its type is, so that this node has the data of other members.
+async fn fetch(crdts: &Crdts, key: &str, terms: ReplicationLevel) -> Result<(), Error> {
+    match terms.of(crdts.key::<EwFlag, ()>(key)).read(|_flag| ()).await {
+        Err(Error::Failed(UpdateFailure::Refused(UpdateRefused::OtherKind { .. }))) => Ok(()),
+        read => read,
+    }
 }
 
 /// Returns the values of a key, one for each type. A key has several types only after concurrent
@@ -152,11 +149,7 @@ pub(super) async fn get(
 }
 
 async fn got(crdts: &Crdts, key: &str, terms: ReplicationLevel) -> Result<Value, RequestFailure> {
-    // The read reaches the members, whatever the type of the key.
-    match terms.of(crdts.key::<EwFlag, ()>(key)).read(|_flag| ()).await {
-        Ok(()) | Err(Error::Failed(UpdateFailure::Refused(UpdateRefused::OtherKind { .. }))) => {}
-        Err(error) => return Err(error.into()),
-    }
+    fetch(crdts, key, terms).await?;
     let mut found = Vec::new();
     for kind in kinds_of(crdts, key).await? {
         let value = value_of(crdts, key, &kind).await?;
@@ -243,6 +236,9 @@ async fn updated(
     deed: CrdtUpdate,
     terms: ReplicationLevel,
 ) -> Result<Value, RequestFailure> {
+    if matches!(deed, CrdtUpdate::Remove {} | CrdtUpdate::Take { .. }) {
+        fetch(crdts, key, ReplicationLevel { level: ConsistencyLevel::Local, ..terms }).await?;
+    }
     let there = kinds_of(crdts, key).await?;
     let was_there = match &deed {
         CrdtUpdate::Remove {} => Some(!there.is_empty()),
@@ -257,9 +253,9 @@ async fn updated(
     let keys = Keys { crdts, key, terms };
     let done = match deed {
         CrdtUpdate::Count { by } => keys.count(kind, by).await?,
-        CrdtUpdate::Add { value } => keys.add(kind, &value).await,
-        CrdtUpdate::Set { value } => keys.set(kind, &value).await?,
-        CrdtUpdate::Take { value } => keys.take(kind, &value).await,
+        CrdtUpdate::Add { value } => keys.add(kind, &ExactValue(value)).await,
+        CrdtUpdate::Set { value } => keys.set(kind, &ExactValue(value)).await?,
+        CrdtUpdate::Take { value } => keys.take(kind, &ExactValue(value)).await,
         CrdtUpdate::Remove {} => {
             return Err(RequestFailure::wrong("a removal does not change a value"));
         }
@@ -330,8 +326,18 @@ fn told(
     Ok(with(told, "was_there", was_there))
 }
 
+/// Returns the error for the result of an update that has reached too few members.
+pub(crate) fn missed_level(result: &Value) -> Option<String> {
+    let [reached, members, wanted] = ["reached", "members", "wanted"].map(|name| result.get(name));
+    Some(format!(
+        "{} of {} members were reached in time, and {} were requested. The change is stored on this node and will reach the others: do not repeat the request",
+        reached?, members?, wanted?
+    ))
+}
+
 /// Returns true if a set contains an element.
 async fn has(crdts: &Crdts, key: &str, there: &[Kind], value: &Value) -> Result<bool, Error> {
+    let value = &ExactValue(value.clone());
     match there.first().map(Kind::as_str) {
         Some("or-set") => crdts.or_set(key).contains(value).await,
         Some("lww-element-set") => crdts.lww_set(key).contains(value).await,
@@ -347,7 +353,7 @@ struct Keys<'a> {
 }
 
 impl Keys<'_> {
-    fn of<C: Crdt>(&self) -> ReplicatedKey<C, Value> {
+    fn of<C: Crdt>(&self) -> ReplicatedKey<C, ExactValue> {
         self.terms.of(self.crdts.key(self.key))
     }
 
@@ -365,7 +371,7 @@ impl Keys<'_> {
         Ok(key.update(move |counter, write| counter.increment(by, write)).await)
     }
 
-    async fn add(&self, kind: &str, value: &Value) -> Result<UpdateOutcome, Error> {
+    async fn add(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
         match kind {
             "g-set" => self.of::<GSet>().add(value).await,
             "lww-element-set" => self.of::<LwwElementSet>().add(value).await,
@@ -373,7 +379,7 @@ impl Keys<'_> {
         }
     }
 
-    async fn take(&self, kind: &str, value: &Value) -> Result<UpdateOutcome, Error> {
+    async fn take(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
         match kind {
             "lww-element-set" => self.of::<LwwElementSet>().take(value).await,
             _ => self.of::<OrSet>().take(value).await,
@@ -383,14 +389,14 @@ impl Keys<'_> {
     async fn set(
         &self,
         kind: &str,
-        value: &Value,
+        value: &ExactValue,
     ) -> Result<Result<UpdateOutcome, Error>, RequestFailure> {
         match kind {
             "mv-register" => return Ok(self.of::<MvRegister>().set(value).await),
             "lww-register" => return Ok(self.of::<LwwRegister>().set(value).await),
             _ => {}
         }
-        let on = match value {
+        let on = match &value.0 {
             Value::Bool(on) => Some(*on),
             value => value.as_str().and_then(|text| text.parse().ok()),
         };

@@ -42,7 +42,7 @@ fn text(name: &str, bytes: &[u8]) -> (String, Value) {
 }
 
 /// The bytes of a text in hexadecimal.
-fn bytes_of(hex: &str) -> Result<Bytes, RequestFailure> {
+pub(super) fn bytes_of(hex: &str) -> Result<Bytes, RequestFailure> {
     let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(hex.as_bytes());
     bytes
         .map(Bytes::from)

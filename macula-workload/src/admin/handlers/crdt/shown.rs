@@ -10,6 +10,8 @@ use macula_platform::crdt::types::{
 use macula_platform::crdt::{Crdt, Crdts, Error, UpdateFailure};
 use serde_json::{Map, Value, json};
 
+use crate::admin::exact_value::ExactValue;
+
 /// Conversion of a CRDT to JSON.
 trait ToJson: Crdt {
     fn shown(&self) -> Value;
@@ -19,7 +21,7 @@ trait ToJson: Crdt {
 /// hexadecimal.
 fn told(bytes: &[u8]) -> Value {
     match (decode(bytes), std::str::from_utf8(bytes)) {
-        (Ok(value), _) => value,
+        (Ok(ExactValue(value)), _) => value,
         (_, Ok(text)) => text.into(),
         (_, Err(_no_text)) => json!({ "hex": HEXLOWER.encode(bytes) }),
     }

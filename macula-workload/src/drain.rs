@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, Path};
-use macula_core::supervision::Observer;
+use macula_core::supervision::{Observer, SupervisorHandle};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::Consensus;
+use macula_platform::crdt::Crdts;
 
 /// The supervisor of the actor that looks after candidacies. The actor resigns when it is stopped in order.
 const CONSENSUS: &str = "platform/consensus";
@@ -39,14 +40,21 @@ impl Drained {
 pub(crate) fn drain<'a>(
     mesh: &'a Mesh,
     consensus: &'a Consensus,
+    crdts: &'a Crdts,
     tree: &'a Observer,
     within: Duration,
 ) -> BoxFuture<'a, Drained> {
     // Boxed, so that programs do not compile it again.
-    Box::pin(drained(mesh, consensus, tree, within))
+    Box::pin(drained(mesh, consensus, crdts, tree, within))
 }
 
-async fn drained(mesh: &Mesh, consensus: &Consensus, tree: &Observer, within: Duration) -> Drained {
+async fn drained(
+    mesh: &Mesh,
+    consensus: &Consensus,
+    crdts: &Crdts,
+    tree: &Observer,
+    within: Duration,
+) -> Drained {
     let deadline = TokioClock.now() + within;
     mesh.drain();
     consensus.begin_drain();
@@ -67,8 +75,22 @@ async fn drained(mesh: &Mesh, consensus: &Consensus, tree: &Observer, within: Du
         let left = Drained { calls: mesh.open_calls(), messages };
         let is_held = !mesh.drain_signal().holds().is_empty();
         if (left.is_complete() && !is_held) || TokioClock.now() >= deadline {
+            // The calls that have just ended may have written replicated data.
+            drop(crdts.hand_over(deadline.saturating_duration_since(TokioClock.now())).await);
             return left;
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Stops the workload and then leaves all buckets, within three quarters of `bound`. The node must still be in the mesh.
+pub(crate) async fn leave_buckets(crdts: &Crdts, root: &SupervisorHandle, bound: Duration) {
+    if crdts.buckets().is_empty() {
+        return;
+    }
+    // Actors may write until they have ended. The stop of the tree reports those that take longer.
+    if let Ok(workload) = ChildId::new("workload") {
+        drop(tokio::time::timeout(bound / 2, root.terminate_child(workload)).await);
+    }
+    drop(crdts.leave_all(bound / 4).await);
 }

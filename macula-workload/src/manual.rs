@@ -15,6 +15,7 @@ pages! {
     Readme "../../README.md"
     Backup "../../docs/backup.md"
     Calls "../../docs/calls.md"
+    ChangingTypes "../../docs/changing-types.md"
     FromErlangMacula "../../docs/from-erlang-macula.md"
     FromEtcd "../../docs/from-etcd.md"
     FromNats "../../docs/from-nats.md"

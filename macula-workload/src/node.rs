@@ -353,6 +353,9 @@ fn tree(
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
     if !is_bootstrap {
+        if let Some(path) = config.bucket_members_file() {
+            platform.types.remember_members_in(path);
+        }
         mesh.answering(CRDT, Arc::clone(&platform.types.service))?.keep();
     }
     if let Some(voter) = &platform.agreement.voter {
@@ -785,6 +788,13 @@ impl Node {
     ///
     /// If the future is dropped, the node is drained all the same, without a wait for open calls.
     pub async fn drain(&self, within: Duration) -> Drained {
-        crate::drain::drain(self.mesh(), self.consensus(), &self.0.root.observer(), within).await
+        crate::drain::drain(
+            self.mesh(),
+            self.consensus(),
+            self.crdt(),
+            &self.0.root.observer(),
+            within,
+        )
+        .await
     }
 }

@@ -27,6 +27,9 @@ use crate::raft::types::MemberId;
 /// Short calls leave a quarter of their time.
 const REPORT_WITHIN: Duration = Duration::from_millis(500);
 
+/// Longest time limit, which stands for all longer ones. An `Instant` cannot hold every sum.
+const WITHIN_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
+
 /// Client of the key-value store. Clones are cheap and share their state.
 ///
 /// The client finds the voters by itself and follows the leader. It retries until it has a response
@@ -123,7 +126,7 @@ impl Kv {
     /// Returns the same client with another total timeout of a request, instead of [`Config::within_ms`].
     #[must_use]
     pub fn with_timeout(&self, within: Duration) -> Self {
-        Self { within, ..self.clone() }
+        Self { within: within.min(WITHIN_MAX), ..self.clone() }
     }
 
     #[doc(hidden)]

@@ -16,7 +16,6 @@ use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_infra::access::DenialRecord;
 use macula_infra::mesh::Mesh;
-use macula_infra::pubsub::{PublishOptions, Qos};
 use macula_infra::transport::Side;
 use macula_platform::consensus::Consensus;
 use macula_platform::kv::Backup;
@@ -42,6 +41,17 @@ pub(super) async fn answer(
     let (request, is_forced) = match request {
         AdminRequest::Basic(request) => (request, false),
         AdminRequest::Extended(ExtendedRequest::Forced { request }) => (request, true),
+        AdminRequest::Extended(ExtendedRequest::PublishBytes {
+            topic,
+            value_hex,
+            at_least_once,
+            retain,
+            keep,
+        }) => {
+            let (value, options) =
+                (kv::bytes_of(&value_hex)?, topics::options(at_least_once, retain, keep));
+            return Box::pin(topics::publish(&about.mesh, &topic, value, options)).await;
+        }
         AdminRequest::Extended(extended) => {
             let action = action_of(&AdminRequest::Extended(extended.clone()));
             let kv = about.agreement.kv.for_new_user();
@@ -164,9 +174,8 @@ async fn answered(
             rpc::call(mesh, &procedure, &question, within).await
         }
         Request::Publish { topic, value, at_least_once, retain, keep } => {
-            let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
-            let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
-            topics::publish(mesh, &topic, value, options).await
+            let options = topics::options(at_least_once, retain, keep);
+            topics::publish(mesh, &topic, value.into(), options).await
         }
         Request::KvGet { .. }
         | Request::KvPut { .. }

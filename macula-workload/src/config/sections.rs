@@ -22,6 +22,9 @@ use crate::setting::Setting;
 /// Name of the Raft folder in the data folder.
 pub(crate) const CONSENSUS: &str = "consensus";
 
+/// Name of the file of the members of buckets in that folder.
+const BUCKET_MEMBERS: &str = "bucket-members";
+
 /// Name of the file of counters in that folder.
 const COUNTERS: &str = "counters.json";
 
@@ -315,6 +318,11 @@ impl Config {
     #[must_use]
     pub fn counters_file(&self) -> Option<PathBuf> {
         self.at(&self.node.counters_file, COUNTERS)
+    }
+
+    /// Returns the file of the members of the node's buckets, if the node has a data folder.
+    pub(crate) fn bucket_members_file(&self) -> Option<PathBuf> {
+        self.at(&DataPath::Auto, BUCKET_MEMBERS)
     }
 
     /// Returns the path of the admin socket, if there is one.

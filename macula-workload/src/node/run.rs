@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::ExitReason;
 use tokio::task::{JoinError, JoinSet};
 
@@ -156,14 +157,24 @@ impl Node {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the node may have stopped in part. Call the method again.
+    /// If the future is dropped, the stop continues.
     pub async fn shutdown(&self) -> Result<ExitReason, StopError> {
         self.boxed_stop().await
     }
 
     fn boxed_stop(&self) -> BoxFuture<'_, Result<ExitReason, StopError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.stopped())
+        let node = self.clone();
+        Box::pin(async move {
+            // The stop has a task of its own, since its caller may be part of the workload, which ends first.
+            let stopped = tokio::spawn(async move { node.stopped().await }).await;
+            match stopped.map_err(JoinError::try_into_panic) {
+                Ok(stopped) => stopped,
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                // The runtime shuts down.
+                Err(Err(_cancelled)) => pending().await,
+            }
+        })
     }
 
     async fn stopped(&self) -> Result<ExitReason, StopError> {
@@ -171,9 +182,11 @@ impl Node {
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
         drop((open.tasks.take(), open.table.take()));
+        let (bound, began) = (config.node.shutdown, TokioClock.now());
+        crate::drain::leave_buckets(self.crdt(), root.handle(), bound).await;
+        let left = bound.saturating_sub(TokioClock.now().saturating_duration_since(began));
         infrastructure.mesh.membership().leave().await;
-        let bound = config.node.shutdown;
-        let ended = match tokio::time::timeout(bound, root.stop()).await {
+        let ended = match tokio::time::timeout(left, root.stop()).await {
             Ok(reason) => Ok(reason),
             Err(_elapsed) => {
                 root.kill();

@@ -41,7 +41,7 @@ impl Endpoint {
         self.ask("GET", path, &[], "")
     }
 
-    pub(super) fn change(&self, method: &str, path: &str, body: &Value) -> Answer {
+    pub(super) fn change(&self, method: &str, path: &str, body: &impl ToString) -> Answer {
         let token = format!("Bearer {}", self.token);
         self.ask(method, path, &[("authorization", &token)], &body.to_string())
     }

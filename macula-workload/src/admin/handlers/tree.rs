@@ -99,7 +99,7 @@ pub(super) async fn drain(
             ))
         })?;
     }
-    let left = drain::drain(&about.mesh, &about.agreement, tree, within).await;
+    let left = drain::drain(&about.mesh, &about.agreement, &about.crdts, tree, within).await;
     Ok(json!({ "complete": left.is_complete(), "calls": left.calls, "messages": left.messages }))
 }
 

@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::super::context::NodeContext;
+use super::super::exact_value::ExactValue;
 use super::super::handlers;
 use super::super::limits::AdminLimits;
 use super::super::request::{RequestFailure, with};
@@ -274,7 +275,11 @@ impl Router {
             return Ok(sse::stream(&first, events));
         }
         let answer = Box::pin(handlers::answer(about, &by, request)).await?;
-        Ok(json_response(StatusCode::OK, &answer))
+        let missed =
+            handlers::crdt::missed_level(&answer).filter(|_| route.command == "crdt_update");
+        let status =
+            if missed.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+        Ok(json_response(status, &with(answer, "error", missed)))
     }
 }
 
@@ -326,7 +331,9 @@ async fn body(body: Incoming) -> Result<Map<String, Value>, ApiFailure> {
         };
         ApiFailure::Other(status, format!("cannot read the request body: {error}"))
     })?;
-    match body.to_bytes() {
+    let body = body.to_bytes();
+    ExactValue::check_integers(&body).map_err(RequestFailure::Wrong)?;
+    match body {
         empty if empty.is_empty() => Ok(Map::new()),
         body => serde_json::from_slice(&body).map_err(|error| {
             RequestFailure::Wrong(format!("the body is not a JSON object: {error}")).into()

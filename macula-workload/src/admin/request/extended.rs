@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::super::exact_value::ExactValue;
 use super::Request;
 
 /// Request of the `macula` command that nodes of release 0.1.0 do not know.
@@ -41,6 +42,19 @@ pub enum ExtendedRequest {
         /// Request for the drain or the change.
         request: Request,
     },
+    /// Publishes a message that is no text. The other fields are those of [`Request::Publish`].
+    PublishBytes {
+        /// The topic.
+        topic: String,
+        /// Payload in hexadecimal.
+        value_hex: String,
+        /// If true, the message is delivered to all subscribers at least once.
+        at_least_once: bool,
+        /// If true, the message becomes the retained message of its topic.
+        retain: bool,
+        /// If true, the message is stored for later subscribers.
+        keep: bool,
+    },
     /// Opens the stream of a request. Its events have an `event_id`, and notices come between them.
     Follow {
         /// Request that starts a stream.
@@ -67,12 +81,13 @@ struct RequestName {
 impl AdminRequest {
     /// Parses the JSON of a request.
     pub(crate) fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        ExactValue::check_integers(json).map_err(serde::de::Error::custom)?;
         serde_json::from_slice(json).map(Self::Basic).or_else(|error| {
             let name = serde_json::from_slice::<RequestName>(json).map(|name| name.command);
             match name.as_deref() {
                 Ok(
                     "kv_delete_prefix" | "kv_leases" | "kv_backup" | "kv_restore" | "forced"
-                    | "follow",
+                    | "follow" | "publish_bytes",
                 ) => serde_json::from_slice(json).map(Self::Extended),
                 _ => Err(error),
             }
@@ -102,7 +117,9 @@ impl AdminRequest {
                 ExtendedRequest::Forced { request } => request.action(),
                 ExtendedRequest::KvBackup {} => Some("kv_backup"),
                 ExtendedRequest::KvRestore { .. } => Some("kv_restore"),
-                ExtendedRequest::KvLeases { .. } | ExtendedRequest::Follow { .. } => None,
+                ExtendedRequest::KvLeases { .. }
+                | ExtendedRequest::PublishBytes { .. }
+                | ExtendedRequest::Follow { .. } => None,
             },
         }
     }

@@ -2,15 +2,19 @@
 //!
 //! Subsystems and the program take part by the [`DrainSignal`].
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::drain::DrainSignal;
 use macula_core::path::{ChildId, Path};
 use macula_core::supervision::{Observer, SupervisorHandle};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::Consensus;
+use macula_platform::crdt::Crdts;
+use macula_platform::tier::Platform;
 use tokio::sync::Mutex;
 
 /// The supervisor of the actor that looks after candidacies. The actor resigns when it is stopped in order.
@@ -25,7 +29,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// Work that a drained node has not finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drained {
-    /// Calls and streams that are still open, and [holds](DrainSignal::holds), such as those of running jobs.
+    /// Calls and streams that are still open, [holds](DrainSignal::holds) such as those of running jobs, and
+    /// buckets of replicated data that no other node has taken over.
     pub calls: u64,
     /// Copies of published messages that have not reached their subscribers.
     pub messages: u64,
@@ -39,6 +44,13 @@ impl Drained {
     }
 }
 
+/// Result of a drain, with the names of the holds that are left.
+#[derive(Debug)]
+pub(crate) struct OpenWork {
+    pub(crate) left: Drained,
+    pub(crate) holds: BTreeMap<Arc<str>, u64>,
+}
+
 /// Refusal to cancel the drain of a node that is stopping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node is stopping, so its drain continues: start the node again afterwards")]
@@ -50,23 +62,35 @@ pub struct NodeStopping;
 pub(crate) struct NodeDrain {
     mesh: Mesh,
     consensus: Consensus,
+    crdts: Crdts,
     tree: Arc<OnceLock<Observer>>,
     /// True once a stop follows the drain. The lock also orders a beginning and a cancellation.
     is_final: Arc<Mutex<bool>>,
 }
 
 impl NodeDrain {
-    pub(crate) fn new(mesh: &Mesh, consensus: &Consensus, tree: &Arc<OnceLock<Observer>>) -> Self {
-        let (mesh, consensus, tree) = (mesh.clone(), consensus.clone(), Arc::clone(tree));
-        Self { mesh, consensus, tree, is_final: Arc::default() }
+    pub(crate) fn new(mesh: &Mesh, platform: &Platform, tree: &Arc<OnceLock<Observer>>) -> Self {
+        Self {
+            mesh: mesh.clone(),
+            consensus: platform.agreement.clone(),
+            crdts: platform.types.crdts.clone(),
+            tree: Arc::clone(tree),
+            is_final: Arc::default(),
+        }
     }
 
     /// Drains the node, and returns the work that is left after `within`, or at a cancellation.
-    pub(crate) fn run(&self, within: Duration) -> BoxFuture<'_, Drained> {
+    pub(crate) fn run(&self, within: Duration) -> BoxFuture<'_, OpenWork> {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
+            let began = TokioClock.now();
             drop(tokio::time::timeout(within, self.finish_work()).await);
-            self.open_work()
+            // The work that has just ended may have written replicated data.
+            let took = TokioClock.now().saturating_duration_since(began);
+            let buckets = self.crdts.hand_over(within.saturating_sub(took)).await;
+            let mut holds = self.signal().holds();
+            holds.extend(buckets.iter().map(|bucket| (format!("bucket {bucket}").into(), 1)));
+            self.open_work(holds)
         })
     }
 
@@ -107,15 +131,17 @@ impl NodeDrain {
         if let Err(error) = self.consensus.kv.operator().resign().await {
             tracing::info!(%error, "no other voter took over the leadership of the key-value store");
         }
-        while self.signal().is_draining() && !self.open_work().is_complete() {
+        while self.signal().is_draining()
+            && !self.open_work(self.signal().holds()).left.is_complete()
+        {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
-    fn open_work(&self) -> Drained {
-        let holds: u64 = self.signal().holds().values().sum();
+    fn open_work(&self, holds: BTreeMap<Arc<str>, u64>) -> OpenWork {
+        let calls = self.mesh.open_calls().saturating_add(holds.values().sum());
         let messages = self.mesh.pubsub().delivery_report_of_all().pending();
-        Drained { calls: self.mesh.open_calls().saturating_add(holds), messages }
+        OpenWork { left: Drained { calls, messages }, holds }
     }
 
     fn signal(&self) -> &DrainSignal {
@@ -127,4 +153,16 @@ impl NodeDrain {
         let supervisor = self.tree.get()?.supervisor(&Path::parse(CONSENSUS).ok()?)?;
         Some((supervisor, ChildId::new(ELECTION).ok()?))
     }
+}
+
+/// Stops the workload and then leaves all buckets, within three quarters of `bound`. The node must still be in the mesh.
+pub(crate) async fn leave_buckets(crdts: &Crdts, root: &SupervisorHandle, bound: Duration) {
+    if crdts.buckets().is_empty() {
+        return;
+    }
+    // Actors may write until they have ended. The stop of the tree reports those that take longer.
+    if let Ok(workload) = ChildId::new("workload") {
+        drop(tokio::time::timeout(bound / 2, root.terminate_child(workload)).await);
+    }
+    drop(crdts.leave_all(bound / 4).await);
 }

@@ -359,6 +359,9 @@ fn tree(
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
     if !is_bootstrap {
+        if let Some(path) = config.bucket_members_file() {
+            platform.types.remember_members_in(path);
+        }
         mesh.answering(CRDT, Arc::clone(&platform.types.service))?.keep();
         mesh.answering(KNOWN_VOTERS, platform.agreement.known_voters_service())?.keep();
     }

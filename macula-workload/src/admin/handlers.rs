@@ -16,7 +16,6 @@ use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_infra::access::DenialRecord;
 use macula_infra::mesh::Mesh;
-use macula_infra::pubsub::{PublishOptions, Qos};
 use macula_infra::transport::Side;
 use macula_platform::consensus::Consensus;
 use macula_platform::kv::Backup;
@@ -44,6 +43,17 @@ pub(super) async fn answer(
         AdminRequest::Extended(ExtendedRequest::Forced { request }) => (request, true),
         AdminRequest::Extended(ExtendedRequest::CancelDrain {}) => {
             return audited(about, by, action_of(&request), tree::cancel_drain(about)).await;
+        }
+        AdminRequest::Extended(ExtendedRequest::PublishBytes {
+            topic,
+            value_hex,
+            at_least_once,
+            retain,
+            keep,
+        }) => {
+            let (value, options) =
+                (kv::bytes_of(&value_hex)?, topics::options(at_least_once, retain, keep));
+            return Box::pin(topics::publish(&about.mesh, &topic, value, options)).await;
         }
         AdminRequest::Extended(extended) => {
             let action = action_of(&AdminRequest::Extended(extended.clone()));
@@ -167,9 +177,8 @@ async fn answered(
             rpc::call(mesh, &procedure, &question, within).await
         }
         Request::Publish { topic, value, at_least_once, retain, keep } => {
-            let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
-            let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
-            topics::publish(mesh, &topic, value, options).await
+            let options = topics::options(at_least_once, retain, keep);
+            topics::publish(mesh, &topic, value.into(), options).await
         }
         Request::KvGet { .. }
         | Request::KvPut { .. }

@@ -9,7 +9,7 @@ impl Node {
     ///
     /// The node takes no new calls, jobs or messages of queue groups, and leaves its presence groups. It resigns its
     /// elections and the leadership of the key-value store. Then the method waits for open calls, streams, jobs,
-    /// messages and [holds](DrainSignal::hold).
+    /// messages and [holds](DrainSignal::hold), and until other nodes have the replicated data.
     ///
     /// Returns the work that remains after `within`, or when the drain is [cancelled](Self::cancel_drain). The node
     /// continues to run.
@@ -18,7 +18,7 @@ impl Node {
     ///
     /// If the future is dropped, the node is drained all the same, without a wait for open work.
     pub async fn drain(&self, within: Duration) -> Drained {
-        self.0.drain.run(within).await
+        self.0.drain.run(within).await.left
     }
 
     /// Undoes a [drain](Self::drain): the node takes work, is present and campaigns again. Does nothing without a drain.

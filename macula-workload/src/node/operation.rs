@@ -82,7 +82,7 @@ impl AdminInterfaces {
             mesh: mesh.clone(),
             agreement: consensus.clone(),
             crdts: platform.types.crdts.clone(),
-            drain: NodeDrain::new(mesh, consensus, &tree),
+            drain: NodeDrain::new(mesh, platform, &tree),
             tree,
             health,
             limits: self.limits.clone(),

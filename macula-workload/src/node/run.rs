@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::ExitReason;
 use tokio::task::{JoinError, JoinSet};
 
@@ -13,6 +14,7 @@ use super::signals::{self, SignalHandler, StopSignal, UnattendedStop};
 use super::systemd::ServiceManager;
 use super::{Builder, Error, Node, RunError, RunningNode, StopError};
 use crate::config::{self, Config};
+use crate::drain::OpenWork;
 use crate::telemetry;
 
 /// Time limit for open calls after Ctrl-C: a person waits at the terminal.
@@ -156,14 +158,24 @@ impl Node {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the node may have stopped in part. Call the method again.
+    /// If the future is dropped, the stop continues.
     pub async fn shutdown(&self) -> Result<ExitReason, StopError> {
         self.boxed_stop().await
     }
 
     fn boxed_stop(&self) -> BoxFuture<'_, Result<ExitReason, StopError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.stopped())
+        let node = self.clone();
+        Box::pin(async move {
+            // The stop has a task of its own, since its caller may be part of the workload, which ends first.
+            let stopped = tokio::spawn(async move { node.stopped().await }).await;
+            match stopped.map_err(JoinError::try_into_panic) {
+                Ok(stopped) => stopped,
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                // The runtime shuts down.
+                Err(Err(_cancelled)) => pending().await,
+            }
+        })
     }
 
     async fn stopped(&self) -> Result<ExitReason, StopError> {
@@ -173,9 +185,11 @@ impl Node {
         drop((open.tasks.take(), open.table.take()));
         self.0.drain.make_final().await;
         self.consensus().depart().await;
+        let (bound, began) = (config.node.shutdown, TokioClock.now());
+        crate::drain::leave_buckets(self.crdt(), root.handle(), bound).await;
+        let left = bound.saturating_sub(TokioClock.now().saturating_duration_since(began));
         infrastructure.mesh.membership().leave().await;
-        let bound = config.node.shutdown;
-        let ended = match tokio::time::timeout(bound, root.stop()).await {
+        let ended = match tokio::time::timeout(left, root.stop()).await {
             Ok(reason) => Ok(reason),
             Err(_elapsed) => {
                 root.kill();
@@ -288,12 +302,12 @@ impl Node {
             StopSignal::Interrupt => self.0.config.node.drain.min(DRAIN_AT_A_TERMINAL),
         };
         self.0.drain.make_final().await;
-        let left = self.drain(within).await;
+        let OpenWork { left, holds } = self.0.drain.run(within).await;
         if !left.is_complete() {
             tracing::warn!(
                 calls = left.calls,
                 messages = left.messages,
-                holds = ?self.drain_signal().holds(),
+                ?holds,
                 "calls, jobs or messages did not finish before the stop"
             );
         }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::super::context::NodeContext;
 use super::super::request::{RequestFailure, waited};
+use crate::drain::OpenWork;
 
 /// Time limit for a restarted actor to run again. After it the answer is an error.
 const START_WITHIN: Duration = Duration::from_secs(10);
@@ -100,8 +101,8 @@ pub(super) async fn drain(
             ))
         })?;
     }
-    let (left, signal) = (about.drain.run(within).await, about.mesh.drain_signal());
-    if !signal.is_draining() {
+    let OpenWork { left, holds } = about.drain.run(within).await;
+    if !about.mesh.is_draining() {
         return Err(RequestFailure::failed(
             "the drain was cancelled, and the node takes work again",
         ));
@@ -110,7 +111,7 @@ pub(super) async fn drain(
         "complete": left.is_complete(),
         "calls": left.calls,
         "messages": left.messages,
-        "holds": signal.holds(),
+        "holds": holds,
     }))
 }
 

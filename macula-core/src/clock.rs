@@ -19,6 +19,15 @@ pub trait Clock: Debug + Clone + Send + Sync + 'static {
     fn since_epoch(&self) -> Duration;
 }
 
+/// Longest wait, which stands for all longer ones: 30 years, as in Tokio. An `Instant` cannot hold every sum.
+const WAIT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
+
+/// Returns the end of a wait that begins at `now`. Any duration is valid, [`Duration::MAX`] too.
+#[must_use]
+pub fn deadline_after(now: Instant, wait: Duration) -> Instant {
+    now + wait.min(WAIT_MAX)
+}
+
 /// A time for people: whole milliseconds, unless it is less than one.
 #[must_use]
 pub fn format_duration(time: Duration) -> humantime::FormattedDuration {

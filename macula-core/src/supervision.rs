@@ -30,8 +30,9 @@
 //!
 //! A kill takes effect at an actor's next await. Code that never awaits outlives it, and is
 //! reported as stuck five seconds later. Nothing replaces it while it runs, and a stop continues
-//! without it.
+//! without it. A node also logs the path of each actor that blocks its thread for a second.
 
+mod blocking;
 mod child;
 mod context;
 pub mod error;
@@ -69,6 +70,14 @@ pub use supervisor::{
 };
 pub use task::{Task, TaskStream, TaskSupervisor, Tasks};
 pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
+
+// For the other tiers.
+#[doc(hidden)]
+pub use {
+    blocking::{BlockingDetector, named_job},
+    context::TreeEnvironment,
+    worker::{catch_panic, watched},
+};
 
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ractor::ActorCell;
 use tokio::sync::oneshot;
@@ -76,6 +77,13 @@ impl ChildSpec {
     ) -> Self {
         let launcher = ConditionalLaunch { launcher: self.launcher, may: Box::new(may) };
         Self { launcher: Arc::new(launcher), ..self }
+    }
+
+    /// Runs the child and its descendants on the runtime of the program, if the tree has another one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_program_runtime(self) -> Self {
+        Self { launcher: Arc::new(ProgramLaunch(self.launcher)), ..self }
     }
 
     /// Returns the specs of the children, if this is a supervisor with a list.
@@ -192,5 +200,48 @@ impl StartChild for ConditionalLaunch {
 
     fn supervisor(&self) -> Option<(SupervisorFlags, bool)> {
         self.launcher.supervisor()
+    }
+}
+
+/// Child that is started on the runtime of the program.
+///
+/// The end of that runtime ends the runtime of the tree a moment later. The supervisor does not learn of the child's
+/// end then, so that it reports no failure and attempts no restart.
+struct ProgramLaunch(Launcher);
+
+impl StartChild for ProgramLaunch {
+    fn start(&self, request: StartRequest) -> BoxFuture<'static, StartResult> {
+        let Some(program) = request.tree.environment.program.clone() else {
+            return self.0.start(request);
+        };
+        let (launcher, runtime, listener) =
+            (Arc::clone(&self.0), program.clone(), request.listener);
+        let listener: ExitListener = Box::new(move |reason, started| {
+            // A runtime that ends cancels each new task at once.
+            if !matches!(runtime.spawn(async {}).now_or_never(), Some(Err(_))) {
+                listener(reason, started);
+            }
+        });
+        let request = StartRequest { listener, ..request };
+        let start = program.spawn(async move { launcher.start(request).await });
+        Box::pin(async move {
+            match start.await {
+                Ok(result) => result,
+                Err(error) if error.is_cancelled() => std::future::pending().await,
+                Err(panic) => Err(ExitReason::from_error(&panic)),
+            }
+        })
+    }
+
+    fn record(&self) -> Arc<dyn ChildRecord> {
+        self.0.record()
+    }
+
+    fn children(&self) -> &[ChildSpec] {
+        self.0.children()
+    }
+
+    fn supervisor(&self) -> Option<(SupervisorFlags, bool)> {
+        self.0.supervisor()
     }
 }

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::broadcast;
 
 use crate::clock::{Clock, TokioClock};
+use crate::drain::{DrainHold, DrainSignal};
 use crate::path::Path;
 use crate::random::SeededRng;
 
-use super::event::{CrashReport, Event, TreeEventKind};
+use super::event::{CrashReport, DeadLetterReason, Event, TreeEventKind};
 use super::exit::ExitReason;
 use super::guard::StopReasonMonitor;
 use super::overrides::Overrides;
@@ -23,6 +24,9 @@ use super::supervisor::SupervisorRecord;
 /// learns how many.
 const EVENTS_LEN_MAX: usize = 4096;
 
+/// Number of the next tree.
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+
 /// Options of a supervision tree.
 #[derive(Debug, Default)]
 pub struct TreeOptions {
@@ -32,8 +36,22 @@ pub struct TreeOptions {
     pub entropy: Option<SeededRng>,
 }
 
+/// Connection of a tree to the node that it belongs to.
+#[derive(Debug, Default)]
+pub struct TreeEnvironment {
+    /// Drain of the node.
+    pub drain: DrainSignal,
+    /// Path of the subtree with the work of the program, for which a drain and a stop wait.
+    pub workload: Option<Path>,
+    /// Runtime of the program, if the tree starts on another one.
+    pub program: Option<tokio::runtime::Handle>,
+}
+
 /// Context that all actors of one tree share.
 pub(super) struct SharedTreeContext {
+    /// Number of the tree, unique in the process.
+    pub(super) id: u64,
+    pub(super) environment: TreeEnvironment,
     pub(super) stop_reasons: StopReasonMonitor,
     /// `None` after the end of the tree, which closes all receivers.
     events: RwLock<Option<broadcast::Sender<Event>>>,
@@ -42,6 +60,8 @@ pub(super) struct SharedTreeContext {
     supervisors: Mutex<BTreeMap<Path, Arc<SupervisorRecord>>>,
     /// True once all children of the root have started.
     is_started: AtomicBool,
+    /// True once the creator of the tree has requested its stop.
+    is_stopping: AtomicBool,
 }
 
 impl Debug for SharedTreeContext {
@@ -59,20 +79,49 @@ impl Drop for SharedTreeContext {
 }
 
 impl SharedTreeContext {
-    pub(super) async fn new(options: TreeOptions) -> Result<Arc<Self>, ExitReason> {
+    pub(super) async fn new(
+        options: TreeOptions,
+        environment: TreeEnvironment,
+    ) -> Result<Arc<Self>, ExitReason> {
         Ok(Arc::new(Self {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            environment,
             stop_reasons: StopReasonMonitor::start().await?,
             events: RwLock::new(Some(broadcast::Sender::new(EVENTS_LEN_MAX))),
             overrides: options.overrides,
             entropy: Mutex::new(options.entropy.unwrap_or_else(SeededRng::from_process)),
             supervisors: Mutex::new(BTreeMap::new()),
             is_started: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
         }))
     }
 
     /// Records that the start of the tree has succeeded.
     pub(super) fn set_started(&self) {
         self.is_started.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that the stop of the tree was requested.
+    pub(super) fn set_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    fn is_workload(&self, path: &Path) -> bool {
+        self.environment.workload.as_ref().is_some_and(|workload| workload.contains(path))
+    }
+
+    /// Makes a drain wait for a job at a path, if the path belongs to the workload.
+    pub(super) fn hold_drain(&self, path: &Path) -> Option<DrainHold> {
+        self.is_workload(path).then(|| self.environment.drain.hold(path.as_str()))
+    }
+
+    /// Publishes messages that were accepted and never handled, and logs those that the stop costs the workload.
+    pub(super) fn report_dead_letters(&self, path: Path, count: u64, reason: DeadLetterReason) {
+        let is_stop = reason == DeadLetterReason::Ended && self.is_stopping.load(Ordering::Relaxed);
+        if is_stop && self.is_workload(&path) {
+            tracing::warn!(%path, count, "dropped queued messages of an actor at the stop");
+        }
+        self.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
     }
 
     /// Returns true for a failure that ends the start of the tree. The caller of the start gets the reason.
@@ -144,6 +193,11 @@ impl SharedTreeContext {
 
     pub(super) fn remove_supervisor(&self, path: &Path) {
         self.supervisors.lock().remove(path);
+    }
+
+    #[cfg(test)]
+    pub(super) fn supervisor_paths(&self) -> Vec<Path> {
+        self.supervisors.lock().keys().cloned().collect()
     }
 
     pub(super) fn supervisor(&self, path: &Path) -> Option<Arc<SupervisorRecord>> {

@@ -6,8 +6,8 @@
 //! guard, so that a supervisor has ended only when its whole subtree has.
 
 use std::collections::{BTreeMap, HashMap};
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
 use parking_lot::{Mutex, RwLock};
 use ractor::{
@@ -22,6 +22,19 @@ use super::record::ChildRecord;
 
 /// Hook that runs after every end of an incarnation, whatever the reason.
 pub(super) type ExitHook = Arc<dyn Fn(&ExitReason) + Send + Sync>;
+
+/// Returns a hook that runs `earlier`, if there is one, and then `hook`.
+pub(super) fn add_hook(
+    earlier: Option<ExitHook>,
+    hook: impl Fn(&ExitReason) + Send + Sync + 'static,
+) -> ExitHook {
+    let Some(earlier) = earlier else { return Arc::new(hook) };
+    Arc::new(move |reason| {
+        let first = catch_unwind(AssertUnwindSafe(|| earlier(reason)));
+        hook(reason);
+        first.unwrap_or_else(|panic| resume_unwind(panic));
+    })
+}
 
 /// Function that receives the exit reason, and whether the incarnation had started.
 pub(super) type ExitListener = Box<dyn FnOnce(ExitReason, bool) + Send>;
@@ -113,14 +126,26 @@ impl ExitState {
     }
 }
 
-/// Paths of running actors by the numbers that ractor gives them, which are unique in a process.
-static PATHS: LazyLock<RwLock<HashMap<u64, Path>>> = LazyLock::new(RwLock::default);
+/// Running actors by the numbers that ractor gives them, which are unique in a process.
+static ACTORS: LazyLock<RwLock<HashMap<u64, RunningActor>>> = LazyLock::new(RwLock::default);
+
+struct RunningActor {
+    path: Path,
+    record: Weak<dyn ChildRecord>,
+}
 
 /// Returns the path of a running actor by its number in ractor, `ActorId::pid`. Logs have only
 /// that.
 #[must_use]
 pub fn path_of(pid: u64) -> Option<Path> {
-    PATHS.read().get(&pid).cloned()
+    ACTORS.read().get(&pid).map(|actor| actor.path.clone())
+}
+
+/// Returns the records of the running actors at and below a path, in all trees and in no order.
+pub(super) fn records_below(path: &Path) -> Vec<Arc<dyn ChildRecord>> {
+    let actors = ACTORS.read();
+    let below = actors.values().filter(|actor| path.contains(&actor.path));
+    below.filter_map(|actor| actor.record.upgrade()).collect()
 }
 
 /// Held by all that belongs to one incarnation. Its drop is the end.
@@ -151,7 +176,8 @@ impl ExitGuard {
     }
 
     pub(super) fn watch(&self, cell: ActorCell) {
-        PATHS.write().insert(cell.get_id().pid(), self.end.path.clone());
+        let (path, record) = (self.end.path.clone(), Arc::downgrade(&self.end.record));
+        ACTORS.write().insert(cell.get_id().pid(), RunningActor { path, record });
         drop(self.cell.set(cell));
     }
 
@@ -170,7 +196,7 @@ impl ExitGuard {
 impl Drop for ExitGuard {
     fn drop(&mut self) {
         if let Some(cell) = self.cell.get() {
-            PATHS.write().remove(&cell.get_id().pid());
+            ACTORS.write().remove(&cell.get_id().pid());
         }
         self.end.record_end(self.presumed());
     }

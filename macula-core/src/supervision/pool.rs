@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use crate::drain::DrainHold;
 use crate::path::{ChildId, InvalidId};
 
 use super::child::ChildSpec;
@@ -17,7 +18,7 @@ use super::exit::ExitReason;
 use super::policy::{Backoff, Restart};
 use super::record::wait_for;
 use super::supervisor::{Init, Supervisor, SupervisorHandle};
-use super::worker::{TaskWorker, Worker};
+use super::worker::{TaskWorker, Worker, catch_panic};
 
 /// Maximum number of workers of a pool.
 pub const POOL_WORKERS_MAX: usize = 4_096;
@@ -56,7 +57,7 @@ pub enum PoolError {
 /// Pool of supervised workers that run an async function, before its start.
 ///
 /// Any free worker takes the next job. A job that panics ends its worker, which is restarted, and
-/// affects no other job.
+/// affects no other job. The drain of a node waits for the running and queued jobs of the pools in its workload tier.
 ///
 /// ```
 /// use macula_core::supervision::{PoolError, Supervisor, TreeOptions, WorkerPool};
@@ -81,10 +82,15 @@ pub struct WorkerPool<Q, R> {
     backoff: Backoff,
     queue_len_max: usize,
     retry: Option<JobRetry<Q>>,
-    run: Box<JobFn<Q, R>>,
+    run: JobFn<Q, R>,
 }
 
-type JobFn<Q, R> = dyn Fn(Q) -> BoxFuture<'static, R> + Send + Sync;
+/// Function that runs the jobs of a pool.
+enum JobFn<Q, R> {
+    Async(Box<dyn Fn(Q) -> BoxFuture<'static, R> + Send + Sync>),
+    /// The future completes when the job has ended on its thread, with the panic if there was one.
+    Blocking(Box<dyn Fn(Q) -> BoxFuture<'static, Result<R, ExitReason>> + Send + Sync>),
+}
 
 /// Repetition of jobs whose workers exited.
 struct JobRetry<Q> {
@@ -115,6 +121,49 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         workers: usize,
         run: impl Fn(Q) -> F + Send + Sync + 'static,
     ) -> Result<Self, InvalidId> {
+        Self::with_function(
+            id.into(),
+            workers,
+            JobFn::Async(Box::new(move |job| Box::pin(run(job)))),
+        )
+    }
+
+    /// Creates a pool of `workers` workers that run jobs with a function that may block its thread.
+    ///
+    /// Jobs run on the threads that Tokio has for blocking work, by default at most 512. So they delay no task. A job
+    /// that has begun cannot be cancelled: its worker takes the next job when the function has returned.
+    ///
+    /// ```
+    /// use macula_core::supervision::{Supervisor, TreeOptions, WorkerPool};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let (spec, pool) = WorkerPool::blocking("sums", 4, |last: u64| (1..=last).sum::<u64>())?.split();
+    /// let tree = Supervisor::new("root")?.child(spec).start(TreeOptions::default()).await?;
+    /// assert_eq!(pool.call(100).await, Ok(5_050));
+    /// # tree.stop().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidId`] if the id is invalid.
+    pub fn blocking(
+        id: impl Into<String>,
+        workers: usize,
+        run: impl Fn(Q) -> R + Send + Sync + 'static,
+    ) -> Result<Self, InvalidId> {
+        let run = Arc::new(run);
+        let start = move |job| -> BoxFuture<'static, _> {
+            let run = Arc::clone(&run);
+            let ended = tokio::task::spawn_blocking(move || catch_panic(|| run(job)));
+            Box::pin(async move { ended.await.unwrap_or(Err(ExitReason::Cancelled)) })
+        };
+        Self::with_function(id.into(), workers, JobFn::Blocking(Box::new(start)))
+    }
+
+    fn with_function(id: String, workers: usize, run: JobFn<Q, R>) -> Result<Self, InvalidId> {
         let ids = 0..workers.clamp(1, POOL_WORKERS_MAX);
         let supervisor = Supervisor::new(id)?.intensity(INTENSITY, PERIOD).backoff(BACKOFF);
         Ok(Self {
@@ -123,7 +172,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
             backoff: Backoff::NONE,
             queue_len_max: QUEUE_LEN_MAX_DEFAULT,
             retry: None,
-            run: Box::new(move |job| Box::pin(run(job))),
+            run,
         })
     }
 
@@ -192,17 +241,21 @@ fn worker<Q: Send + 'static, R: Send + 'static>(
 async fn run_jobs<Q, R>(
     pool: Arc<PoolShared<Q, R>>,
     current: CurrentReply<R>,
-) -> Result<(), Infallible> {
+) -> Result<(), ExitReason> {
     loop {
         let (job, _running) = wait_for(&pool.change, || pool.take()).await;
-        let PoolJob { input, reply, cancelled } = job;
+        let PoolJob { input, reply, cancelled, hold } = job;
         *current.0.lock() = Some(reply);
-        tokio::select! {
-            biased;
-            output = (pool.run)(input) => current.send(Ok(output)),
-            // The reply has no receiver any more. The next job replaces it.
-            _ = cancelled => {}
+        match &pool.run {
+            JobFn::Async(run) => tokio::select! {
+                biased;
+                output = run(input) => current.send(Ok(output)),
+                // The reply has no receiver any more. The next job replaces it.
+                _ = cancelled => {}
+            },
+            JobFn::Blocking(run) => current.send(Ok(run(input).await?)),
         }
+        drop(hold);
     }
 }
 
@@ -233,12 +286,16 @@ impl<R> CurrentReply<R> {
     }
 }
 
+/// Hold on the drain, which all attempts of a job share.
+type JobHold = Option<Arc<DrainHold>>;
+
 /// Job that waits for a worker.
 struct PoolJob<Q, R> {
     input: Q,
     reply: JobReplySender<R>,
     /// Completes when the caller no longer waits.
     cancelled: oneshot::Receiver<Infallible>,
+    hold: JobHold,
 }
 
 struct JobQueue<Q, R> {
@@ -268,7 +325,7 @@ struct PoolShared<Q, R> {
     /// Maximum number of jobs that wait while all workers are busy.
     queue_len_max: usize,
     retry: Option<JobRetry<Q>>,
-    run: Box<JobFn<Q, R>>,
+    run: JobFn<Q, R>,
 }
 
 impl<Q, R> PoolShared<Q, R> {
@@ -373,23 +430,26 @@ impl<Q: Send + 'static, R: Send + 'static> PoolHandle<Q, R> {
     /// # Cancel safety
     ///
     /// If the future is dropped, a waiting job does not run, and a running one is dropped at its next
-    /// await.
+    /// await. A running job of a [blocking](WorkerPool::blocking) pool continues.
     pub async fn call(&self, job: Q) -> Result<R, PoolError> {
-        let Some(JobRetry { max, copy }) = &self.shared.retry else { return self.run(job).await };
+        let hold = self.supervisor.hold_drain().map(Arc::new);
+        let Some(JobRetry { max, copy }) = &self.shared.retry else {
+            return self.run(job, hold).await;
+        };
         for _ in 0..*max {
-            let result = self.run(copy(&job)).await;
+            let result = self.run(copy(&job), hold.clone()).await;
             if !matches!(result, Err(PoolError::WorkerExited(_))) {
                 return result;
             }
         }
-        self.run(job).await
+        self.run(job, hold).await
     }
 
-    async fn run(&self, input: Q) -> Result<R, PoolError> {
+    async fn run(&self, input: Q, hold: JobHold) -> Result<R, PoolError> {
         let (reply, result) = oneshot::channel();
         // Dropped with this future.
         let (_caller, cancelled) = oneshot::channel();
-        self.shared.push(PoolJob { input, reply, cancelled })?;
+        self.shared.push(PoolJob { input, reply, cancelled, hold })?;
         result.await.unwrap_or(Err(PoolError::Stopped))
     }
 }

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
+use crate::clock::deadline_after;
 use crate::machine::Machine;
 use crate::path::ChildId;
 use crate::random::SeededRng;
@@ -219,7 +220,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let (incarnation, id, liveness) =
             (child.incarnation, child.id.clone(), child.policy.liveness);
         if let Some(bound) = liveness {
-            self.timers.set(key, child, now + bound, ChildDeadline::StartBound);
+            self.timers.set(key, child, deadline_after(now, bound), ChildDeadline::StartBound);
         } else {
             self.timers.clear(key, child);
         }

@@ -105,6 +105,16 @@ pub(super) trait ChildRecord: Send + Sync {
     fn liveness_count(&self) -> u64 {
         0
     }
+
+    /// Returns the number of the last queued message, if the child belongs to the tree with this id and has one.
+    fn last_queued(&self, _tree: u64) -> Option<u64> {
+        None
+    }
+
+    /// Returns true if all messages up to this number are handled, or are dead letters.
+    fn has_handled(&self, _number: u64) -> bool {
+        true
+    }
 }
 
 /// Waits until `check` returns a value. It is called at once, and again after each change.

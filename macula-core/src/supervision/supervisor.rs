@@ -16,7 +16,7 @@ use crate::random::SeededRng;
 use super::child::{ChildSpec, Launcher, StartContext};
 use super::error::AdminError;
 use super::exit::ExitReason;
-use super::guard::ExitHook;
+use super::guard::{ExitHook, add_hook};
 use super::overrides::Overrides;
 use super::policy::{
     AutoShutdown, Backoff, ChildPolicy, Restart, Shutdown, Strategy, SupervisorFlags,
@@ -182,21 +182,26 @@ impl Supervisor {
         self
     }
 
-    /// Sets a hook that runs after every end of an incarnation.
+    /// Adds a hook that runs after every end of an incarnation, after the hooks that were added before.
     #[must_use]
     pub fn on_exit(self, hook: impl Fn(&ExitReason) + Send + Sync + 'static) -> Self {
-        Self { hook: Some(Arc::new(hook)), ..self }
+        Self { hook: Some(add_hook(self.hook, hook)), ..self }
     }
 
-    /// Sets OTP's `init`, which runs at the start of each incarnation, before any child starts. An
+    /// Adds OTP's `init`, which runs at the start of each incarnation, before any child starts. An
     /// error or a panic is a failed start. After [`Init::Ignore`] the supervisor is listed and not
-    /// running.
+    /// running. Several functions run in order, as long as they return [`Init::Run`].
     #[must_use]
     pub fn init(
         self,
         init: impl Fn(&StartContext) -> Result<Init, ExitReason> + Send + Sync + 'static,
     ) -> Self {
-        Self { init: Some(Arc::new(init)), ..self }
+        let earlier = self.init;
+        let all = move |context: &StartContext| match earlier.as_ref().map(|init| init(context)) {
+            None | Some(Ok(Init::Run)) => init(context),
+            Some(declined) => declined,
+        };
+        Self { init: Some(Arc::new(all)), ..self }
     }
 
     /// Makes children that were started at run time come back when the supervisor itself is

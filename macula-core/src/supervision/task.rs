@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
 
+use crate::drain::DrainHold;
 use crate::path::InvalidId;
 
 use super::child::ChildSpec;
@@ -21,7 +22,7 @@ use super::worker::{Handle, Worker};
 /// Supervisor of tasks: a dynamic supervisor whose children are temporary computations.
 ///
 /// A task that fails is not restarted, and its exit reason is returned to the caller that waits for
-/// it. Tasks are killed when the supervisor stops.
+/// it. Tasks are killed when the supervisor stops. The drain of a node waits for the tasks in its workload tier.
 ///
 /// ```
 /// # use macula_core::supervision::{Supervisor, TaskSupervisor, TreeOptions};
@@ -120,7 +121,8 @@ impl Tasks {
         let (sender, result) = oneshot::channel();
         let promise = Promise(Arc::new(Mutex::new(Some(sender))));
         let on_exit = promise.clone();
-        let worker = Worker::temporary(TaskActor(PhantomData), (future, promise))
+        let computation = Computation { future, promise, hold: self.0.hold_drain() };
+        let worker = Worker::temporary(TaskActor(PhantomData), computation)
             .shutdown(Shutdown::Brutal)
             .on_exit(move |reason| on_exit.resolve(Err(reason.clone())));
         let (spec, handle) = worker.split();
@@ -230,6 +232,13 @@ impl<T> Promise<T> {
     }
 }
 
+/// Work of a task.
+struct Computation<F: Future> {
+    future: F,
+    promise: Promise<F::Output>,
+    hold: Option<DrainHold>,
+}
+
 /// The actor behind a task.
 struct TaskActor<F>(PhantomData<fn() -> F>);
 
@@ -242,8 +251,8 @@ where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
     type Msg = StartComputation;
-    type State = Option<(F, Promise<F::Output>)>;
-    type Arguments = (F, Promise<F::Output>);
+    type State = Option<Computation<F>>;
+    type Arguments = Computation<F>;
 
     async fn pre_start(
         &self,
@@ -260,8 +269,9 @@ where
         StartComputation: StartComputation,
         work: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        if let Some((future, promise)) = work.take() {
+        if let Some(Computation { future, promise, hold }) = work.take() {
             promise.resolve(Ok(future.await));
+            drop(hold);
         }
         myself.stop(None);
         Ok(())

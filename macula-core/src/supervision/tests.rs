@@ -1,12 +1,19 @@
 //! The supervisor as an actor: what its own parts must do together.
 
+use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 
-use crate::path::ChildId;
+use crate::path::{ChildId, Path};
 
-use super::{Availability, Mailbox, Strategy, Supervisor, TreeOptions, WhileRestarting, Worker};
+use super::guard::records_below;
+use super::{
+    Availability, Backoff, ExitReason, Init, Mailbox, Shutdown, Strategy, Supervisor,
+    TaskSupervisor, TreeOptions, WhileRestarting, Worker, WorkerPool,
+};
 
 #[derive(Debug)]
 struct Counter;
@@ -75,7 +82,7 @@ async fn handle_works_after_actor_panic() {
     assert_eq!((stats.waiting, stats.accepted, stats.dead_letters), (0, 4, 0));
     assert_eq!((stats.refused, stats.unavailable), (0, 0));
     let reason = tokio::time::timeout(Duration::from_secs(20), root.stop()).await.unwrap();
-    assert_eq!(reason, super::ExitReason::Shutdown);
+    assert_eq!(reason, ExitReason::Shutdown);
     assert_eq!(handle.presence(), Availability::Down);
 }
 
@@ -196,7 +203,7 @@ impl Actor for Careless {
     ) -> Result<(), ActorProcessingErr> {
         match &mut bomb.0 {
             Some(port) if port.is_closed() => Err("nobody waits".into()),
-            Some(_) => std::future::pending().await,
+            Some(_) => pending().await,
             None => Ok(()),
         }
     }
@@ -215,5 +222,95 @@ async fn actor_end_is_reported_when_message_panics_in_drop() {
     handle.actor_ref().unwrap().kill();
     assert_eq!(handle.wait_restarted(life).await, Some(life + 1));
     assert!(answer.await.is_err());
+    root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn longest_duration_is_valid_in_all_policies() {
+    let max = Duration::MAX;
+    let mailbox =
+        Mailbox { absence: WhileRestarting::Wait(max), call_timeout: max, ..Mailbox::default() };
+    let backoff = Backoff { reset_after: max, ..Backoff::exponential(max, max) };
+    let worker = Worker::new("counter", || (Counter, 7)).unwrap().mailbox(mailbox).liveness(max);
+    let (spec, counter) = worker.backoff(backoff).shutdown(Shutdown::Timeout(max)).split();
+    let inner = Supervisor::new("inner").unwrap().intensity(1, max).liveness(max).child(spec);
+    let (spec, inner) = inner.shutdown(Shutdown::Timeout(max)).split();
+    let root = Supervisor::new("top").unwrap().intensity(0, max).child(spec);
+    let root = root.start(TreeOptions::default()).await.unwrap();
+    assert_eq!(counter.call(Msg::Get).await, Ok(7));
+    counter.cast(Msg::Panic).unwrap();
+    counter.wait_exit(1).await;
+    let (count, retried) = tokio::join!(counter.call(Msg::Get), inner.retry_child("counter"));
+    assert_eq!((count, retried), (Ok(7), Ok(())));
+    assert_eq!(root.stop().await, ExitReason::Shutdown);
+    assert_eq!(counter.wait_exit(2).await, Some(ExitReason::Shutdown));
+}
+
+#[tokio::test]
+async fn later_hooks_keep_earlier_ones() {
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let hook = |name: &'static str| {
+        let calls = Arc::clone(&calls);
+        move |_: &ExitReason| calls.lock().push(name)
+    };
+    let init = |name| {
+        let hook = hook(name);
+        move |_: &_| {
+            hook(&ExitReason::Normal);
+            Ok(Init::Run)
+        }
+    };
+    let worker = Worker::new("counter", || (Counter, 0)).unwrap().on_exit(hook("worker 1"));
+    let worker = worker.on_exit(|_| panic!("out of paper")).on_exit(hook("worker 2"));
+    let root = Supervisor::new("top").unwrap().init(init("init 1")).init(init("init 2"));
+    let root = root.on_exit(hook("top 1")).on_exit(hook("top 2")).child(worker);
+    root.start(TreeOptions::default()).await.unwrap().stop().await;
+    assert_eq!(*calls.lock(), ["init 1", "init 2", "worker 1", "worker 2", "top 1", "top 2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ended_dynamic_children_leave_nothing_behind() {
+    let token = Arc::new(());
+    let task = |id: &str, is_endless: bool| {
+        let token = Arc::clone(&token);
+        let run = move || {
+            let _held = &token;
+            async move { if is_endless { pending().await } else { Ok::<_, String>(()) } }
+        };
+        Worker::task(id, run).unwrap()
+    };
+    let (spec, churn) = Supervisor::dynamic("churn", 8).unwrap().restart_dynamic_children().split();
+    let root = Supervisor::new("top").unwrap().child(spec);
+    let root = root.start(TreeOptions::default()).await.unwrap();
+    for round in 0..20 {
+        let id = |kind: &str| format!("{kind}-{round}");
+        let (spec, done) = task(&id("task"), false).split();
+        churn.start_child(spec).await.unwrap();
+        done.wait_exit(1).await;
+
+        let (spec, rooms) = Supervisor::dynamic(id("rooms"), 8).unwrap().split();
+        churn.start_child(spec).await.unwrap();
+        let room = || Supervisor::new("room").unwrap().child(task("guest", true));
+        rooms.start_child(room()).await.unwrap();
+
+        let broken = Supervisor::new("broken").unwrap().init(|_| Err(ExitReason::Killed));
+        let failing = Supervisor::new(id("failing")).unwrap().child(room()).child(broken);
+        churn.start_child(failing).await.unwrap_err();
+
+        let (spec, tasks) = TaskSupervisor::new(id("tasks"), 1).unwrap().split();
+        churn.start_child(spec).await.unwrap();
+        tasks.spawn(std::future::ready(Arc::clone(&token))).await.unwrap().join().await.unwrap();
+
+        let pool = WorkerPool::new(id("pool"), 2, std::future::ready::<()>).unwrap();
+        churn.start_child(pool.split().0).await.unwrap();
+        for kind in ["rooms", "tasks", "pool"] {
+            churn.terminate_child(id(kind).as_str()).await.unwrap();
+        }
+    }
+    let path = Path::parse("churn").unwrap();
+    assert!(churn.which_children().await.unwrap().is_empty());
+    assert_eq!(root.supervisor_paths(), [Path::root(), path.clone()]);
+    assert_eq!(records_below(&path).len(), 1, "ended actors are still listed");
+    assert_eq!(Arc::strong_count(&token), 1, "functions of ended children are still stored");
     root.stop().await;
 }

@@ -21,7 +21,7 @@ use super::child::{
     call_user,
 };
 use super::exit::{ExitReason, Ignore};
-use super::guard::{ExitGuard, ExitHook};
+use super::guard::{ExitGuard, ExitHook, add_hook};
 use super::mailbox::Mailbox;
 use super::policy::{Backoff, ChildPolicy, Restart, Shutdown};
 use super::record::ChildRecord;
@@ -31,6 +31,7 @@ use record::WorkerRecord;
 
 pub use handle::{ActorCallError, Handle};
 pub use task::{RunTask, TaskWorker};
+pub use watch::{catch_panic, watched};
 
 /// Decision of a child's start function.
 #[derive(Debug)]
@@ -219,14 +220,14 @@ impl<A: Actor> Worker<A> {
         Self { mailbox, ..self }
     }
 
-    /// Sets a hook that runs after every end of an incarnation: after a stop, and also after a
+    /// Adds a hook that runs after every end of an incarnation: after a stop, and also after a
     /// panic, a kill or a cancelled task, for which ractor's `post_stop` is not called.
     ///
     /// The hook runs after the actor's state is dropped and before a replacement starts. It can run
-    /// on any thread, so it must not block.
+    /// on any thread, so it must not block. Hooks run in the order in which they were added.
     #[must_use]
     pub fn on_exit(self, hook: impl Fn(&ExitReason) + Send + Sync + 'static) -> Self {
-        Self { hook: Some(Arc::new(hook)), ..self }
+        Self { hook: Some(add_hook(self.hook, hook)), ..self }
     }
 
     /// Returns the spec for a supervisor's list, and a handle to the actor.

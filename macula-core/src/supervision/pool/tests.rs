@@ -155,3 +155,32 @@ async fn stopped_pool_fails_running_and_waiting_jobs() {
     assert_eq!(waiting.await, Err(PoolError::Stopped));
     assert_eq!(stage.pool.call(Job::Echo(1)).await, Err(PoolError::Stopped));
 }
+
+#[tokio::test]
+async fn blocking_pool_leaves_runtime_free_and_keeps_worker_until_job_has_returned() {
+    let (begins, mut begun) = tokio::sync::mpsc::channel(8);
+    let (open, gate) = std::sync::mpsc::sync_channel::<()>(8);
+    let gate = parking_lot::Mutex::new(gate);
+    let run = move |divisor: u32| {
+        begins.blocking_send(divisor).unwrap();
+        gate.lock().recv().unwrap();
+        12 / divisor
+    };
+    let (spec, pool) = WorkerPool::blocking("pool", 1, run).unwrap().split();
+    let root = Supervisor::new("top").unwrap().child(spec);
+    let root = root.start(TreeOptions::default()).await.unwrap();
+    // The runtime has one thread, which goes on while the job blocks. The caller then gives up.
+    tokio::select! {
+        result = pool.call(1) => panic!("the job did not wait: {result:?}"),
+        divisor = begun.recv() => assert_eq!(divisor, Some(1)),
+    }
+    let mut next = pool.call(0).boxed();
+    assert_eq!((&mut next).now_or_never(), None);
+    root.snapshot().await;
+    assert_eq!(pool.waiting(), 1, "the worker took a second job beside the first");
+    (0..3).for_each(|_| open.send(()).unwrap());
+    let error = next.await.unwrap_err().to_string();
+    assert!(error.contains("divide by zero") && error.contains("tests.rs:"), "{error}");
+    assert_eq!(pool.call(4).await, Ok(3));
+    root.stop().await;
+}

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::clock::deadline_after;
 use crate::supervision::error::AdminError;
 use crate::supervision::exit::ExitReason;
 use crate::supervision::policy::{AutoShutdown, Backoff, Restart, Shutdown, SupervisorFlags};
@@ -294,7 +295,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             return;
         }
         if !delay.is_zero() {
-            let failures = FailureRow { count, retry_at: now + delay };
+            let failures = FailureRow { count, retry_at: deadline_after(now, delay) };
             child.failures = Some(failures);
             self.outputs.push_back(Output::KeepFailures { key, failures });
         }
@@ -309,7 +310,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             return;
         }
         if !first || !delay.is_zero() {
-            self.wait_until(key, now + delay);
+            self.wait_until(key, deadline_after(now, delay));
         }
         if !alone {
             self.form_group(now, key);
@@ -382,7 +383,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if let Some(child) = self.children.get_mut(&key)
             && let Some(bound) = child.policy.liveness
         {
-            self.timers.set(key, child, now + bound / PROBES_PER_BOUND, ChildDeadline::Probe);
+            let at = deadline_after(now, bound / PROBES_PER_BOUND);
+            self.timers.set(key, child, at, ChildDeadline::Probe);
         }
     }
 

@@ -16,8 +16,11 @@ impl RestartWindow {
         while self.0.front().is_some_and(|&at| now.duration_since(at) > period) {
             self.0.pop_front();
         }
+        let allowed = usize::try_from(intensity).unwrap_or(usize::MAX);
+        // A supervisor that delays its children, and does not give up, records further restarts.
+        self.0.drain(..self.0.len().saturating_sub(allowed));
         self.0.push_back(now);
-        self.0.len() <= usize::try_from(intensity).unwrap_or(usize::MAX)
+        self.0.len() <= allowed
     }
 }
 
@@ -43,6 +46,14 @@ mod tests {
             assert!(budget.record(start + Duration::from_secs(second), 2, PERIOD), "{second}");
         }
         assert!(!budget.record(start + Duration::from_secs(13), 2, PERIOD));
+    }
+
+    #[test]
+    fn restart_window_stays_short_in_endless_period() {
+        let mut window = RestartWindow::default();
+        let allowed = (0..100).filter(|_| window.record(TokioClock.now(), 2, Duration::MAX));
+        assert_eq!(allowed.count(), 2);
+        assert_eq!(window.0.len(), 3);
     }
 
     proptest! {

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::time::Instant;
 
+use crate::clock::deadline_after;
 use crate::supervision::error::AdminError;
 use crate::supervision::exit::ExitReason;
 use crate::supervision::policy::{Restart, Shutdown};
@@ -34,7 +35,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                         Output::Kill { key }
                     }
                     Shutdown::Timeout(bound) => {
-                        self.timers.set(key, child, now + bound, ChildDeadline::Kill);
+                        self.timers.set(
+                            key,
+                            child,
+                            deadline_after(now, bound),
+                            ChildDeadline::Kill,
+                        );
                         Output::Stop { key }
                     }
                     Shutdown::Infinity => {

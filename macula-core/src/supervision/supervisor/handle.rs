@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ractor::ActorCell;
 
+use crate::drain::DrainHold;
 use crate::path::{ChildId, Path};
 use crate::supervision::child::{ChildSpec, Launcher};
 use crate::supervision::error::AdminError;
@@ -115,6 +116,12 @@ impl SupervisorHandle {
             }
         })
         .await
+    }
+
+    /// Makes a drain wait for a job of this supervisor, if the supervisor belongs to the workload of a node.
+    pub(in crate::supervision) fn hold_drain(&self) -> Option<DrainHold> {
+        let (path, tree) = self.0.position.with_tree()?;
+        tree.hold_drain(&path)
     }
 
     pub(super) async fn ask(&self, request: Request<Launcher>) -> Result<AdminReply, AdminError> {

@@ -15,7 +15,7 @@ use crate::supervision::child::{
     ChildSpec, Launcher, RunningChild, StartChild, StartContext, StartRequest, StartResult,
     call_user,
 };
-use crate::supervision::context::{SharedTreeContext, TreeOptions};
+use crate::supervision::context::{SharedTreeContext, TreeEnvironment, TreeOptions};
 use crate::supervision::error::StartError;
 use crate::supervision::exit::ExitReason;
 use crate::supervision::guard::{ExitGuard, ExitListener};
@@ -58,20 +58,28 @@ impl Supervisor {
     ///
     /// If the future is dropped before it is ready, started children are stopped.
     pub async fn start(self, options: TreeOptions) -> Result<RunningTree, StartError> {
-        self.boxed_start(options).await
+        self.start_in(options, TreeEnvironment::default()).await
     }
 
-    fn boxed_start(
+    /// Starts the supervisor as [`start`](Self::start) does, as the root of a node.
+    #[doc(hidden)]
+    pub fn start_in(
         self,
         options: TreeOptions,
+        environment: TreeEnvironment,
     ) -> BoxFuture<'static, Result<RunningTree, StartError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.started(options))
+        Box::pin(self.started(options, environment))
     }
 
-    async fn started(self, options: TreeOptions) -> Result<RunningTree, StartError> {
+    async fn started(
+        self,
+        options: TreeOptions,
+        environment: TreeEnvironment,
+    ) -> Result<RunningTree, StartError> {
         self.check().map_err(|source| StartError::Illegal { supervisor: "root".into(), source })?;
-        let tree = SharedTreeContext::new(options).await.map_err(StartError::Failed)?;
+        let tree =
+            SharedTreeContext::new(options, environment).await.map_err(StartError::Failed)?;
         let launch = self.launch();
         let record = Arc::clone(&launch.record);
         let (sender, ended) = watch::channel(None);

@@ -12,6 +12,7 @@ use crate::supervision::context::SharedTreeContext;
 use crate::supervision::error::AdminError;
 use crate::supervision::event::Event;
 use crate::supervision::exit::ExitReason;
+use crate::supervision::guard::records_below;
 use crate::supervision::policy::{ChildKind, Restart, Strategy};
 use crate::supervision::proto::ChildState;
 use crate::supervision::record::Availability;
@@ -20,6 +21,12 @@ use super::handle::SupervisorHandle;
 
 /// Timeout for the response of one supervisor to a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of rounds of [`RunningTree::flush_mailboxes`].
+const FLUSH_ROUNDS_MAX: u32 = 4;
+
+/// Interval at which [`RunningTree::flush_mailboxes`] checks the mailboxes.
+const FLUSH_CHECK_EVERY: Duration = Duration::from_millis(5);
 
 /// A tree that runs, until it is [stopped](Self::stop). A tree whose root is dropped goes on
 /// running.
@@ -76,8 +83,36 @@ impl RunningTree {
 
     /// Stops the tree in order and waits for its end.
     pub async fn stop(&self) -> ExitReason {
+        self.tree.set_stopping();
         self.handle.stop();
         self.wait().await
+    }
+
+    /// Waits until the actors of the workload have handled the messages that are queued now.
+    ///
+    /// Messages that arrive meanwhile get further rounds. The number of rounds is limited, so a steady load ends the
+    /// wait too. The caller limits the time.
+    #[doc(hidden)]
+    pub async fn flush_mailboxes(&self) {
+        let Some(workload) = &self.tree.environment.workload else { return };
+        for _ in 0..FLUSH_ROUNDS_MAX {
+            let mut queued: Vec<_> = records_below(workload)
+                .into_iter()
+                .filter_map(|record| Some((record.last_queued(self.tree.id)?, record)))
+                .collect();
+            if queued.is_empty() {
+                return;
+            }
+            while !queued.is_empty() {
+                tokio::time::sleep(FLUSH_CHECK_EVERY).await;
+                queued.retain(|(last, record)| !record.has_handled(*last));
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub(in crate::supervision) fn supervisor_paths(&self) -> Vec<Path> {
+        self.tree.supervisor_paths()
     }
 
     /// Kills the root. Its children are killed with it, in no order.

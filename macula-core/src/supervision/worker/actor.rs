@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 
+use crate::supervision::blocking::as_actor;
 use crate::supervision::exit::{ExitReason, Ignore};
 use crate::supervision::guard::{ExitGuard, StopReasonMonitor};
 use crate::supervision::record::ChildRecord;
@@ -46,10 +47,10 @@ impl<A: Actor> Supervised<A> {
     async fn run(
         &self,
         myself: &ActorRef<A::Msg>,
-        handler: impl Future<Output = Result<(), ActorProcessingErr>>,
+        handler: impl Future<Output = Result<(), ActorProcessingErr>> + Unpin,
     ) -> Result<(), ActorProcessingErr> {
         self.record.tick_liveness();
-        let result = watched(handler).await;
+        let result = watched(as_actor(myself.get_id(), handler)).await;
         self.record.tick_liveness();
         let reason = match result {
             Ok(Ok(())) => return Ok(()),
@@ -78,7 +79,7 @@ impl<A: Actor> Actor for Supervised<A> {
     ) -> Result<Self::State, ActorProcessingErr> {
         self.guard.watch(myself.get_cell());
         let start = pin!(self.actor.pre_start(myself.clone(), arguments));
-        let state = match watched(start).await {
+        let state = match watched(as_actor(myself.get_id(), start)).await {
             Ok(Ok(state)) => state,
             Ok(Err(error)) if error.is::<Ignore>() => {
                 self.guard.end.record(ExitReason::Normal);
@@ -144,7 +145,7 @@ impl<A: Actor> Actor for Supervised<A> {
         }
         self.record.tick_liveness();
         let stop = pin!(self.actor.post_stop(myself.clone(), &mut guarded.state));
-        let result = watched(stop).await;
+        let result = watched(as_actor(myself.get_id(), stop)).await;
         self.record.tick_liveness();
         match result {
             Ok(Ok(())) => Ok(()),

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use crate::path::Path;
 use crate::supervision::context::{SharedTreeContext, TreePosition};
-use crate::supervision::event::{DeadLetterReason, TreeEventKind};
+use crate::supervision::event::DeadLetterReason;
 use crate::supervision::exit::ExitReason;
 use crate::supervision::mailbox::{
     Mailbox, MailboxStats, Overflow, SendError, WhileRestarting, admit,
@@ -231,7 +231,7 @@ impl<M> WorkerRecord<M> {
         if count > 0
             && let Some((path, tree)) = self.position.with_tree()
         {
-            tree.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
+            tree.report_dead_letters(path, count, reason);
         }
     }
 
@@ -361,5 +361,18 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
 
     fn liveness_count(&self) -> u64 {
         self.liveness.load(Ordering::Relaxed)
+    }
+
+    fn last_queued(&self, tree: u64) -> Option<u64> {
+        let MailboxStats { waiting, accepted, .. } = self.stats();
+        let is_in_tree = || self.position.with_tree().is_some_and(|(_, own)| own.id == tree);
+        (waiting > 0 && is_in_tree()).then_some(accepted)
+    }
+
+    fn has_handled(&self, number: u64) -> bool {
+        let state = self.state.lock();
+        let taken = state.stats.accepted - state.queue.len() as u64;
+        let is_busy = state.cell.is_some() && self.liveness_count() % 2 == 1;
+        taken > number || (taken == number && !is_busy)
     }
 }

@@ -36,22 +36,31 @@ fn install_hook() {
     });
 }
 
-/// Runs a future to its end, or to its panic.
-pub(super) async fn watched<F: Future>(future: F) -> Result<F::Output, ExitReason> {
+/// Runs a function to its end, or to its panic.
+///
+/// # Errors
+///
+/// [`ExitReason::Panic`]. The caller reports it: the panic is not printed while a log exists.
+pub fn catch_panic<T>(function: impl FnOnce() -> T) -> Result<T, ExitReason> {
     install_hook();
+    let outer = WATCHING.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(function));
+    WATCHING.set(outer);
+    result.map_err(|payload| {
+        ExitReason::panic(message(payload.as_ref()), LOCATION.with_borrow_mut(Option::take))
+    })
+}
+
+/// Runs a future to its end, or to its panic.
+///
+/// # Errors
+///
+/// As [`catch_panic`].
+pub async fn watched<F: Future>(future: F) -> Result<F::Output, ExitReason> {
     let mut future = pin!(future);
-    poll_fn(move |context| {
-        let outer = WATCHING.replace(true);
-        let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context)));
-        WATCHING.set(outer);
-        match polled {
-            Ok(Poll::Pending) => Poll::Pending,
-            Ok(Poll::Ready(output)) => Poll::Ready(Ok(output)),
-            Err(payload) => {
-                let location = LOCATION.with_borrow_mut(Option::take);
-                Poll::Ready(Err(ExitReason::panic(message(payload.as_ref()), location)))
-            }
-        }
+    poll_fn(move |context| match catch_panic(|| future.as_mut().poll(context)) {
+        Ok(polled) => polled.map(Ok),
+        Err(panic) => Poll::Ready(Err(panic)),
     })
     .await
 }

@@ -1,0 +1,208 @@
+//! Detection of code that blocks its thread.
+//!
+//! Each thread notes the actor that it polls, which costs a few stores and no clock. A thread of its own samples the
+//! notes, so it works while all threads of a runtime are blocked.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ractor::ActorId;
+
+use crate::clock::format_duration;
+use crate::path::Path;
+
+use super::guard::path_of;
+
+/// Interval of the samples. Samples are counted, and not time, so a suspended process causes no report.
+const SAMPLE_EVERY: Duration = Duration::from_millis(500);
+
+/// Number of intervals in one poll after which the poll is reported: one second.
+const REPORT_AFTER: u32 = 2;
+
+/// Number of intervals after which a report is repeated: one minute.
+const REPEAT_EVERY: u32 = 120;
+
+/// Value of [`ThreadActivity::actor`] while the thread polls no actor.
+const NO_ACTOR: u64 = u64::MAX;
+
+/// Activities of the threads that have polled an actor.
+static THREADS: Mutex<Vec<Weak<ThreadActivity>>> = Mutex::new(Vec::new());
+
+/// Token that all [`BlockingDetector`]s share.
+static DETECTORS: Mutex<Weak<()>> = Mutex::new(Weak::new());
+
+thread_local! {
+    static ACTIVITY: Arc<ThreadActivity> = ThreadActivity::register();
+}
+
+/// Logs the actors of the process that block their threads, until the last detector is dropped.
+#[derive(Debug)]
+pub struct BlockingDetector {
+    _token: Arc<()>,
+}
+
+impl BlockingDetector {
+    /// Starts the thread that takes the samples, unless it runs.
+    ///
+    /// # Errors
+    ///
+    /// If the system starts no thread.
+    pub fn start() -> io::Result<Self> {
+        let mut detectors = DETECTORS.lock();
+        if let Some(token) = detectors.upgrade() {
+            return Ok(Self { _token: token });
+        }
+        let token = Arc::new(());
+        let wanted = Arc::downgrade(&token);
+        std::thread::Builder::new().name("blocking-check".to_owned()).spawn(move || {
+            std::thread::sleep(SAMPLE_EVERY);
+            while wanted.strong_count() > 0 {
+                let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
+                threads.into_iter().for_each(|thread| thread.sample());
+                std::thread::sleep(SAMPLE_EVERY);
+            }
+        })?;
+        *detectors = Arc::downgrade(&token);
+        Ok(Self { _token: token })
+    }
+}
+
+/// Runs a future as a job. If the job blocks its thread, the log shows `name` beside the path of the actor.
+pub async fn named_job<F: Future>(name: Arc<str>, future: F) -> F::Output {
+    let mut future = pin!(future);
+    poll_fn(move |context| {
+        let _job = JobPoll(ACTIVITY.try_with(|thread| thread.begin_job(&name)).ok().flatten());
+        future.as_mut().poll(context)
+    })
+    .await
+}
+
+/// Runs a future as the code of an actor.
+pub(super) fn as_actor<F: Future + Unpin>(
+    actor: ActorId,
+    mut future: F,
+) -> impl Future<Output = F::Output> {
+    let pid = actor.pid();
+    poll_fn(move |context| {
+        let _actor = ActorPoll(ACTIVITY.try_with(|thread| thread.begin(pid)).unwrap_or(NO_ACTOR));
+        Pin::new(&mut future).poll(context)
+    })
+}
+
+/// Poll of an actor, with the actor within whose poll it runs.
+struct ActorPoll(u64);
+
+impl Drop for ActorPoll {
+    fn drop(&mut self) {
+        // A thread that ends has no activity any more.
+        ACTIVITY.try_with(|thread| thread.actor.store(self.0, Relaxed)).ok();
+    }
+}
+
+/// Poll of a job, with the job within whose poll it runs.
+struct JobPoll(Option<Arc<str>>);
+
+impl Drop for JobPoll {
+    fn drop(&mut self) {
+        ACTIVITY.try_with(|thread| *thread.job.lock() = self.0.take()).ok();
+    }
+}
+
+/// Code that a thread runs at the moment. The alignment keeps threads from sharing a cache line.
+#[repr(align(128))]
+struct ThreadActivity {
+    /// Number of polls that have begun.
+    polls: AtomicU64,
+    /// Number of the actor in ractor, or [`NO_ACTOR`].
+    actor: AtomicU64,
+    job: Mutex<Option<Arc<str>>>,
+    /// Poll that the last sample has found.
+    sampled: Mutex<Option<SampledPoll>>,
+}
+
+struct SampledPoll {
+    number: u64,
+    /// Number of intervals since the first sample that found the poll.
+    intervals: u32,
+    path: Option<Path>,
+    job: Option<Arc<str>>,
+}
+
+impl ThreadActivity {
+    fn register() -> Arc<Self> {
+        let activity = Arc::new(Self {
+            polls: AtomicU64::new(0),
+            actor: AtomicU64::new(NO_ACTOR),
+            job: Mutex::default(),
+            sampled: Mutex::default(),
+        });
+        let mut threads = THREADS.lock();
+        threads.retain(|thread| thread.strong_count() > 0);
+        threads.push(Arc::downgrade(&activity));
+        activity
+    }
+
+    fn count_poll(&self) {
+        // Only one thread writes, so a plain addition loses nothing.
+        self.polls.store(self.polls.load(Relaxed).wrapping_add(1), Relaxed);
+    }
+
+    /// Notes the begin of an actor's poll, and returns the actor that was noted before.
+    fn begin(&self, actor: u64) -> u64 {
+        self.count_poll();
+        let outer = self.actor.load(Relaxed);
+        self.actor.store(actor, Relaxed);
+        outer
+    }
+
+    /// Notes the begin of a job's poll, and returns the job that was noted before.
+    fn begin_job(&self, name: &Arc<str>) -> Option<Arc<str>> {
+        self.count_poll();
+        self.job.lock().replace(Arc::clone(name))
+    }
+
+    /// Compares the activity with the last sample, and logs a poll that lasts too long, and its end.
+    fn sample(&self) {
+        let (number, actor) = (self.polls.load(Relaxed), self.actor.load(Relaxed));
+        let job = self.job.lock().clone();
+        let is_polling = actor != NO_ACTOR || job.is_some();
+        let mut sampled = self.sampled.lock();
+        if let Some(poll) = sampled.as_mut().filter(|poll| is_polling && poll.number == number) {
+            poll.intervals = poll.intervals.saturating_add(1);
+            if poll.intervals % REPEAT_EVERY == REPORT_AFTER {
+                poll.log_blocking();
+            }
+            return;
+        }
+        if let Some(poll) = sampled.take().filter(|poll| poll.intervals >= REPORT_AFTER) {
+            poll.log_end();
+        }
+        *sampled =
+            is_polling.then(|| SampledPoll { number, intervals: 0, path: path_of(actor), job });
+    }
+}
+
+impl SampledPoll {
+    fn log_blocking(&self) {
+        tracing::warn!(
+            path = self.path.as_ref().map(tracing::field::display),
+            job = self.job.as_deref(),
+            blocked_for = %format_duration(SAMPLE_EVERY * self.intervals),
+            "code blocks its thread, and delays other tasks: run it with `WorkerPool::blocking` or `spawn_blocking`"
+        );
+    }
+
+    fn log_end(&self) {
+        tracing::info!(
+            path = self.path.as_ref().map(tracing::field::display),
+            job = self.job.as_deref(),
+            blocked_for = %format_duration(SAMPLE_EVERY * self.intervals),
+            "code no longer blocks its thread"
+        );
+    }
+}

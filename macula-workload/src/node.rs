@@ -1,11 +1,13 @@
 //! A node: the tree of the three tiers, and a user's way into it.
 
+mod builder;
 mod error;
 mod notices;
 mod operation;
 mod presence;
 mod reload;
 mod run;
+mod runtime;
 mod saved;
 mod signals;
 mod systemd;
@@ -26,8 +28,8 @@ use macula_core::identity::NodeId;
 use macula_core::path::Path;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{
-    AdminError, Backoff, ChildSpec, Event, ExitReason, Handle, RunningTree, StartedChild,
-    Supervisor, SupervisorHandle, TreeNode, TreeOptions, Worker,
+    AdminError, Backoff, BlockingDetector, ChildSpec, Event, ExitReason, Handle, RunningTree,
+    StartedChild, Supervisor, SupervisorHandle, TreeEnvironment, TreeNode, TreeOptions, Worker,
 };
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
@@ -38,11 +40,10 @@ use macula_infra::pubsub::PubSub;
 use macula_infra::remote::{Remote, ReplyTo, ServeError, ServiceRegistration};
 use macula_infra::rpc::Rpc;
 use macula_infra::stack::{Discovery, Infrastructure};
-use macula_infra::transport::Sockets;
 use macula_infra::transport::tls::Credentials;
 use macula_platform::consensus::{self, Consensus};
 use macula_platform::crdt::state::Kinds;
-use macula_platform::crdt::{self, Crdt, Crdts};
+use macula_platform::crdt::{self, Crdts};
 use macula_platform::election::Elections;
 use macula_platform::kv::Kv;
 use macula_platform::registers::Registers;
@@ -59,11 +60,14 @@ use crate::config::{self, Config};
 use crate::health::{Health, HealthCheck};
 
 pub use crate::drain::Drained;
+pub use builder::Builder;
+use builder::Simulation;
 use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
 pub use macula_core::drain::{DrainHold, DrainSignal};
 use operation::AdminInterfaces;
-use reload::{CertificateFiles, ConfigReader, Reloader};
+use reload::{CertificateFiles, Reloader};
+use runtime::{NodeRuntime, RuntimeLease};
 use saved::{CountersSaver, RoutingTableSaver};
 use signals::Hangups;
 pub use voter::UnusedVoterFiles;
@@ -83,6 +87,9 @@ const CRDT: &str = "macula/crdt";
 /// Realm of nodes without a configured one.
 const REALM: &str = "default";
 
+/// Id of the workload tier.
+const WORKLOAD: &str = "workload";
+
 /// The most children of the workload tier.
 pub const WORKLOADS_MAX: usize = 1_000_000;
 
@@ -97,89 +104,7 @@ const WORKLOAD_PERIOD: Duration = Duration::from_secs(10);
 const WORKLOAD_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_secs(1), Duration::from_secs(30));
 
-/// Makes a node.
-///
-/// ```
-/// # use macula_workload::{Config, Node};
-/// # use macula_workload::supervision::Worker;
-/// # async fn sweep() -> std::io::Result<()> { std::future::pending().await }
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), macula_workload::Error> {
-/// // The sweeper starts with the node, and the configuration can set its restart policy.
-/// let sweeper = Worker::task("sweeper", sweep)?;
-/// let node = Node::builder().config(Config::default()).workload(sweeper).start().await?;
-/// # node.shutdown().await?;
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Debug, Default)]
-pub struct Builder {
-    config: Config,
-    /// Source of the configuration at a reload.
-    reader: Option<ConfigReader>,
-    handles_signals: bool,
-    workloads: Vec<ChildSpec>,
-    kinds: Kinds,
-    credentials: Option<Credentials>,
-    counters: Option<Counters>,
-    simulation: Option<Simulation>,
-}
-
-/// Simulated environment of a node.
-#[derive(Debug)]
-struct Simulation {
-    sockets: Option<Sockets>,
-    seed: u64,
-    incarnation: u64,
-}
-
 impl Builder {
-    /// Sets the configuration, instead of the defaults.
-    #[must_use]
-    pub fn config(self, config: Config) -> Self {
-        Self { config, reader: None, ..self }
-    }
-
-    /// Declares a child of the workload tier, which starts with the node.
-    #[must_use]
-    pub fn workload(mut self, child: impl Into<ChildSpec>) -> Self {
-        self.workloads.push(child.into());
-        self
-    }
-
-    /// Makes a replicated type of the program's own known, so that its states can be read. Others hold and
-    /// pass on what they cannot read.
-    #[must_use]
-    pub fn register_crdt<C: Crdt>(self) -> Self {
-        Self { kinds: self.kinds.with::<C>(), ..self }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `register_crdt`")]
-    pub fn replicated<C: Crdt>(self) -> Self {
-        self.register_crdt::<C>()
-    }
-
-    /// Sets the node's credentials, instead of those that its configuration names.
-    #[must_use]
-    pub fn credentials(self, credentials: Credentials) -> Self {
-        Self { credentials: Some(credentials), ..self }
-    }
-
-    /// Sets the node's counters, instead of the file that its configuration names.
-    #[must_use]
-    pub fn counters(self, counters: Counters) -> Self {
-        Self { counters: Some(counters), ..self }
-    }
-
-    /// Runs the node in a simulation: with these sockets, with an RNG that `seed` makes
-    /// reproducible, and with this incarnation.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn simulated(self, sockets: Option<Sockets>, seed: u64, incarnation: u64) -> Self {
-        Self { simulation: Some(Simulation { sockets, seed, incarnation }), ..self }
-    }
-
     /// Starts the node, and waits until all of its tree is up.
     ///
     /// # Errors
@@ -194,8 +119,12 @@ impl Builder {
         self.boxed_start().await
     }
 
-    async fn started(self) -> Result<Node, Error> {
-        let Self { config, reader, workloads, kinds, credentials, counters, simulation, .. } = self;
+    /// Starts the node on the current runtime, which is that of `lease` if the node has one.
+    async fn started(self, lease: Option<Arc<RuntimeLease>>) -> Result<Node, Error> {
+        let Self { config, workloads, kinds, credentials, counters, simulation, .. } = self;
+        let reader = self.reader.or(self.folder_reader);
+        let detector = simulation.is_none().then(BlockingDetector::start);
+        let detector = detector.transpose().map_err(Error::Threads)?;
         let (config, hangups) = (Arc::new(config), simulation.is_none().then(Hangups::from_now));
         let certificates = CertificateFiles::new(&config, credentials.is_some());
         let (credentials, lock) = match credentials {
@@ -233,8 +162,12 @@ impl Builder {
         let (overrides, awaited) =
             config.overrides_here(&ChildSpec::from(root.clone()), tree_spec)??;
         let entropy = seed.map(SeededRng::from_seed);
-        let root = root.start(TreeOptions { overrides, entropy }).await?;
-        tokio::spawn(end(root.events(), infrastructure.mesh.ending()));
+        let environment = tree_environment(&infrastructure.mesh, lease.as_deref())?;
+        let root = root.start_in(TreeOptions { overrides, entropy }, environment).await?;
+        let runtime = NodeRuntime::new(lease.as_ref());
+        let ending = infrastructure.mesh.ending();
+        let guards = NodeGuards { _mesh: ending, _detector: detector, _lease: lease };
+        tokio::spawn(end(root.events(), guards));
         tokio::spawn(about.events.record(root.events(), infrastructure.mesh.membership().events()));
         drop(about.tree.set(root.observer()));
         notices::start(&config, infrastructure.mesh.access(), awaited, || root.events());
@@ -254,9 +187,19 @@ impl Builder {
             config,
             reloader,
             health,
+            runtime,
             files: Mutex::new(Some(files)),
         })))
     }
+}
+
+/// Returns the connection of the tree to the drain of its node, and to the runtime of the program.
+fn tree_environment(mesh: &Mesh, lease: Option<&RuntimeLease>) -> Result<TreeEnvironment, Error> {
+    Ok(TreeEnvironment {
+        drain: mesh.drain_signal().clone(),
+        workload: Some(Path::parse(WORKLOAD)?),
+        program: lease.map(|lease| lease.program().clone()),
+    })
 }
 
 /// Connects the audit to the platform tier, and to its files if some are configured.
@@ -292,8 +235,15 @@ fn discovery(config: &Config) -> Result<Discovery, Error> {
     })
 }
 
+/// Resources that a node holds until its tree has ended.
+struct NodeGuards {
+    _mesh: ShutdownGuard,
+    _detector: Option<BlockingDetector>,
+    _lease: Option<Arc<RuntimeLease>>,
+}
+
 /// Ends a node once its tree has ended, or the runtime in which it is.
-async fn end(mut events: broadcast::Receiver<Event>, _ending: ShutdownGuard) {
+async fn end(mut events: broadcast::Receiver<Event>, _guards: NodeGuards) {
     while !matches!(events.recv().await, Err(broadcast::error::RecvError::Closed)) {}
 }
 
@@ -361,13 +311,14 @@ fn tree(
         mesh.answering(KV, Arc::clone(&services.kv))?.keep();
         mesh.answering(CHANGE, Arc::clone(&services.change))?.keep();
     }
-    let workload = Supervisor::dynamic("workload", WORKLOADS_MAX)?
+    let workload = Supervisor::dynamic(WORKLOAD, WORKLOADS_MAX)?
         .restart_dynamic_children()
         .intensity(WORKLOAD_INTENSITY, WORKLOAD_PERIOD)
         .backoff(WORKLOAD_BACKOFF)
         .intensity_per_child();
     let workload = workloads.into_iter().fold(workload, Supervisor::child);
     let (workload_spec, workload) = workload.split();
+    let workload_spec = workload_spec.on_program_runtime();
     let root =
         Supervisor::new("root")?.intensity(10, Duration::from_secs(60)).child(infrastructure_spec);
     let root = if is_bootstrap { root } else { root.child(platform_spec).child(workload_spec) };
@@ -396,6 +347,7 @@ fn consensus_parts(
         new_life,
         counters,
         seed,
+        drain: mesh.drain_signal().clone(),
     }
 }
 
@@ -468,6 +420,7 @@ struct RunningNode {
     config: Arc<Config>,
     reloader: Arc<Reloader>,
     health: HealthCheck,
+    runtime: NodeRuntime,
     /// `None` once the node has stopped.
     files: Mutex<Option<OpenFiles>>,
 }

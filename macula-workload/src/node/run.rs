@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::ExitReason;
 use tokio::task::{JoinError, JoinSet};
 
 use super::reload::ConfigReader;
+use super::runtime::{NodeRuntime, RuntimeLease, can_isolate};
 use super::signals::{self, SignalHandler, StopSignal, UnattendedStop};
 use super::systemd::ServiceManager;
 use super::{Builder, Error, Node, RunError, RunningNode, StopError};
@@ -20,6 +22,9 @@ const DRAIN_AT_A_TERMINAL: Duration = Duration::from_secs(1);
 
 /// Time after a stop signal in which a start may still complete. The node then stops in order.
 const START_AFTER_SIGNAL: Duration = Duration::from_secs(1);
+
+/// Divisor of `node.shutdown` that gives the time in which actors handle their queued messages.
+const MAILBOX_PART: u32 = 3;
 
 impl Builder {
     /// Sets the configuration of a folder, as [`Config::open`] reads it. [`Node::reload`] reads the
@@ -45,11 +50,11 @@ impl Builder {
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
-        Ok(self.config(config).reload_with(move || Config::open(&folder)))
+        let folder_reader = Some(ConfigReader(Box::new(move || Config::open(&folder))));
+        Ok(Self { config, folder_reader, ..self })
     }
 
-    /// Sets the function that reads the configuration again at SIGHUP and [`Node::reload`]. Call this after
-    /// [`config`](Self::config).
+    /// Sets the function that reads the configuration again at SIGHUP and [`Node::reload`].
     #[must_use]
     pub fn reload_with(
         self,
@@ -71,11 +76,20 @@ impl Builder {
     pub(super) fn boxed_start(self) -> BoxFuture<'static, Result<Node, Error>> {
         // Boxed, so that programs do not compile it again.
         let grace = self.handles_signals.then_some(self.config.node.drain);
-        let start = Box::pin(self.started());
+        let start = Box::pin(self.start_on_runtime());
         match grace {
             Some(grace) => Box::pin(start_with_signals(start, grace)),
             None => start,
         }
+    }
+
+    async fn start_on_runtime(self) -> Result<Node, Error> {
+        let is_service = self.handles_signals || self.folder_reader.is_some();
+        let is_isolated =
+            self.config.runtime.isolated && self.simulation.is_none() && can_isolate(is_service);
+        let lease = is_isolated.then(RuntimeLease::acquire).transpose().map_err(Error::Threads)?;
+        let runtime = NodeRuntime::new(lease.as_ref());
+        runtime.enter(Box::pin(self.started(lease))).await
     }
 }
 
@@ -101,7 +115,7 @@ async fn start_with_signals(
         },
         error = interrupted => return Err(error),
     };
-    tokio::spawn(node.clone().stop_if_unattended(UnattendedStop::new()));
+    node.0.runtime.handle().spawn(node.clone().stop_if_unattended(UnattendedStop::new()));
     Ok(node)
 }
 
@@ -139,6 +153,9 @@ impl Node {
     /// Stops the node in order: the workload first, then the platform, then the infrastructure. The
     /// node stops for all clones of this handle.
     ///
+    /// Actors of the workload first handle their queued messages, within a third of `node.shutdown`. Running jobs
+    /// are dropped: [`drain`](Self::drain) waits for them.
+    ///
     /// # Errors
     ///
     /// [`StopError::TooSlow`] if it takes longer than the bound of its configuration; what is left
@@ -163,7 +180,7 @@ impl Node {
 
     fn boxed_stop(&self) -> BoxFuture<'_, Result<ExitReason, StopError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.stopped())
+        self.0.runtime.enter(Box::pin(self.stopped()))
     }
 
     async fn stopped(&self) -> Result<ExitReason, StopError> {
@@ -171,9 +188,12 @@ impl Node {
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
         drop((open.tasks.take(), open.table.take()));
+        let (bound, began) = (config.node.shutdown, TokioClock.now());
+        // Each actor logs the messages that are left at its end.
+        drop(tokio::time::timeout(bound / MAILBOX_PART, root.flush_mailboxes()).await);
+        let left = bound.saturating_sub(TokioClock.now().saturating_duration_since(began));
         infrastructure.mesh.membership().leave().await;
-        let bound = config.node.shutdown;
-        let ended = match tokio::time::timeout(bound, root.stop()).await {
+        let ended = match tokio::time::timeout(left, root.stop()).await {
             Ok(reason) => Ok(reason),
             Err(_elapsed) => {
                 root.kill();
@@ -232,7 +252,7 @@ impl Node {
 
     fn boxed_run(&self) -> BoxFuture<'_, Result<(), RunError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.run_and_stop())
+        self.0.runtime.enter(Box::pin(self.run_and_stop()))
     }
 
     async fn run_and_stop(&self) -> Result<(), RunError> {

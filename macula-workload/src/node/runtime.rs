@@ -1,0 +1,175 @@
+//! The runtime of the infrastructure and platform tiers, apart from that of the program.
+//!
+//! A node starts within this runtime, so its sockets, timers and tasks belong to it. Only the workload tier and the
+//! handlers of procedures go back to the runtime of the program. All nodes of one program runtime share one runtime.
+//!
+//! A task of the program owns the runtime. So the runtime ends after its last node, or with the runtime of the program.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use macula_core::clock::{Clock as _, TokioClock};
+use parking_lot::Mutex;
+use tokio::runtime::{self, Handle, Runtime, RuntimeFlavor};
+use tokio::sync::oneshot;
+
+/// Time in which the tasks that are left after the last node can end by themselves.
+const TASKS_END_WITHIN: Duration = Duration::from_secs(10);
+
+/// Interval at which these tasks are counted.
+const TASKS_CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// Time for which the end of the runtime waits for threads that write to a disk.
+const THREADS_END_WITHIN: Duration = Duration::from_secs(30);
+
+/// Leases of the process, at most one for each runtime of the program.
+static LEASES: Mutex<Vec<Weak<RuntimeLease>>> = Mutex::new(Vec::new());
+
+/// Returns true if a node that starts on the current runtime can have another one.
+///
+/// A runtime with one thread is usually that of a test, which may pause its clock at any time. Another runtime would
+/// not follow that clock. So such a runtime counts only if the node `is_service`, and the clock runs.
+pub(super) fn can_isolate(is_service: bool) -> bool {
+    let has_running_clock = || {
+        let before = TokioClock.now();
+        std::thread::sleep(Duration::from_micros(1));
+        TokioClock.now() > before
+    };
+    Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread
+        || (is_service && has_running_clock())
+}
+
+/// Use of the runtime for nodes. The runtime ends after the lease is dropped.
+#[derive(Debug)]
+pub(super) struct RuntimeLease {
+    nodes: Handle,
+    program: Handle,
+    _in_use: oneshot::Sender<Infallible>,
+}
+
+impl RuntimeLease {
+    /// Returns the lease of the current runtime. Starts a runtime with as many threads if there is none.
+    pub(super) fn acquire() -> io::Result<Arc<Self>> {
+        let (program, mut leases) = (Handle::current(), LEASES.lock());
+        leases.retain(|lease| lease.strong_count() > 0);
+        let is_own = |lease: &Arc<Self>| lease.program.id() == program.id();
+        if let Some(lease) = leases.iter().filter_map(Weak::upgrade).find(is_own) {
+            return Ok(lease);
+        }
+        let runtime = runtime::Builder::new_multi_thread()
+            .worker_threads(program.metrics().num_workers())
+            .thread_name("macula-node")
+            .enable_all()
+            .build()?;
+        let (nodes, (in_use, released)) = (runtime.handle().clone(), oneshot::channel());
+        program.spawn(RuntimeOwner(Some(runtime)).end_after(released));
+        let lease = Arc::new(Self { nodes, program, _in_use: in_use });
+        leases.push(Arc::downgrade(&lease));
+        Ok(lease)
+    }
+
+    /// Returns the runtime of the program.
+    pub(super) const fn program(&self) -> &Handle {
+        &self.program
+    }
+}
+
+/// Runtime of a node, which this value does not keep running.
+#[derive(Debug)]
+pub(super) struct NodeRuntime(Weak<RuntimeLease>);
+
+impl NodeRuntime {
+    /// Refers to the runtime of a lease. A node without a lease uses the runtime of each caller.
+    pub(super) fn new(lease: Option<&Arc<RuntimeLease>>) -> Self {
+        Self(lease.map(Arc::downgrade).unwrap_or_default())
+    }
+
+    /// Returns the runtime for a task of the node.
+    pub(super) fn handle(&self) -> Handle {
+        self.0.upgrade().map_or_else(Handle::current, |lease| lease.nodes.clone())
+    }
+
+    /// Makes the timers, sockets and tasks of a future belong to the runtime. The caller still polls the future.
+    pub(super) fn enter<'a, T: 'a>(&self, mut future: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
+        let Some(lease) = self.0.upgrade() else { return future };
+        Box::pin(poll_fn(move |context| {
+            let _entered = lease.nodes.enter();
+            future.as_mut().poll(context)
+        }))
+    }
+}
+
+/// Owner of a runtime. The drop ends the runtime and waits for its threads.
+struct RuntimeOwner(Option<Runtime>);
+
+impl RuntimeOwner {
+    async fn end_after(self, released: oneshot::Receiver<Infallible>) {
+        let Err(_dropped) = released.await;
+        let idle = async {
+            while self.0.as_ref().is_some_and(|runtime| runtime.metrics().num_alive_tasks() > 0) {
+                tokio::time::sleep(TASKS_CHECK_EVERY).await;
+            }
+        };
+        drop(tokio::time::timeout(TASKS_END_WITHIN, idle).await);
+        tokio::task::spawn_blocking(move || drop(self));
+    }
+}
+
+impl Drop for RuntimeOwner {
+    fn drop(&mut self) {
+        // Tokio refuses the wait on a thread of another runtime.
+        std::thread::scope(|scope| {
+            let end = || self.0.take().map(|runtime| runtime.shutdown_timeout(THREADS_END_WITHIN));
+            drop(std::thread::Builder::new().spawn_scoped(scope, end));
+        });
+        // The system has started no thread.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::{RuntimeLease, can_isolate};
+    use crate::{Config, Node};
+
+    #[tokio::test]
+    async fn runtime_with_one_thread_is_isolated_only_for_service_with_running_clock() {
+        assert_eq!([can_isolate(false), can_isolate(true)], [false, true]);
+        tokio::time::pause();
+        assert!(!can_isolate(true));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn nodes_share_one_runtime_which_ends_after_the_last_of_them() {
+        let (first, second) = (Node::start().await.unwrap(), Node::start().await.unwrap());
+        let lease = RuntimeLease::acquire().unwrap();
+        assert_eq!(Arc::strong_count(&lease), 3);
+        let runtime = lease.nodes.clone();
+        drop(lease);
+        first.shutdown().await.unwrap();
+        second.kv().put("colour", "red").await.unwrap();
+        second.shutdown().await.unwrap();
+        let ended = runtime.spawn(std::future::pending::<()>());
+        let ended = tokio::time::timeout(Duration::from_secs(60), ended).await.unwrap();
+        assert!(ended.unwrap_err().is_cancelled());
+        assert!(second.shutdown().await.is_ok(), "a stopped node needs its runtime");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn node_without_isolation_has_no_runtime() {
+        let mut config = Config::default();
+        config.runtime.isolated = false;
+        let node = Node::builder().config(config).start().await.unwrap();
+        assert!(node.0.runtime.0.upgrade().is_none());
+        node.shutdown().await.unwrap();
+    }
+}

@@ -353,7 +353,7 @@ fn build(
     let relay = relay.transpose()?;
     let mut services =
         build_services(&mesh, own, relay, (incarnation, counters), discovery, entropy)?;
-    services.services = services.services.child(handlers);
+    services.services = services.services.child(handlers.on_program_runtime());
     Ok((mesh, endpoint, policy, services))
 }
 

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use macula_core::audit::ChangeRecorder;
 use macula_core::counters::Counters;
+use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use macula_core::network::{NameStore, RequestClient, RequestHandler};
 use macula_core::path::InvalidId;
@@ -77,6 +78,8 @@ pub struct RaftKvParts {
     pub counters: Counters,
     /// Seed of delays and sessions. Must differ between all processes of a realm.
     pub seed: u64,
+    /// Drain of the node.
+    pub drain: DrainSignal,
 }
 
 /// Services that a voter offers to other nodes.
@@ -204,13 +207,13 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
         let (with_voter, handles) = add_voter(supervisor, config, &parts, plan)?;
         (supervisor, voter) = (with_voter, Some(handles));
     }
-    let RaftKvParts { node, kv: call, change, directory, mesh, new_life, seed, .. } = parts;
+    let RaftKvParts { node, kv: call, change, directory, mesh, new_life, seed, drain, .. } = parts;
     let seed = distinct(seed, new_life, node);
     let local = voter.as_ref().map(|voter| voter.service.clone());
     let client = kv::StoreClientParts { node, call, change, directory, local, seed };
     let (call, directory) = (Arc::clone(&client.call), Arc::clone(&client.directory));
     let kv = Kv::with_founder(config.kv, client, config.group);
-    let kv = kv.map_err(InvalidClusterConfig::Kv)?;
+    let kv = kv.map_err(InvalidClusterConfig::Kv)?.with_drain_signal(drain);
     let timer = Arc::new(Ticking);
     let elections =
         election::CandidateParts { node, kv: kv.clone(), timer, seed: seed.wrapping_add(1) };

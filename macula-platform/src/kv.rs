@@ -73,7 +73,7 @@ pub use config::{Config, InvalidStoreConfig};
 pub use discovery::StoreClientParts;
 pub use error::{Error, WatchError};
 pub use lease_list::{LeasePage, LeaseStatus};
-pub use map::{Entries, Entry, LiveMap, Map};
+pub use map::{Entries, Entry, ForEachLive, LiveMap, Map};
 pub use operator::{ClusterAdmin, VoterHealth};
 pub use presence::Presence;
 pub use service::StoreServer;

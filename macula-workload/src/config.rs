@@ -54,7 +54,7 @@ pub use layers::FILE_LEN_MAX;
 pub(crate) use sections::CONSENSUS;
 pub use sections::{
     AdminEndpointSection, AdminSection, Config, ConsensusSection, CrdtSection, DataPath,
-    DhtSection, Listen, MeshSection, NodeSection,
+    DhtSection, Listen, MeshSection, NodeSection, RuntimeSection,
 };
 
 // Names of release 546fc10.

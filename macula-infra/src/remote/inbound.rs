@@ -239,7 +239,7 @@ impl InboundCalls {
             ReplyEnqueueResult::Waits => {}
             ReplyEnqueueResult::First => {
                 if let Some(me) = self.me.upgrade() {
-                    drop(tokio::spawn(me.send_queue(Arc::clone(link))));
+                    drop(link.lane(Lane::Rpc).runtime().spawn(me.send_queue(Arc::clone(link))));
                 }
             }
             ReplyEnqueueResult::Full => link.close(CloseCode::Overloaded),

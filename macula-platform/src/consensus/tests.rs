@@ -55,6 +55,7 @@ impl Realm {
             has_seeds,
             mesh: MeshView { members: self.members.subscribe(), ..MeshView::default() },
             formation: self.formation,
+            drain: <_>::default(),
             raft: way(Lane::Raft),
             kv: way(Lane::Kv),
             change: way(Lane::Change),

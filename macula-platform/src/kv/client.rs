@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 
@@ -59,6 +60,7 @@ pub struct Kv {
     /// Cluster that the users of this handle have used. They are notified when another one replaces
     /// it.
     used_cluster: Arc<Mutex<Option<MemberId>>>,
+    drain: DrainSignal,
 }
 
 #[derive(Debug)]
@@ -117,7 +119,17 @@ impl Kv {
         let sessions = KvSessionPool::new(config.sessions_max);
         let within = Duration::from_millis(config.within_ms);
         let inner = Arc::new(Inner { router, config, sessions });
-        Ok(Self { inner, within, used_cluster: Arc::default() })
+        Ok(Self { inner, within, used_cluster: Arc::default(), drain: DrainSignal::default() })
+    }
+
+    /// Returns the same client as a part of the node with this signal.
+    pub(crate) fn with_drain_signal(self, drain: DrainSignal) -> Self {
+        Self { drain, ..self }
+    }
+
+    /// Returns the drain signal of this client's node.
+    pub(crate) const fn drain_signal(&self) -> &DrainSignal {
+        &self.drain
     }
 
     /// Returns the same client with another total timeout of a request, instead of [`Config::within_ms`].

@@ -17,6 +17,7 @@ mod client;
 mod entries;
 mod entry;
 mod follower;
+mod for_each;
 mod handling;
 mod live;
 mod view;
@@ -26,6 +27,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -36,11 +38,12 @@ use super::typed::TypedStore;
 use crate::raft::timer;
 use client::MapClient;
 use entry::MapOrigin;
-use handling::HandlerError;
+use handling::{HandlerError, HandlingOptions};
 use view::ReadEntry;
 
 pub use entries::Entries;
 pub use entry::Entry;
+pub use for_each::ForEachLive;
 pub use live::LiveMap;
 
 /// Keys of the key-value store with a common prefix, whose values have one type.
@@ -208,9 +211,15 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
 
     /// Handles each entry that matches, now and later, with at most `concurrency` handlers at a time.
     ///
-    /// An entry is handled by one handler at a time: after each change, if it matches then. If the handler fails, the
-    /// entry is handled again after a delay that grows from 0.1 to 30 seconds, unless it matches no more. Entries with
-    /// the oldest changes come first.
+    /// An entry is handled by one handler at a time: after each change, if it matches then. Entries with the
+    /// oldest changes come first.
+    ///
+    /// An error or a panic of a handler affects no other entry. The entry is handled again after a delay that grows from
+    /// 0.1 to 30 seconds, unless it matches no more. After five panics the entry is given up until its next change, and
+    /// the log shows an error. The methods of [`ForEachLive`] change the delay and the limit.
+    ///
+    /// A drain of the node waits for the running handlers, and no further one begins unless the drain is cancelled. All
+    /// handlers run in the task of the caller, so pass work that blocks to a pool.
     ///
     /// Handlers on other nodes see the same entries. Let `matches` select those of one node, or let each handler
     /// [save](Entry::save) a claim first.
@@ -239,15 +248,21 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// # Cancel safety
     ///
     /// If the future is dropped, all handlers are dropped.
-    pub async fn for_each_live<Handled>(
+    pub fn for_each_live<Handled>(
         &self,
         matches: impl Fn(&T) -> bool,
         concurrency: usize,
         handle: impl Fn(Entry<T>) -> Handled,
-    ) -> Result<(), Error>
+    ) -> ForEachLive<T, impl Future<Output = Result<(), Error>>>
     where
         Handled: Future<Output = Result<(), HandlerError>>,
     {
-        handling::for_each(self.live().await?, matches, concurrency, handle).await
+        let options = Arc::new(Mutex::new(HandlingOptions::default()));
+        let shared = Arc::clone(&options);
+        let future = Box::pin(async move {
+            let options = std::mem::take(&mut *shared.lock());
+            handling::for_each(&self.client, options, matches, concurrency, handle).await
+        });
+        ForEachLive { options, future }
     }
 }

@@ -33,9 +33,9 @@ pub use macula_platform::kv::limits;
 #[doc(inline)]
 pub use macula_platform::kv::{
     Backup, ClusterAdmin, ClusterMemberStatus, Config, Consistency, Entries, Entry, Error,
-    ForeignVoter, InvalidBackup, InvalidStoreConfig, Kv, LeaseGrant, LeasePage, LeaseStatus,
-    LiveMap, LostVoter, Map, Pages, Presence, Restore, RestoreReport, TxnResponse, TypedStore,
-    VoterHealth, Watch, WatchError, WatchUpdate,
+    ForEachLive, ForeignVoter, InvalidBackup, InvalidStoreConfig, Kv, LeaseGrant, LeasePage,
+    LeaseStatus, LiveMap, LostVoter, Map, Pages, Presence, Restore, RestoreReport, TxnResponse,
+    TypedStore, VoterHealth, Watch, WatchError, WatchUpdate,
 };
 
 // Internals, which programs could reach in release 546fc10.

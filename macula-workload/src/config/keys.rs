@@ -73,7 +73,8 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
     // Programs construct the released sections by their fields, so further keys are fields of `Config`.
     let node = Table::<Config>::new().part(|config| &mut config.node, node());
     let node = node
-        .key("data_folder", AUTO, |config, entry| set(&mut config.data_folder, data_path(entry)));
+        .key("data_folder", AUTO, |config, entry| set(&mut config.data_folder, data_path(entry)))
+        .settings(|config| &mut config.runtime);
     let admin = Table::<Config>::new().part(|config| &mut config.admin, admin());
     let admin = admin.settings(|config| &mut config.endpoint);
     Table::<Config>::new()

@@ -56,6 +56,8 @@ macula_core::settings! {
         /// Folder of all files that the node writes, unless their own keys name other places. "auto":
         /// `tls.directory`. Set it if that directory is read-only, as a Secret of Kubernetes is. "none": no files.
         pub data_folder: DataPath = DataPath::Auto;
+        /// Further keys of the table `node`: its threads.
+        pub runtime: RuntimeSection = RuntimeSection::default();
         /// QUIC transport between nodes.
         pub transport: transport::Config = transport::Config::default();
         /// Identity of the node, and trust in its peers. No key disables verification.
@@ -125,6 +127,18 @@ macula_core::settings! {
         /// node's incarnation. "auto": `counters.json` in `node.data_folder`, if that is set. "none": in memory
         /// only.
         pub counters_file: DataPath = DataPath::Auto;
+    }
+}
+
+macula_core::settings! {
+    /// Threads of a node.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct RuntimeSection {
+        /// If true, the network and the store run on threads of their own. A program that blocks all its threads
+        /// then keeps its membership, its votes and its elections. If false, the node uses the threads of the
+        /// program, and calls are faster.
+        pub isolated: bool = true, false..=true;
     }
 }
 

@@ -50,6 +50,9 @@ pub enum Error {
     /// The process cannot receive signals. Nothing was started.
     #[error("cannot listen for signals: {0}")]
     Signals(#[source] std::io::Error),
+    /// The system starts no threads for the node. Nothing was started.
+    #[error("cannot start the threads of the node: {0}")]
+    Threads(#[source] std::io::Error),
     /// A signal asked for the stop, and the start did not complete within a second.
     #[error("stopped by {signal} during startup")]
     Interrupted {

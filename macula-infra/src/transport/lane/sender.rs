@@ -15,6 +15,7 @@ use macula_core::wire::{
 use parking_lot::{Mutex, MutexGuard};
 use s2n_quic::stream::SendStream;
 use serde::Serialize;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::reader::ReadError;
@@ -63,6 +64,8 @@ struct Shared {
     queue: Mutex<LaneQueue>,
     /// Notified when the queue gets shorter, or the lane ends.
     capacity: Notify,
+    /// Runtime of the connection. The runtime of a sender may be blocked, and all senders wait for the same task.
+    runtime: Handle,
 }
 
 struct LaneQueue {
@@ -99,7 +102,13 @@ impl FrameWriter {
     ) -> Self {
         let stream = stream.map_or(State::Unopened, State::Idle);
         let queue = Mutex::new(LaneQueue { pending: BytesMut::new(), stream, last_write: None });
-        Self(Arc::new(Shared { lane, peer, limits, queue, capacity: Notify::new() }))
+        let (capacity, runtime) = (Notify::new(), Handle::current());
+        Self(Arc::new(Shared { lane, peer, limits, queue, capacity, runtime }))
+    }
+
+    /// Returns the runtime for tasks on which other senders of the lane depend.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.0.runtime
     }
 
     /// Sends a frame without waiting.
@@ -208,7 +217,7 @@ impl Shared {
     /// Starts a task that writes until no frame is pending.
     fn spawn_writer(self: &Arc<Self>, stream: Option<SendStream>) {
         let shared = Arc::clone(self);
-        drop(tokio::spawn(async move {
+        drop(self.runtime.spawn(async move {
             after_ready_tasks().await;
             if let Err(closed) = shared.write_pending(stream).await {
                 shared.end(shared.queue.lock(), closed);

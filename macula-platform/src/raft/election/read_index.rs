@@ -6,6 +6,7 @@ use std::time::Duration;
 use openraft::Raft;
 use openraft::error::{CheckIsLeaderError, RaftError};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::leader_lease::LeaderLease;
@@ -23,6 +24,8 @@ pub(crate) struct ReadIndexBatch {
     raft: Raft<Types>,
     acks: Arc<Mutex<LeaderLease>>,
     waiting: Arc<Mutex<ReadIndexQueue>>,
+    /// Runtime of the member. The runtime of a caller may be blocked, and all reads wait for the same round.
+    runtime: Handle,
 }
 
 #[derive(Default)]
@@ -35,7 +38,7 @@ struct ReadIndexQueue {
 
 impl ReadIndexBatch {
     pub(crate) fn new(raft: Raft<Types>, acks: Arc<Mutex<LeaderLease>>) -> Self {
-        Self { raft, acks, waiting: Arc::default() }
+        Self { raft, acks, waiting: Arc::default(), runtime: Handle::current() }
     }
 
     /// Returns the number of rounds.
@@ -53,7 +56,7 @@ impl ReadIndexBatch {
         };
         if begins {
             // A separate task ensures that a cancelled caller does not abandon the others.
-            tokio::spawn(self.clone().run());
+            self.runtime.spawn(self.clone().run());
         }
         told.await.unwrap_or_else(|_ended| Err(ProposeError::Failed("Raft has stopped".to_owned())))
     }

@@ -2,6 +2,7 @@
 //! QUIC in the same run. Both sides are in this process, and verified.
 
 mod calls;
+mod isolation;
 mod memory;
 mod named;
 mod nodes;
@@ -23,6 +24,7 @@ pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
         // Memory comes first, while the heap is still small.
         let memory = memory::measure((1_000 / scale).max(10)).await?;
         let mut results = Box::pin(calls::measure(scale)).await?;
+        results.extend(Box::pin(isolation::measure(scale)).await?);
         results.push(memory);
         anyhow::Ok(results)
     })?;

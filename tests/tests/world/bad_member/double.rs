@@ -338,6 +338,7 @@ impl TestDouble {
             has_seeds: false,
             mesh: <_>::default(),
             formation: <_>::default(),
+            drain: <_>::default(),
             raft: client("macula/raft"),
             kv: client("macula/kv"),
             change: client("macula/raft/change"),

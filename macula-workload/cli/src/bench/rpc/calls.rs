@@ -16,7 +16,7 @@ use crate::bench::recording;
 use crate::bench::report::{Measure, quantile};
 
 /// Number of concurrent callers.
-const CALLERS: usize = 64;
+pub(super) const CALLERS: usize = 64;
 
 /// Length of a long body, in bytes.
 const BULK_LEN: usize = 1024 * 1024;
@@ -163,12 +163,12 @@ fn report(mut samples: RpcSamples) -> Vec<Measure> {
     ]
 }
 
-fn micros(times: Vec<Duration>) -> impl Iterator<Item = f64> {
+pub(super) fn micros(times: Vec<Duration>) -> impl Iterator<Item = f64> {
     times.into_iter().map(|time| time.as_secs_f64() * 1e6)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
-fn rate(count: usize, time: Duration) -> f64 {
+pub(super) fn rate(count: usize, time: Duration) -> f64 {
     count as f64 / time.as_secs_f64()
 }
 
@@ -176,7 +176,7 @@ fn gigabits(len: usize, time: Duration) -> f64 {
     rate(len * 8, time) / 1e9
 }
 
-async fn sequential(
+pub(super) async fn sequential(
     echo: &RemoteHandle<ByteBuf, ByteBuf>,
     calls: usize,
 ) -> anyhow::Result<Vec<Duration>> {
@@ -195,7 +195,7 @@ async fn sequential(
     .await?
 }
 
-async fn concurrent(
+pub(super) async fn concurrent(
     echo: &RemoteHandle<ByteBuf, ByteBuf>,
     each: usize,
 ) -> anyhow::Result<Duration> {

@@ -43,8 +43,13 @@ pub(super) async fn provide(on: &Node, echoes: &Echoes, to: &Node) -> anyhow::Re
     let options = Options::default();
     on.rpc().advertise_actor(&ECHO.parse()?, &options, echoes, ask)?.keep();
     on.rpc().advertise_stream(&COUNT.parse()?, &options, count)?.keep();
+    known(to, &[ECHO, COUNT]).await
+}
+
+/// Waits until a node knows providers of these procedures.
+pub(super) async fn known(to: &Node, names: &[&str]) -> anyhow::Result<()> {
     let known = async {
-        for name in [ECHO, COUNT] {
+        for name in names {
             while to.rpc().providers(&name.parse()?).await.is_ok_and(|found| found.is_empty()) {
                 tokio::time::sleep(LOOK_EVERY).await;
             }

@@ -61,7 +61,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Two nodes, and handles of the first to the actor on the second.
 pub(super) struct RpcTestbed {
     pub(super) one: Node,
-    two: Node,
+    pub(super) two: Node,
     relay: Option<Node>,
     pub(super) echo: RemoteHandle<ByteBuf, ByteBuf>,
     pub(super) swallow: RemoteHandle<ByteBuf, ByteBuf>,
@@ -70,8 +70,15 @@ pub(super) struct RpcTestbed {
 impl RpcTestbed {
     /// Two that are connected directly.
     pub(super) async fn direct(realm: &EphemeralRealm) -> anyhow::Result<Self> {
-        let two = node(realm, Config::default()).await?;
-        let mut config = Config::default();
+        Self::direct_with(realm, Config::default()).await
+    }
+
+    /// Starts two nodes with a configuration, and connects them directly.
+    pub(super) async fn direct_with(
+        realm: &EphemeralRealm,
+        mut config: Config,
+    ) -> anyhow::Result<Self> {
+        let two = node(realm, config.clone()).await?;
         let seeds = two.mesh().listening().into_iter().map(Seed::Address);
         config.mesh.bootstrap.seeds = seeds.collect();
         let one = node(realm, config).await?;

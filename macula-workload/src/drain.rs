@@ -154,15 +154,3 @@ impl NodeDrain {
         Some((supervisor, ChildId::new(ELECTION).ok()?))
     }
 }
-
-/// Stops the workload and then leaves all buckets, within three quarters of `bound`. The node must still be in the mesh.
-pub(crate) async fn leave_buckets(crdts: &Crdts, root: &SupervisorHandle, bound: Duration) {
-    if crdts.buckets().is_empty() {
-        return;
-    }
-    // Actors may write until they have ended. The stop of the tree reports those that take longer.
-    if let Ok(workload) = ChildId::new("workload") {
-        drop(tokio::time::timeout(bound / 2, root.terminate_child(workload)).await);
-    }
-    drop(crdts.leave_all(bound / 4).await);
-}

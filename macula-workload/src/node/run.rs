@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::path::ChildId;
 use macula_core::supervision::ExitReason;
 use tokio::task::{JoinError, JoinSet};
 
 use super::reload::ConfigReader;
+use super::runtime::{NodeRuntime, RuntimeLease, can_isolate};
 use super::signals::{self, SignalHandler, StopSignal, UnattendedStop};
 use super::systemd::ServiceManager;
 use super::{Builder, Error, Node, RunError, RunningNode, StopError};
@@ -22,6 +24,15 @@ const DRAIN_AT_A_TERMINAL: Duration = Duration::from_secs(1);
 
 /// Time after a stop signal in which a start may still complete. The node then stops in order.
 const START_AFTER_SIGNAL: Duration = Duration::from_secs(1);
+
+/// Divisor of `node.shutdown` that gives the time in which actors handle their queued messages.
+const MAILBOX_PART: u32 = 3;
+
+/// Divisor of `node.shutdown` for the stop of the workload before the node leaves its buckets.
+const WORKLOAD_PART: u32 = 3;
+
+/// Divisor of `node.shutdown` for the handover of replicated data.
+const BUCKETS_PART: u32 = 6;
 
 impl Builder {
     /// Sets the configuration of a folder, as [`Config::open`] reads it. [`Node::reload`] reads the
@@ -47,11 +58,11 @@ impl Builder {
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
-        Ok(self.config(config).reload_with(move || Config::open(&folder)))
+        let folder_reader = Some(ConfigReader(Box::new(move || Config::open(&folder))));
+        Ok(Self { config, folder_reader, ..self })
     }
 
-    /// Sets the function that reads the configuration again at SIGHUP and [`Node::reload`]. Call this after
-    /// [`config`](Self::config).
+    /// Sets the function that reads the configuration again at SIGHUP and [`Node::reload`].
     #[must_use]
     pub fn reload_with(
         self,
@@ -73,11 +84,20 @@ impl Builder {
     pub(super) fn boxed_start(self) -> BoxFuture<'static, Result<Node, Error>> {
         // Boxed, so that programs do not compile it again.
         let grace = self.handles_signals.then_some(self.config.node.drain);
-        let start = Box::pin(self.started());
+        let start = Box::pin(self.start_on_runtime());
         match grace {
             Some(grace) => Box::pin(start_with_signals(start, grace)),
             None => start,
         }
+    }
+
+    async fn start_on_runtime(self) -> Result<Node, Error> {
+        let is_service = self.handles_signals || self.folder_reader.is_some();
+        let is_isolated =
+            self.config.runtime.isolated && self.simulation.is_none() && can_isolate(is_service);
+        let lease = is_isolated.then(RuntimeLease::acquire).transpose().map_err(Error::Threads)?;
+        let runtime = NodeRuntime::new(lease.as_ref());
+        runtime.enter(Box::pin(self.started(lease))).await
     }
 }
 
@@ -103,7 +123,7 @@ async fn start_with_signals(
         },
         error = interrupted => return Err(error),
     };
-    tokio::spawn(node.clone().stop_if_unattended(UnattendedStop::new()));
+    node.0.runtime.handle().spawn(node.clone().stop_if_unattended(UnattendedStop::new()));
     Ok(node)
 }
 
@@ -141,6 +161,9 @@ impl Node {
     /// Stops the node in order: the workload first, then the platform, then the infrastructure. The
     /// node stops for all clones of this handle.
     ///
+    /// Actors of the workload first handle their queued messages, within a third of `node.shutdown`. Running jobs
+    /// are dropped: [`drain`](Self::drain) waits for them.
+    ///
     /// # Errors
     ///
     /// [`StopError::TooSlow`] if it takes longer than the bound of its configuration; what is left
@@ -168,7 +191,7 @@ impl Node {
         let node = self.clone();
         Box::pin(async move {
             // The stop has a task of its own, since its caller may be part of the workload, which ends first.
-            let stopped = tokio::spawn(async move { node.stopped().await }).await;
+            let stopped = self.0.runtime.handle().spawn(async move { node.stopped().await }).await;
             match stopped.map_err(JoinError::try_into_panic) {
                 Ok(stopped) => stopped,
                 Err(Ok(panic)) => std::panic::resume_unwind(panic),
@@ -183,10 +206,9 @@ impl Node {
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
         drop((open.tasks.take(), open.table.take()));
-        self.0.drain.make_final().await;
-        self.consensus().depart().await;
         let (bound, began) = (config.node.shutdown, TokioClock.now());
-        crate::drain::leave_buckets(self.crdt(), root.handle(), bound).await;
+        self.0.drain.make_final().await;
+        drop(tokio::time::timeout(bound, self.hand_over(bound)).await);
         let left = bound.saturating_sub(TokioClock.now().saturating_duration_since(began));
         infrastructure.mesh.membership().leave().await;
         let ended = match tokio::time::timeout(left, root.stop()).await {
@@ -200,6 +222,27 @@ impl Node {
         infrastructure.mesh.close_sockets().await;
         drop(files.take());
         ended
+    }
+
+    /// Takes the steps of a stop for which the node has to be a member of the mesh. `bound` is the time of the whole stop.
+    async fn hand_over(&self, bound: Duration) {
+        let root = &self.0.root;
+        // Each actor logs the messages that are left at its end.
+        drop(tokio::time::timeout(bound / MAILBOX_PART, root.flush_mailboxes()).await);
+        if !self.crdt().buckets().is_empty() {
+            // Actors may write until they have ended. The stop of the tree reports those that take longer.
+            if let Ok(workload) = ChildId::new("workload") {
+                drop(
+                    tokio::time::timeout(
+                        bound / WORKLOAD_PART,
+                        root.handle().terminate_child(workload),
+                    )
+                    .await,
+                );
+            }
+            drop(self.crdt().leave_all(bound / BUCKETS_PART).await);
+        }
+        self.consensus().depart().await;
     }
 
     /// Reads the identity of the node, its trust in peers and the certificate of its admin endpoint again from their
@@ -248,7 +291,7 @@ impl Node {
 
     fn boxed_run(&self) -> BoxFuture<'_, Result<(), RunError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.run_and_stop())
+        self.0.runtime.enter(Box::pin(self.run_and_stop()))
     }
 
     async fn run_and_stop(&self) -> Result<(), RunError> {

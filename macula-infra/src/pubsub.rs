@@ -21,10 +21,13 @@
 //! subscription discards such duplicates: it remembers the last thousands of messages by publisher,
 //! incarnation and sequence number. Other messages are never sent again.
 //!
-//! An at-least-once message for a queue group goes to another member if its member leaves,
-//! unsubscribes or may not receive it. If no member has capacity, the message waits, within limits,
-//! until one has, it expires, or the group is empty. The latter two are counted. If the lost member
-//! may have received the message, it counts as lost with that node, and again for the other member.
+//! An at-least-once message is delivered when its subscribers are done with it. Their node reports
+//! that in a *receipt*, and the publisher's node keeps the message until then.
+//!
+//! An at-least-once message for a queue group is a *job*. Jobs wait at the publisher's node until a
+//! member has capacity. A job goes to another member if its member fails, leaves, unsubscribes or
+//! cannot decode it. If a lost member may have received the job, it counts as lost with that node,
+//! and again for the other member. A job that no member handles becomes a [`DeadLetter`].
 //!
 //! # Retained values
 //!
@@ -85,13 +88,15 @@
 //! [`proto`] is the state machine, `actor` runs it, and `session` receives the frames of one
 //! connection. `wire` encodes messages. `client` and `builder` are the interface for programs, and `shared` the
 //! state that outlives the actor. `publisher` holds the topics with their waiting publishers, and
-//! `publish_queue` their messages. `subscriber` is the queue of a [`Subscription`].
+//! `publish_queue` their messages. `subscriber` is the queue of a [`Subscription`], and `handler`
+//! calls a function for each of its messages.
 //! Received messages take memory of their node's budget until the actor has processed them.
 
 mod actor;
 mod builder;
 mod client;
 mod error;
+mod handler;
 mod message;
 pub(crate) mod metrics;
 pub mod proto;
@@ -107,10 +112,13 @@ pub(crate) use actor::{PubSubParts, worker};
 pub use builder::{PublishBuilder, SubscribeBuilder};
 pub use client::{PubSub, QUEUE_LEN_MAX, SUBSCRIPTIONS_MAX};
 pub use error::{InvalidPayload, PublishError, SubscribeError};
+pub use handler::{HandlerBuilder, HandlerSubscription};
 pub use message::{
-    DeliveryReport, Doubt, DropReason, Event, GROUP_LEN_MAX, Gap, GapReason, Message,
+    DeadLetter, DeliveryReport, Doubt, DropReason, Event, GROUP_LEN_MAX, Gap, GapReason, Message,
     PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
 };
 pub use proto::{Config, config};
 pub(crate) use session::PubSubService;
+pub use shared::DEAD_LETTERS_MAX;
+pub(crate) use shared::SubscriberHost;
 pub use subscription::{ActorSubscription, Subscription};

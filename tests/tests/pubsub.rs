@@ -57,6 +57,7 @@ const NO_CRASHES: Faults =
 /// All connect directly.
 const DIRECT: Load = Load {
     crashes: true,
+    stops: false,
     cast: Cast { relays: 0, is_team: false },
     storm: Duration::from_secs(5),
     ending_max: ENDING_MAX,
@@ -67,12 +68,16 @@ const DIRECT: Load = Load {
 /// All are one queue group.
 const TEAM: Load = Load { cast: Cast { relays: 0, is_team: true }, ..DIRECT };
 
+/// The members of the group also drain and stop in order.
+const STOPS: Load = Load { crashes: false, stops: true, ..TEAM };
+
 /// Whatever has more than one subscriber goes over a broadcast tree.
 const TREES: Load = Load { direct_max: Some(1), ..DIRECT };
 
 /// Some of those that take part reach each other only over the first nodes, which relay.
 const RELAYED: Load = Load {
     crashes: true,
+    stops: false,
     cast: Cast { relays: 3, is_team: false },
     // Nodes take a while until all have relay reservations.
     storm: Duration::from_secs(12),
@@ -185,6 +190,11 @@ fn queue_group_receives_all_at_least_once_messages() -> Result<(), FailedSeed> {
 }
 
 #[test]
+fn queue_group_handles_all_at_least_once_messages_during_orderly_stops() -> Result<(), FailedSeed> {
+    holds("queue_group_handles_all_at_least_once_messages_during_orderly_stops", &STOPS)
+}
+
+#[test]
 fn tree_reports_match_received_messages_during_crashes() -> Result<(), FailedSeed> {
     holds("tree_reports_match_received_messages_during_crashes", &TREES)
 }
@@ -239,6 +249,11 @@ fn injected_uncounted_messages_of_ended_actor_are_detected() {
         (PubSubDefect::ForgetsWhatItHad, 0),
         &Load { crashes: false, ending_max: BUG_ENDING_MAX, ..DIRECT },
     );
+}
+
+#[test]
+fn injected_acknowledgement_of_unread_messages_is_detected() {
+    finds("what_is_delivered_was_handled", (PubSubDefect::AcknowledgesUnread, 0), &STOPS);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::drain::{DrainHold, DrainSignal};
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
@@ -17,11 +18,12 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::client::PubSub;
-use super::message::{DeliveryReport, Priority};
+use super::message::{DeadLetter, DeliveryReport, DropReason, Priority};
 use super::proto::api::{Input, Output, PubSubIdentity, UnsentMessage};
 use super::proto::event_run::EventRun;
-use super::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId};
-use super::proto::message::SessionMessage;
+use super::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId, Ticket};
+use super::proto::message::{DeliveryFailure, SessionMessage};
+use super::proto::receipt::ReaderReceipt;
 use super::proto::sharding::CROWDED_AT;
 use super::proto::state::PubSubState;
 use super::session::refused;
@@ -113,7 +115,12 @@ pub(crate) fn worker(
         let subscribers = shared.subscribers.lock();
         let forgets_pending =
             planted!(shared.config.bug, crate::pubsub::proto::bug::PubSubDefect::ForgetsWhatItHad);
-        let attached = shared.publishers.restart(forgets_pending, || shared.actor.attach(&inbox));
+        let mut finds = JoinSet::new();
+        finds.spawn(follow_drain(shared.host.drain.clone(), inbox.clone()));
+        let (attached, lost) =
+            shared.publishers.restart(forgets_pending, || shared.actor.attach(&inbox));
+        // Readers notify the actor only of the first receipt in the queue.
+        inbox.push_unbounded(Input::Receipts { queue: shared.receipts.clone() });
         for subscriber in subscribers.values() {
             subscriber.register(&shared.actor);
         }
@@ -125,14 +132,15 @@ pub(crate) fn worker(
             (0..count).for_each(|_| inbox.push_unbounded(Input::Connected { node }));
         }
         drop(connections);
-        shared.reopen();
+        shared.reopen(lost);
         shared.publishers.turn.notify_waiters();
         let effects = PubSubEffects {
             shared,
             frames: post.clone(),
             is_alone: Arc::clone(is_alone),
             events: BTreeMap::new(),
-            finds: JoinSet::new(),
+            finds,
+            hold: None,
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             counts: Arc::new(Semaphore::new(COUNTS_MAX)),
             _attached: attached,
@@ -142,6 +150,16 @@ pub(crate) fn worker(
     })
 }
 
+/// Notifies the actor of each beginning and cancellation of a drain.
+async fn follow_drain(signal: DrainSignal, inbox: InputQueue<Input>) {
+    loop {
+        signal.begun().await;
+        inbox.push_unbounded(Input::Draining { is_draining: true });
+        signal.cancelled().await;
+        inbox.push_unbounded(Input::Draining { is_draining: false });
+    }
+}
+
 /// Handler of the outputs of the state machine.
 pub(crate) struct PubSubEffects {
     shared: Arc<Shared>,
@@ -149,8 +167,10 @@ pub(crate) struct PubSubEffects {
     is_alone: IsAlone,
     /// Events for subscriptions, delivered at the end of the turn.
     events: BTreeMap<SubId, (Arc<SubscriberState>, Vec<EventRun>)>,
-    /// Running directory lookups, aborted when the actor ends.
+    /// Running directory lookups and the task that follows drains, aborted when the actor ends.
     finds: JoinSet<()>,
+    /// Hold of a drain, while the state machine has work for it.
+    hold: Option<DrainHold>,
     /// Limit of concurrent lookups for publishers.
     lookups: Arc<Semaphore>,
     /// Limit of concurrent lookups that count subscribers.
@@ -219,6 +239,28 @@ impl PubSubEffects {
         }
     }
 
+    /// Gives back the jobs of a subscription that its reader has not taken.
+    fn recall(&mut self, sub: SubId, tickets: &[Ticket]) {
+        self.deliver();
+        let subscriber = self.shared.subscribers.lock().get(&sub).cloned();
+        let Some((tickets, freed)) = subscriber.map(|of| of.recall(tickets)) else { return };
+        let failure = Some(DeliveryFailure::Returned);
+        for ticket in tickets {
+            self.shared.receipt(ReaderReceipt { sub, ticket, count: 1, failure });
+        }
+        self.shared.actor.send_unbounded(Input::Consumed { id: sub, freed });
+    }
+
+    fn dead_letter(&self, letter: DeadLetter) {
+        let DeadLetter { message, group, reason } = &letter;
+        // A group without members loses all its jobs at once.
+        if *reason != DropReason::Unsubscribed {
+            let (topic, sequence, reason) = (&message.topic, message.sequence, reason.word());
+            tracing::warn!(%topic, sequence, group, reason, "gave up a message that no subscriber handled");
+        }
+        self.shared.add_dead_letter(letter);
+    }
+
     fn find(&mut self, prefix: Arc<str>, max: usize, inbox: &InputQueue<Input>) {
         while self.finds.try_join_next().is_some() {}
         let (directory, inbox) = (Arc::clone(&self.shared.directory), inbox.clone());
@@ -268,9 +310,14 @@ impl Effects<PubSubState> for PubSubEffects {
             }
             Output::Find { prefix, max } => self.find(prefix, max, inbox),
             Output::Announce { prefix, depth } => self.shared.set_depth(&prefix, depth),
-            Output::Subscribers { topic, count, doubt } => {
-                self.shared.publishers.set_subscribers(topic, count, doubt);
+            Output::Subscribers { topic, audience } => {
+                self.shared.publishers.set_subscribers(topic, audience);
             }
+            Output::Dormant { topic } => self.shared.publishers.set_dormant(topic),
+            // At the limit of topics, the value is served once its topic is published to.
+            Output::Adopted { topic } => drop(self.shared.publishers.open(&topic)),
+            Output::Recall { from, tickets } => self.recall(from, &tickets),
+            Output::DeadLetter(letter) => self.dead_letter(*letter),
             Output::Report { topic, report, freed } => {
                 count_outcomes(&report);
                 self.shared.publishers.add_report(topic, &report, freed);
@@ -296,7 +343,11 @@ impl Effects<PubSubState> for PubSubEffects {
     }
 
     fn observe(&mut self, state: &PubSubState) {
+        if state.holds_drain() != self.hold.is_some() {
+            self.hold = state.holds_drain().then(|| self.shared.host.drain.hold("pubsub"));
+        }
         self.deliver();
+        self.shared.has_handed_over.store(state.has_handed_over(), Ordering::Release);
         self.shared.sequence.store(state.sequence(), Ordering::Relaxed);
         self.shared.publishers.turn.notify_waiters();
         ::metrics::gauge!(metrics::SUBSCRIPTIONS).set(gauge_value(state.subscriptions()));

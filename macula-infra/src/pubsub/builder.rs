@@ -1,6 +1,7 @@
 //! Publishing and subscribing by name, with the options as methods.
 
 use std::future::{Ready, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -11,7 +12,7 @@ use serde::Serialize;
 use super::client::PubSub;
 use super::error::{PublishError, SubscribeError};
 use super::message::{
-    Doubt, PAYLOAD_LEN_MAX, PublishOptions, PublishOutcome, Qos, SubscribeOptions,
+    Doubt, PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
 };
 use super::subscription::Subscription;
 
@@ -74,7 +75,7 @@ pub struct PublishBuilder<'a> {
 }
 
 impl PublishBuilder<'_> {
-    /// Waits for slow subscribers, and fails if the subscribers are not known.
+    /// Waits for slow subscribers, and fails if no subscriber is known while there may be some.
     pub const fn at_least_once(mut self) -> Self {
         self.options.qos = Qos::AtLeastOnce;
         self
@@ -86,9 +87,38 @@ impl PublishBuilder<'_> {
         self
     }
 
-    /// Sets all options.
+    /// Stores the message among the last ones of its topic, for later subscribers that request them.
+    pub const fn keep(mut self) -> Self {
+        self.options.keep = true;
+        self
+    }
+
+    /// Sets the priority over other messages. Default: normal.
+    pub const fn priority(mut self, priority: Priority) -> Self {
+        self.options.priority = priority;
+        self
+    }
+
+    /// Sets the time after which the message is not sent any more. Default: none.
+    pub const fn expiry(mut self, expiry: Duration) -> Self {
+        self.options.expiry = Some(expiry);
+        self
+    }
+
+    /// Sets the options that differ from their defaults. The others stay as they are.
     pub const fn options(mut self, options: PublishOptions) -> Self {
-        self.options = options;
+        let PublishOptions { qos, priority, expiry, retain, keep } = options;
+        if matches!(qos, Qos::AtLeastOnce) {
+            self.options.qos = qos;
+        }
+        if !matches!(priority, Priority::Normal) {
+            self.options.priority = priority;
+        }
+        if expiry.is_some() {
+            self.options.expiry = expiry;
+        }
+        self.options.retain |= retain;
+        self.options.keep |= keep;
         self
     }
 }
@@ -101,15 +131,15 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
         let Self { pubsub, message, options } = self;
         Box::pin(async move {
             let (topic, payload) = message?;
-            match pubsub.publish(&topic, payload, options).await? {
-                PublishOutcome::WouldBlock if options.qos == Qos::AtLeastOnce => {
-                    let doubt = pubsub.doubt(&topic).unwrap_or(Doubt::Unsearched);
-                    Err(PublishError::SubscribersUnknown(doubt))
+            let doubt = match pubsub.publish(&topic, payload, options).await? {
+                _ if options.qos == Qos::AtMostOnce => None,
+                PublishOutcome::Accepted { .. } => None,
+                PublishOutcome::NoSubscribers => pubsub.doubt(&topic),
+                PublishOutcome::WouldBlock => {
+                    Some(pubsub.doubt(&topic).unwrap_or(Doubt::Unsearched))
                 }
-                PublishOutcome::Accepted { .. }
-                | PublishOutcome::NoSubscribers
-                | PublishOutcome::WouldBlock => Ok(()),
-            }
+            };
+            doubt.map_or(Ok(()), |doubt| Err(PublishError::SubscribersUnknown(doubt)))
         })
     }
 }
@@ -130,9 +160,46 @@ impl SubscribeBuilder<'_> {
         self
     }
 
-    /// Sets all options.
+    /// Begins with the retained message of each topic.
+    pub const fn retained(mut self) -> Self {
+        self.options.replay.retained = true;
+        self
+    }
+
+    /// Begins with the last stored messages of each topic.
+    pub const fn last(mut self, messages: u32) -> Self {
+        self.options.replay.last = Some(messages);
+        self
+    }
+
+    /// Sets the maximum number of queued messages. Default: 8,192.
+    pub const fn queue_len(mut self, messages: usize) -> Self {
+        self.options.queue_len = messages;
+        self
+    }
+
+    /// Sets the options that differ from their defaults. The others stay as they are.
     pub fn options(self, options: SubscribeOptions) -> Self {
+        fn changed<T: PartialEq>(earlier: T, later: T, default: T) -> T {
+            if later == default { earlier } else { later }
+        }
+        let (earlier, default) = (self.options, SubscribeOptions::default());
+        let options = SubscribeOptions {
+            qos: changed(earlier.qos, options.qos, default.qos),
+            group: options.group.or(earlier.group),
+            replay: Replay {
+                last: options.replay.last.or(earlier.replay.last),
+                within: options.replay.within.or(earlier.replay.within),
+                retained: options.replay.retained || earlier.replay.retained,
+            },
+            queue_len: changed(earlier.queue_len, options.queue_len, default.queue_len),
+            queue_bytes: changed(earlier.queue_bytes, options.queue_bytes, default.queue_bytes),
+        };
         Self { options, ..self }
+    }
+
+    pub(super) fn subscribe(self) -> Result<Subscription, SubscribeError> {
+        self.pubsub.subscribe(&self.pattern?, &self.options)
     }
 }
 
@@ -141,7 +208,6 @@ impl IntoFuture for SubscribeBuilder<'_> {
     type IntoFuture = Ready<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { pubsub, pattern, options } = self;
-        ready(pattern.and_then(|pattern| pubsub.subscribe(&pattern, &options)))
+        ready(self.subscribe())
     }
 }

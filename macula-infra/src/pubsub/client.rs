@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
@@ -14,14 +15,14 @@ use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
 use super::message::{
-    DeliveryReport, Doubt, Event, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions, PublishOutcome,
-    SubscribeOptions,
+    DeadLetter, DeliveryReport, Doubt, Event, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions,
+    PublishOutcome, Qos, SubscribeOptions,
 };
 use super::proto::Config;
 use super::proto::api::{Input, PublishRequest};
 use super::proto::ids::SubId;
 use super::publisher::{TOPICS_MAX, TopicPublisher, TryPublishError};
-use super::shared::Shared;
+use super::shared::{Shared, SubscriberHost};
 use super::subscriber::SubscriberState;
 use super::subscription::{ActorSubscription, Subscription};
 use crate::access::{Action, Authorizer, ProtectedResource};
@@ -37,6 +38,9 @@ pub const QUEUE_LEN_MAX: usize = 1 << 20;
 
 /// Maximum capacity of a subscription's queue, in bytes.
 const QUEUE_BYTES_MAX: usize = 1 << 30;
+
+/// Time for which a node that stops hands over messages, and waits for its subscribers.
+const LEAVE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Publish and subscribe, from one node. Clones are the same.
 ///
@@ -62,8 +66,31 @@ impl PubSub {
         access: Authorizer,
         directory: Arc<dyn NameStore>,
         config: Config,
+        host: SubscriberHost,
     ) -> Self {
-        Self(Arc::new(Shared::new(node, realm, access, directory, config)))
+        Self(Arc::new(Shared::new(node, realm, access, directory, config, host)))
+    }
+
+    /// Prepares the stop of the node, for two seconds at most. The node leaves its queue groups,
+    /// gives back their queued messages, and sends all that it has published.
+    #[doc(hidden)]
+    pub async fn leave(&self) {
+        let Shared { actor, publishers, has_handed_over, .. } = &*self.0;
+        let handed_over = async {
+            loop {
+                let turn = publishers.turn.notified();
+                if has_handed_over.load(Ordering::Acquire) && publishers.queue.is_empty() {
+                    return;
+                }
+                turn.await;
+            }
+        };
+        if actor.send(Input::Leave)
+            && tokio::time::timeout(LEAVE_WITHIN, handed_over).await.is_err()
+        {
+            let pending = self.delivery_report_of_all().pending();
+            tracing::info!(pending, "node stops before its subscribers are done with all messages");
+        }
     }
 
     /// Returns the announced prefixes of subscriptions.
@@ -178,7 +205,7 @@ impl PubSub {
         let payload = self.check(topic, payload.into())?;
         let mut request = PublishRequest { payload, options, trace: None };
         let Some(publisher) = self.open(topic)? else { return Ok(PublishOutcome::WouldBlock) };
-        let subscribers = publisher.subscribers();
+        let subscribers = publisher.subscribers().map(|audience| audience.count_for(options.qos));
         let queued = subscribers.map(|count| self.try_queue(&publisher, count, &mut request));
         Ok(queued.and_then(Result::ok).unwrap_or(PublishOutcome::WouldBlock))
     }
@@ -218,20 +245,27 @@ impl PubSub {
             publisher.publish(queue, request, subscribers)?;
             return Ok(PublishOutcome::Accepted { subscribers });
         }
-        publisher.seek(&self.0.actor);
-        if request.options.retain || request.options.keep {
-            publisher.store(queue, request.clone())?;
-        } else if publisher.doubt().is_some_and(|doubt| doubt.is_temporary()) {
-            return Ok(PublishOutcome::WouldBlock);
+        let is_stored = request.options.retain || request.options.keep;
+        let is_unknown = !is_stored && publisher.doubt().is_some_and(|doubt| doubt.is_temporary());
+        // A subscriber that is out of reach gets a gap notice later.
+        if !is_stored && (!is_unknown || request.options.qos == Qos::AtMostOnce) {
+            publisher.skipped.increment();
         }
-        Ok(PublishOutcome::NoSubscribers)
+        publisher.seek(&self.0.actor);
+        if is_stored {
+            publisher.store(queue, request.clone())?;
+        }
+        Ok(if is_unknown { PublishOutcome::WouldBlock } else { PublishOutcome::NoSubscribers })
     }
 
     /// Queues a message if its subscribers are known and the topic has capacity. Otherwise the
     /// request stays unchanged.
     fn queue_now(&self, topic: &Topic, request: &mut PublishRequest) -> Option<PublishOutcome> {
         let publisher = self.0.publishers.get(topic)?;
-        let subscribers = publisher.subscribers().filter(|count| *count > 0)?;
+        let subscribers = publisher.subscribers()?.count_for(request.options.qos);
+        if subscribers == 0 {
+            return None;
+        }
         self.try_queue(&publisher, subscribers, request).ok()
     }
 
@@ -242,7 +276,7 @@ impl PubSub {
         request: &mut PublishRequest,
     ) -> Result<PublishOutcome, TryPublishError> {
         loop {
-            let subscribers = publisher.known().await?;
+            let subscribers = publisher.known(&self.0.actor).await?.count_for(request.options.qos);
             match self.try_queue(publisher, subscribers, request) {
                 Err(TryPublishError::Full) => {
                     publisher.wait_capacity(request.payload.len()).await?;
@@ -291,11 +325,11 @@ impl PubSub {
                 turn.await;
                 continue;
             };
-            if let Ok(subscribers) = publisher.known().await {
-                if subscribers == 0 || publisher.doubt().is_some() {
+            if let Ok(audience) = publisher.known(&self.0.actor).await {
+                if audience.count == 0 || audience.doubt.is_some() {
                     publisher.seek(&self.0.actor);
                 }
-                return Ok(subscribers);
+                return Ok(audience.count);
             }
         }
     }
@@ -315,7 +349,8 @@ impl PubSub {
     }
 
     /// Waits until all deliveries of a topic have ended, and returns the delivery report. While
-    /// more is published, the future may never complete.
+    /// more is published, or while a subscriber does not read its at-least-once messages, the future
+    /// may never complete.
     ///
     /// # Cancel safety
     ///
@@ -341,6 +376,14 @@ impl PubSub {
     #[must_use]
     pub fn delivery_report_of_all(&self) -> DeliveryReport {
         self.0.publishers.report_of_all()
+    }
+
+    /// Returns the at-least-once messages of this node that subscribers have not handled, the
+    /// oldest first. The node stores the last [`DEAD_LETTERS_MAX`](super::DEAD_LETTERS_MAX), and the
+    /// delivery reports count all.
+    #[must_use]
+    pub fn dead_letters(&self) -> Vec<DeadLetter> {
+        self.0.dead_letters.lock().iter().cloned().collect()
     }
 
     /// Returns at most `max` topics that this node publishes to, with their delivery reports.
@@ -384,7 +427,7 @@ impl PubSub {
         // Sent under the lock, so that each incarnation of the actor gets the subscription once.
         state.register(&shared.actor);
         drop(subscribers);
-        Ok(Subscription { shared: Arc::clone(shared), state, buffer: <_>::default() })
+        Ok(Subscription::new(Arc::clone(shared), state))
     }
 
     fn check_subscription(
@@ -408,7 +451,8 @@ impl PubSub {
     }
 
     /// Subscribes an actor. `message` creates the actor's message for each event. While the mailbox
-    /// is full or the actor restarts, events wait in the queue of the subscription.
+    /// is full or the actor restarts, events wait in the queue of the subscription. A message counts
+    /// as delivered once it is in the mailbox.
     ///
     /// # Errors
     ///
@@ -423,12 +467,13 @@ impl PubSub {
         let mut subscription = self.subscribe(pattern, options)?;
         let handle = handle.clone();
         let task = tokio::spawn(async move {
-            while let Some(event) = subscription.next().await {
+            while let Some(event) = subscription.next_unacknowledged().await {
                 // The closure is user code and may panic.
                 match catch_unwind(AssertUnwindSafe(|| message(event))) {
                     Ok(message) => send(&handle, message).await,
                     Err(_panic) => {
                         tracing::error!("closure that creates an actor's message panicked");
+                        subscription.reject();
                     }
                 }
             }

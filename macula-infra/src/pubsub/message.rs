@@ -28,7 +28,7 @@ pub enum Qos {
     #[default]
     AtMostOnce,
     /// Delivery to every subscriber, as long as both nodes run. The publisher waits for slow
-    /// subscribers.
+    /// subscribers. A message counts as delivered when its subscriber is done with it.
     ///
     /// The message may be sent again to a node whose pub/sub has restarted, and to another member
     /// of a queue group. A subscription discards a duplicate among the last thousands of messages
@@ -86,7 +86,7 @@ impl PublishOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubscribeOptions {
     /// Delivery guarantee for messages that are published with the same guarantee. Default: at
-    /// least once.
+    /// least once. With at most once, a message counts as delivered when it is queued.
     pub qos: Qos,
     /// Queue group. One member of the group gets each message, on any node. Default: none.
     pub group: Option<String>,
@@ -212,10 +212,10 @@ impl Message {
 
 /// Messages of one topic that a subscriber does not receive.
 ///
-/// After a restart of its node's pub/sub, the subscriber may be notified of some gaps twice. Losses
-/// with the publisher's node or its pub/sub are only in the publisher's report. So are losses while
-/// the two nodes consider each other dead. Members of a queue group are not notified, because
-/// another member may have received the message.
+/// After a restart or a lost contact, a notice may include messages that the subscriber has
+/// received, and its sequence numbers are estimates. A full queue combines the gaps of more than 64
+/// topics into fewer notices. Members of a queue group are not notified, because another member
+/// may have received the message.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Gap {
     /// Their topic.
@@ -226,7 +226,7 @@ pub struct Gap {
     pub from: u64,
     /// The number of the last.
     pub to: u64,
-    /// Number of missing messages.
+    /// Number of missing messages; 0 if the number is unknown.
     pub count: u64,
     /// Reason of the last missing message.
     pub why: GapReason,
@@ -240,10 +240,11 @@ pub enum GapReason {
     Expired,
     /// The subscriber, or its node, was too slow for it.
     SlowSubscriber,
-    /// Broadcast message lost: no reachable node had it any more.
+    /// The publisher's node could not reach the subscriber's, or took it for crashed. In a
+    /// broadcast: no reachable node had the message any more.
     OutOfReach,
-    /// Pub/sub of the subscriber's node was restarted while it was under way. The subscriber may
-    /// have got it all the same.
+    /// Pub/sub of the subscriber's or the publisher's node was restarted while the message was
+    /// under way. The subscriber may have got it all the same.
     Restarted,
 }
 
@@ -273,7 +274,8 @@ pub enum Event {
 pub enum DropReason {
     /// Subscriber without capacity.
     SlowSubscriber,
-    /// No subscription left when the message arrived, or when capacity became free.
+    /// Subscription ended before its subscriber was done with the message, or queue group without
+    /// a member for too long.
     Unsubscribed,
     /// No permission: the subscriber's node may not receive the message, or this node may not
     /// publish it there.
@@ -287,6 +289,10 @@ pub enum DropReason {
     /// Pub/sub of this node restarted while the message was queued or in flight. The message may
     /// have been delivered.
     Restarted,
+    /// Subscribers failed in all attempts to handle the message.
+    Failed,
+    /// No subscriber could decode the payload.
+    Undecodable,
 }
 
 impl DropReason {
@@ -301,8 +307,23 @@ impl DropReason {
             Self::NodeLost => "node_lost",
             Self::OutOfReach => "out_of_reach",
             Self::Restarted => "restarted",
+            Self::Failed => "failed",
+            Self::Undecodable => "undecodable",
         }
     }
+}
+
+/// At-least-once message of this node that its subscribers did not handle. See
+/// [`PubSub::dead_letters`](super::PubSub::dead_letters).
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// The message.
+    pub message: Message,
+    /// Queue group that the message was for, if any.
+    pub group: Option<String>,
+    /// Reason why the message was given up.
+    pub reason: DropReason,
 }
 
 /// The reason why a topic may have more subscribers than are known.
@@ -339,13 +360,14 @@ impl Doubt {
 /// Delivery statistics of published messages.
 ///
 /// A message is one delivery for each node with subscribers. An at-least-once message is also one
-/// for each queue group that is served by another node. Each delivery ends exactly once, as
+/// for each queue group. Each delivery ends exactly once, as
 /// delivered, expired or dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct DeliveryReport {
     /// Accepted deliveries.
     pub accepted: u64,
-    /// Deliveries that reached all subscribers of their node.
+    /// Deliveries that reached all subscribers of their node. At least once: that all of them
+    /// have handled.
     pub delivered: u64,
     /// Deliveries that expired before they were sent, or before a member of a broadcast tree could
     /// deliver them.

@@ -5,8 +5,9 @@
 //! end of a session, with the interests of the other node. `receiver` is the subscriber's end.
 //! `stored` has the messages at their publisher's node, and `event_run` those on their way to a
 //! subscription.
-//! `topics` are the topics that this node publishes to. `reassign` holds messages that wait for a
-//! member of their queue group. `subscribers` are the local subscriptions, `trie` finds them,
+//! `topics` are the topics that this node publishes to. `progress` counts their messages, for gap
+//! notices. `jobs` holds messages that wait for a member of their queue group. `receipt` has the
+//! reports of subscribers that are done with messages. `subscribers` are the local subscriptions, `trie` finds them,
 //! `dedup` filters their duplicates, and `archive` stores messages for replay. `retained` orders
 //! the values of topics. `broadcast` sends to large audiences, and `sharding` distributes the
 //! subscribers of a popular prefix over more keys.
@@ -22,8 +23,10 @@ pub(crate) mod dedup;
 pub(crate) mod event_run;
 mod flow;
 pub(crate) mod ids;
+mod jobs;
 pub(crate) mod message;
-mod reassign;
+pub(crate) mod progress;
+pub(crate) mod receipt;
 mod receive_flow;
 mod receiver;
 pub(crate) mod retained;

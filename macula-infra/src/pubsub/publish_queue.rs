@@ -129,6 +129,11 @@ impl PublishQueue {
         messages.count > 0
     }
 
+    /// Returns `true` if the actor has taken all messages.
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.lock().count == 0
+    }
+
     /// Returns `true` if the actor has taken the message at a position.
     pub(super) fn is_taken(&self, position: u64) -> bool {
         self.taken.load(Ordering::Acquire) >= position

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use super::message::{DeliveryOutcome, DeliveryReport, Doubt, DropReason};
-use super::proto::api::{Input, PublishRequest, Weight};
+use super::proto::api::{Input, PublishRequest, TopicAudience, Weight};
 use super::proto::ids::TopicId;
+use super::proto::progress::SkippedCounter;
 use super::publish_queue::PublishQueue;
 use crate::actor_inbox::ActorSender;
 
@@ -40,8 +41,11 @@ pub(super) struct TopicPublisher {
     id: TopicId,
     /// Free capacity. Closed together with the topic.
     capacity: Semaphore,
-    /// Number of subscribers once it is known, and the reason why there may be more.
-    subscribers: watch::Sender<Option<(usize, Option<Doubt>)>>,
+    /// Subscribers, once they are known.
+    subscribers: watch::Sender<Option<TopicAudience>>,
+    /// Set if the searches for subscribers have ended, so that their result gets outdated.
+    is_dormant: AtomicBool,
+    pub(super) skipped: SkippedCounter,
     /// Time of the last search for subscribers that was started because the topic had none.
     sought: Mutex<Option<Instant>>,
     stats: Mutex<TopicStats>,
@@ -103,18 +107,27 @@ pub(super) enum TryPublishError {
 }
 
 impl TopicPublisher {
-    /// Returns the number of subscribers, if it is known.
-    pub(super) fn subscribers(&self) -> Option<usize> {
-        self.subscribers.borrow().map(|(count, _)| count)
+    /// Returns the subscribers, if they are known.
+    pub(super) fn subscribers(&self) -> Option<TopicAudience> {
+        *self.subscribers.borrow()
     }
 
     /// Returns the reason why there may be more subscribers than are known.
     pub(super) fn doubt(&self) -> Option<Doubt> {
-        self.subscribers.borrow().and_then(|(_, doubt)| doubt)
+        self.subscribers().and_then(|audience| audience.doubt)
     }
 
-    /// Waits until the number of subscribers is known, or the topic is closed.
-    pub(super) async fn known(&self) -> Result<usize, TryPublishError> {
+    /// Waits until the subscribers are known, or the topic is closed. A dormant topic without
+    /// subscribers waits for another search.
+    pub(super) async fn known(
+        &self,
+        actor: &ActorSender<Input>,
+    ) -> Result<TopicAudience, TryPublishError> {
+        let is_empty = self.subscribers().is_some_and(|audience| audience.count == 0);
+        if is_empty && self.is_dormant.swap(false, Ordering::Relaxed) {
+            self.subscribers.send_replace(None);
+            actor.send_unbounded(Input::Refresh { id: self.id });
+        }
         if let Some(subscribers) = self.subscribers() {
             return Ok(subscribers);
         }
@@ -124,7 +137,7 @@ impl TopicPublisher {
             known.ok().and_then(|known| *known).ok_or(TryPublishError::Closed)
         };
         tokio::select! {
-            known = known => known.map(|(count, _)| count),
+            known = known => known,
             // The semaphore never has this many permits, so this branch completes only once it is
             // closed.
             _ = self.capacity.acquire_many(CAPACITY + 1) => Err(TryPublishError::Closed),
@@ -188,6 +201,35 @@ fn cost(len: usize) -> u32 {
     u32::try_from(len / COST_LEN).unwrap_or(CAPACITY - 1).saturating_add(1).min(CAPACITY)
 }
 
+/// Reports of the topics that were closed last.
+#[derive(Debug, Default)]
+struct PastReports {
+    /// Reports, each with its key in `order`.
+    by_topic: BTreeMap<Topic, (u64, DeliveryReport)>,
+    order: BTreeMap<u64, Topic>,
+}
+
+impl PastReports {
+    fn take(&mut self, topic: &Topic) -> DeliveryReport {
+        let Some((key, report)) = self.by_topic.remove(topic) else {
+            return DeliveryReport::default();
+        };
+        self.order.remove(&key);
+        report
+    }
+
+    /// Adds to the report of a topic. Returns the oldest report if there are too many.
+    fn add(&mut self, topic: Topic, report: &DeliveryReport) -> Option<DeliveryReport> {
+        let mut sum = self.take(&topic);
+        sum.add(report);
+        let key = self.order.last_key_value().map_or(0, |(key, _)| key + 1);
+        self.order.insert(key, topic.clone());
+        self.by_topic.insert(topic, (key, sum));
+        let oldest = self.order.values().next().filter(|_| self.order.len() > TOPICS_MAX)?.clone();
+        Some(self.take(&oldest))
+    }
+}
+
 /// All topics.
 #[derive(Debug)]
 pub(super) struct TopicPublishers {
@@ -197,7 +239,7 @@ pub(super) struct TopicPublishers {
     by_id: DashMap<TopicId, Arc<TopicPublisher>>,
     ids: AtomicU64,
     /// Reports of topics that are closed, or were open before a restart of the actor.
-    past: Mutex<BTreeMap<Topic, DeliveryReport>>,
+    past: Mutex<PastReports>,
     /// Sum of all reports that are no longer stored by topic.
     others: Mutex<DeliveryReport>,
     /// Lock for opening a topic and for restarting the actor.
@@ -247,18 +289,21 @@ impl TopicPublishers {
             return Err(TryPublishError::Full);
         }
         let id = TopicId(self.ids.fetch_add(1, Ordering::Relaxed));
-        let report = self.past.lock().remove(topic).unwrap_or_default();
+        let report = self.past.lock().take(topic);
         let publisher = Arc::new(TopicPublisher {
             id,
             capacity: Semaphore::new(usize::try_from(CAPACITY).unwrap_or(usize::MAX)),
             subscribers: watch::Sender::new(None),
+            is_dormant: AtomicBool::new(false),
+            skipped: SkippedCounter::default(),
             sought: Mutex::default(),
             stats: Mutex::new(TopicStats { report, ..TopicStats::default() }),
         });
         // The entry must exist before the actor learns of the topic, because the actor may report
         // subscribers at once.
         self.by_id.insert(id, Arc::clone(&publisher));
-        if !self.actor.send(Input::Open { id, topic: topic.clone() }) {
+        let skipped = publisher.skipped.clone();
+        if !self.actor.send(Input::Open { id, topic: topic.clone(), skipped }) {
             self.remove(topic.clone(), &publisher);
             return Err(TryPublishError::Busy);
         }
@@ -291,19 +336,21 @@ impl TopicPublishers {
     }
 
     fn remember(&self, topic: Topic, report: &DeliveryReport) {
-        let mut past = self.past.lock();
-        if past.len() < TOPICS_MAX || past.contains_key(&topic) {
-            past.entry(topic).or_default().add(report);
-        } else {
-            drop(past);
-            self.others.lock().add(report);
+        let oldest = self.past.lock().add(topic, report);
+        if let Some(oldest) = oldest {
+            self.others.lock().add(&oldest);
         }
     }
 
     /// Closes all topics, then starts an incarnation of the actor with `begin`. Pending messages
-    /// count as dropped, unless `forgets_pending` is set.
-    pub(super) fn restart<T>(&self, forgets_pending: bool, begin: impl FnOnce() -> T) -> T {
+    /// count as dropped, unless `forgets_pending` is set. Also returns the topics that had some.
+    pub(super) fn restart<T>(
+        &self,
+        forgets_pending: bool,
+        begin: impl FnOnce() -> T,
+    ) -> (T, Vec<Topic>) {
         let _opening = self.opening.lock();
+        let mut lost = Vec::new();
         let topics: Vec<Topic> = self.by_name.iter().map(|entry| entry.key().clone()).collect();
         for topic in topics {
             let Some((topic, publisher)) = self.by_name.remove(&topic) else { continue };
@@ -313,6 +360,7 @@ impl TopicPublishers {
             let mut report = stats.report();
             drop(stats);
             publisher.capacity.close();
+            lost.extend((report.pending() > 0).then(|| topic.clone()));
             if !forgets_pending {
                 report.ended(DeliveryOutcome::Dropped(DropReason::Restarted), report.pending());
             }
@@ -320,13 +368,20 @@ impl TopicPublishers {
         }
         // All topics are closed, so no publisher adds messages for them.
         self.queue.clear();
-        begin()
+        (begin(), lost)
     }
 
     /// Sets the number of subscribers of a topic.
-    pub(super) fn set_subscribers(&self, id: TopicId, count: usize, doubt: Option<Doubt>) {
+    pub(super) fn set_subscribers(&self, id: TopicId, audience: TopicAudience) {
         if let Some(publisher) = self.by_id.get(&id) {
-            publisher.subscribers.send_replace(Some((count, doubt)));
+            publisher.subscribers.send_replace(Some(audience));
+        }
+    }
+
+    /// Records that the searches for subscribers of a topic have ended.
+    pub(super) fn set_dormant(&self, id: TopicId) {
+        if let Some(publisher) = self.by_id.get(&id) {
+            publisher.is_dormant.store(true, Ordering::Relaxed);
         }
     }
 
@@ -350,7 +405,10 @@ impl TopicPublishers {
     pub(super) fn report(&self, topic: &Topic) -> DeliveryReport {
         match self.get(topic) {
             Some(publisher) => publisher.stats.lock().report(),
-            None => self.past.lock().get(topic).cloned().unwrap_or_default(),
+            None => {
+                let past = self.past.lock();
+                past.by_topic.get(topic).map(|(_, report)| report.clone()).unwrap_or_default()
+            }
         }
     }
 
@@ -370,9 +428,25 @@ impl TopicPublishers {
         for entry in &self.by_name {
             sum.add(&entry.value().stats.lock().report());
         }
-        for report in self.past.lock().values() {
+        for (_, report) in self.past.lock().by_topic.values() {
             sum.add(report);
         }
         sum
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DeliveryReport, PastReports, TOPICS_MAX, Topic};
+
+    #[test]
+    fn past_reports_keep_latest_topics() {
+        let mut past = PastReports::default();
+        let topic = |number: usize| format!("t.{number}").parse::<Topic>().unwrap();
+        let report = DeliveryReport { accepted: 1, delivered: 1, ..DeliveryReport::default() };
+        let removed = (0..TOPICS_MAX + 2).filter_map(|number| past.add(topic(number), &report));
+        assert_eq!(removed.count(), 2);
+        assert_eq!(past.take(&topic(1)), DeliveryReport::default());
+        assert_eq!(past.take(&topic(TOPICS_MAX + 1)), report);
     }
 }

@@ -1,22 +1,26 @@
 //! State of pub/sub that outlives its actor.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
+use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use macula_core::network::NameStore;
+use macula_core::supervision::Tasks;
 use macula_core::topic::Topic;
 use parking_lot::Mutex;
 
+use super::message::DeadLetter;
 use super::metrics;
 use super::proto::Config;
 use super::proto::api::Input;
 use super::proto::archive::Archive;
 use super::proto::broadcast::TreeId;
 use super::proto::ids::SubId;
+use super::proto::receipt::{ReaderReceipt, ReceiptQueue};
 use super::proto::sharding;
 use super::publisher::TopicPublishers;
 use super::subscriber::SubscriberState;
@@ -31,6 +35,17 @@ const PREFIXES_MAX: usize = 1_024;
 
 /// Maximum number of retained topics that a restarted actor opens at once, latest first.
 const REOPENED_MAX: usize = 1_024;
+
+/// Maximum number of stored dead letters.
+pub const DEAD_LETTERS_MAX: usize = 64;
+
+/// Parts of the node in which subscribers do their work.
+#[derive(Debug)]
+pub(crate) struct SubscriberHost {
+    /// Supervisor of handlers.
+    pub(crate) tasks: Tasks,
+    pub(crate) drain: DrainSignal,
+}
 
 /// Announced prefixes of subscriptions.
 type Prefixes = Arc<Mutex<BTreeMap<Arc<str>, Announcement>>>;
@@ -69,6 +84,12 @@ pub(super) struct Shared {
     pub(super) announced: RegisteredNames,
     prefixes: Prefixes,
     pub(super) ids: AtomicU64,
+    pub(super) host: SubscriberHost,
+    pub(super) receipts: ReceiptQueue,
+    /// Latest dead letters, the oldest first.
+    pub(super) dead_letters: Mutex<VecDeque<DeadLetter>>,
+    /// Set once a node that stops has nothing more to hand over.
+    pub(super) has_handed_over: AtomicBool,
     /// Payload sizes. The histogram is created once, and not for each message.
     pub(super) payloads: ::metrics::Histogram,
 }
@@ -86,6 +107,7 @@ impl Shared {
         access: Authorizer,
         directory: Arc<dyn NameStore>,
         config: Config,
+        host: SubscriberHost,
     ) -> Self {
         let actor = ActorSender::default();
         let prefixes = Prefixes::default();
@@ -123,8 +145,27 @@ impl Shared {
             announced,
             prefixes,
             ids: AtomicU64::new(1),
+            host,
+            receipts: ReceiptQueue::default(),
+            dead_letters: Mutex::default(),
+            has_handed_over: AtomicBool::new(false),
             payloads: ::metrics::histogram!(metrics::PAYLOAD),
         }
+    }
+
+    /// Passes a receipt to the actor.
+    pub(super) fn receipt(&self, receipt: ReaderReceipt) {
+        let notify = || self.actor.send_unbounded(Input::Receipts { queue: self.receipts.clone() });
+        self.receipts.push(receipt, notify);
+    }
+
+    /// Stores a dead letter, in place of the oldest one if there are too many.
+    pub(super) fn add_dead_letter(&self, letter: DeadLetter) {
+        let mut letters = self.dead_letters.lock();
+        if letters.len() >= DEAD_LETTERS_MAX {
+            letters.pop_front();
+        }
+        letters.push_back(letter);
     }
 
     /// Records a new connection, and notifies the actor.
@@ -183,7 +224,14 @@ impl Shared {
 
     /// Opens the topics that have retained values, so that later subscribers get the values after a
     /// restart of the actor.
-    pub(super) fn reopen(&self) {
+    ///
+    /// The subscribers of the topics in `lost` are notified of a gap: local ones by an input, and the
+    /// others by the new session.
+    pub(super) fn reopen(&self, lost: Vec<Topic>) {
+        for topic in lost {
+            drop(self.publishers.open(&topic));
+            self.actor.send_unbounded(Input::Lost { topic });
+        }
         let retained = self.archive.lock().versions(REOPENED_MAX);
         for (topic, _) in retained {
             // Topics beyond the limit are opened when they are published to.

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::topic::Pattern;
 use parking_lot::Mutex;
@@ -13,9 +14,9 @@ use tokio::sync::Notify;
 use super::message::{Event, Gap, SubscribeOptions};
 use super::proto::Config;
 use super::proto::api::Input;
-use super::proto::dedup::DedupWindow;
+use super::proto::dedup::{DedupWindow, MessageId};
 use super::proto::event_run::EventRun;
-use super::proto::ids::SubId;
+use super::proto::ids::{SubId, Ticket};
 use super::proto::message::InterestKey;
 use super::proto::subscribers::{REPLAYED_MAX, Replayed, SubscriberCapacity, SubscriptionSpec};
 use crate::actor_inbox::ActorSender;
@@ -50,12 +51,25 @@ pub(super) struct SubscriberReadBuffer {
     read: SubscriberCapacity,
 }
 
+/// Event that the reader has taken.
+#[derive(Debug)]
+pub(super) struct TakenEvent {
+    /// The event; `None` for a duplicate of a handled message.
+    pub(super) event: Option<Event>,
+    /// Ticket for the receipt of a message.
+    pub(super) ticket: Option<Ticket>,
+    /// Freed capacity, if the actor must be notified now.
+    pub(super) freed: Option<SubscriberCapacity>,
+}
+
 /// State of a subscription.
 pub(super) struct SubscriberState {
     pub(super) id: SubId,
     pub(super) pattern: Pattern,
     /// Prefix under which the subscription is announced.
     pub(super) announced: Arc<str>,
+    /// Set for a member of a queue group.
+    pub(super) is_member: bool,
     capacity: SubscriberCapacity,
     /// Request and progress for the next incarnation of the actor.
     spec: Mutex<SubscriptionSpec>,
@@ -86,6 +100,7 @@ impl SubscriberState {
             interest: InterestKey { pattern: pattern.clone(), group },
             qos: options.qos,
             replay: options.replay,
+            since: Some(TokioClock.now()),
             capacity,
             free: capacity,
             replayed: <_>::default(),
@@ -101,6 +116,7 @@ impl SubscriberState {
             id,
             pattern,
             announced,
+            is_member: options.group.is_some(),
             capacity,
             spec: Mutex::new(spec),
             queue: Mutex::new(queue),
@@ -124,7 +140,8 @@ impl SubscriberState {
     }
 
     /// Queues events, for which the actor has reserved capacity. Discards duplicates, and returns
-    /// their capacity if there are any.
+    /// their capacity if there are any. A duplicate with a ticket stays, because its receipt depends
+    /// on the first copy.
     pub(super) fn push(&self, events: Vec<EventRun>) -> Option<SubscriberCapacity> {
         let mut queue = self.queue.lock();
         let mut duplicates = SubscriberCapacity::default();
@@ -135,10 +152,14 @@ impl SubscriberState {
                 new.push(run);
                 continue;
             }
+            let ticket = run.ticket;
             for event in run.into_events() {
                 let Event::Message(message) = &event else { continue };
-                if queue.dedup.is_new(message) || self.takes_all {
-                    new.push(event.into());
+                let is_new = queue.dedup.is_new(message) || self.takes_all;
+                if is_new || ticket.is_some() {
+                    let mut run = EventRun::from(event).with_ticket(ticket);
+                    run.is_duplicate = !is_new;
+                    new.push(run);
                 } else {
                     duplicates.add(SubscriberCapacity::of(&event));
                 }
@@ -161,8 +182,11 @@ impl SubscriberState {
     }
 
     /// Sets the progress of the replay from a publisher's node.
-    pub(super) fn set_replayed(&self, publisher: NodeId, progress: Replayed) {
+    pub(super) fn set_replayed(&self, publisher: NodeId, progress: Option<Replayed>) {
         let replayed = &mut self.spec.lock().replayed;
+        let Some(progress) = progress else {
+            return replayed.retain(|node, _| *node != publisher);
+        };
         if replayed.len() >= REPLAYED_MAX && !replayed.contains_key(&publisher) {
             replayed.pop_first();
         }
@@ -172,6 +196,30 @@ impl SubscriberState {
     /// Sets the gaps of which the subscriber is not notified yet.
     pub(super) fn set_gaps(&self, gaps: Vec<Gap>) {
         self.spec.lock().gaps = gaps;
+    }
+
+    /// Lets a message come again that the subscriber has not handled.
+    pub(super) fn expect_again(&self, message: MessageId) {
+        self.queue.lock().dedup.remove(message);
+    }
+
+    /// Removes the queued jobs with one of some ascending tickets. Returns their tickets and their
+    /// capacity.
+    pub(super) fn recall(&self, tickets: &[Ticket]) -> (Vec<Ticket>, SubscriberCapacity) {
+        let SubscriberQueue { events, used, dedup, .. } = &mut *self.queue.lock();
+        let (mut recalled, mut freed) = (Vec::new(), SubscriberCapacity::default());
+        events.retain(|run| {
+            let ticket = run.ticket.filter(|ticket| tickets.binary_search(ticket).is_ok());
+            let Some((ticket, message)) = ticket.zip(run.message()) else { return true };
+            if !run.is_duplicate {
+                dedup.remove(MessageId::of(message));
+            }
+            recalled.push(ticket);
+            freed.add(SubscriberCapacity::of_run(run));
+            false
+        });
+        *used = used.saturating_sub(freed);
+        (recalled, freed)
     }
 
     /// Closes the queue.
@@ -190,31 +238,41 @@ impl SubscriberState {
         buffer.events.iter().chain(&queue.events).map(EventRun::count).sum()
     }
 
-    /// Takes the next event, and the freed capacity if the actor must be notified now.
-    pub(super) fn next(
-        &self,
-        buffer: &mut SubscriberReadBuffer,
-    ) -> Option<(Event, Option<SubscriberCapacity>)> {
-        if buffer.events.is_empty() {
+    /// Takes the next event. The subscriber is done with the previous one.
+    pub(super) fn next(&self, buffer: &mut SubscriberReadBuffer) -> Option<TakenEvent> {
+        if buffer.events.is_empty() && self.is_member {
+            // The other jobs stay in the queue, from which a drain recalls them.
+            buffer.events.extend(self.queue.lock().events.pop_front());
+        } else if buffer.events.is_empty() {
             std::mem::swap(&mut buffer.events, &mut self.queue.lock().events);
         }
-        let event = match buffer.events.front_mut()?.take_first() {
+        let run = buffer.events.front_mut()?;
+        let (ticket, is_duplicate) = (run.ticket, run.is_duplicate);
+        let event = match run.take_first() {
             Some(event) => event,
             None => buffer.events.pop_front()?.into_first(),
         };
-        buffer.read.add(SubscriberCapacity::of(&event));
+        let freed = self.free(buffer, &event);
+        let is_handled = is_duplicate
+            && matches!(&event, Event::Message(message) if !self.queue.lock().dedup.is_new(message));
+        Some(TakenEvent { event: (!is_handled).then_some(event), ticket, freed })
+    }
+
+    /// Frees the capacity of an event. Returns all freed capacity if the actor must be notified now.
+    fn free(&self, buffer: &mut SubscriberReadBuffer, event: &Event) -> Option<SubscriberCapacity> {
+        buffer.read.add(SubscriberCapacity::of(event));
         let is_due = buffer.read.messages >= self.capacity.messages.div_ceil(4)
             || buffer.read.bytes >= self.capacity.bytes.div_ceil(4);
         if !is_due && !buffer.events.is_empty() {
-            return Some((event, None));
+            return None;
         }
         let mut queue = self.queue.lock();
-        if !is_due && !queue.events.is_empty() {
-            return Some((event, None));
+        if !is_due && !queue.events.is_empty() && !self.is_member {
+            return None;
         }
         let read = std::mem::take(&mut buffer.read);
         queue.used = queue.used.saturating_sub(read);
-        Some((event, Some(read)))
+        Some(read)
     }
 }
 

@@ -3,13 +3,26 @@
 use std::sync::Arc;
 
 use macula_core::topic::Pattern;
+use serde::de::DeserializeOwned;
 
+use super::error::InvalidPayload;
 use super::message::{Event, Message};
 use super::proto::api::Input;
+use super::proto::dedup::MessageId;
+use super::proto::ids::Ticket;
+use super::proto::message::DeliveryFailure;
+use super::proto::receipt::ReaderReceipt;
 use super::shared::Shared;
-use super::subscriber::{SubscriberReadBuffer, SubscriberState};
+use super::subscriber::{SubscriberReadBuffer, SubscriberState, TakenEvent};
+
+/// Default number of attempts to handle an at-least-once message.
+pub(super) const ATTEMPTS: u32 = 5;
 
 /// A subscription. It ends when this is dropped.
+///
+/// The subscriber is done with an at-least-once message when it asks for the next one, or calls
+/// [`acknowledge`](Self::acknowledge). Only then does the message count as delivered. A dropped
+/// subscription gives back its other messages, and another member of its queue group gets them.
 ///
 /// ```no_run
 /// # use macula_infra::pubsub::Event;
@@ -31,10 +44,16 @@ use super::subscriber::{SubscriberReadBuffer, SubscriberState};
 pub struct Subscription {
     pub(super) shared: Arc<Shared>,
     pub(super) state: Arc<SubscriberState>,
-    pub(super) buffer: SubscriberReadBuffer,
+    buffer: SubscriberReadBuffer,
+    /// Message that the subscriber is not done with.
+    current: Option<(Ticket, MessageId)>,
 }
 
 impl Subscription {
+    pub(super) fn new(shared: Arc<Shared>, state: Arc<SubscriberState>) -> Self {
+        Self { shared, state, buffer: SubscriberReadBuffer::default(), current: None }
+    }
+
     /// Returns the pattern.
     #[must_use]
     pub fn pattern(&self) -> &Pattern {
@@ -43,12 +62,100 @@ impl Subscription {
 
     /// Waits for the next event, and returns `None` once the node's pub/sub has ended.
     ///
+    /// Acknowledges the previous message. Outside of a queue group, the returned message is
+    /// acknowledged too: [`next_message`](Self::next_message) waits with that.
+    ///
     /// # Cancel safety
     ///
     /// If the future is dropped, no event is lost.
     pub async fn next(&mut self) -> Option<Event> {
+        let event = self.next_unacknowledged().await;
+        self.acknowledge_outside_of_group();
+        event
+    }
+
+    /// Waits for the next message, and returns `None` once the node's pub/sub has ended. Skips the
+    /// events that [`next`](Self::next) also reports: gaps and refusals.
+    ///
+    /// Acknowledges the previous message.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, no message is lost.
+    pub async fn next_message(&mut self) -> Option<Message> {
         loop {
-            if let Some(event) = self.try_next() {
+            match self.next_unacknowledged().await? {
+                Event::Message(message) => return Some(message),
+                Event::Gap(_) | Event::Refused { .. } => {}
+            }
+        }
+    }
+
+    /// Waits for the next message that is a `T`, as [`next_message`](Self::next_message) does, and
+    /// decodes it. Other messages do not count as delivered, and go to another member of the queue
+    /// group.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, no message is lost.
+    pub async fn next_value<T: DeserializeOwned>(&mut self) -> Option<T> {
+        loop {
+            let message = self.next_message().await?;
+            match message.decode() {
+                Ok(value) => return Some(value),
+                Err(error) => self.reject_undecodable(&message, &error),
+            }
+        }
+    }
+
+    /// Returns the next event, if one waits. Acknowledges as [`next`](Self::next) does.
+    pub fn try_next(&mut self) -> Option<Event> {
+        let event = self.take();
+        self.acknowledge_outside_of_group();
+        event
+    }
+
+    /// Reports the last message as handled, without asking for another one.
+    pub fn acknowledge(&mut self) {
+        self.settle(None);
+    }
+
+    /// Reports that the last message was not handled. A queue group gets five attempts for it,
+    /// on other nodes first. Then, or without a group, the message is a dead letter.
+    pub fn reject(&mut self) {
+        self.settle(Some(DeliveryFailure::Failed(ATTEMPTS)));
+    }
+
+    pub(super) fn reject_undecodable(&mut self, message: &Message, error: &InvalidPayload) {
+        let (topic, sequence) = (&message.topic, message.sequence);
+        tracing::warn!(%topic, sequence, %error, "subscriber cannot decode a message");
+        self.settle(Some(DeliveryFailure::Undecodable));
+    }
+
+    /// Programs of earlier releases read with `next`, and then wait for the delivery report.
+    fn acknowledge_outside_of_group(&mut self) {
+        if !self.state.is_member {
+            self.acknowledge();
+        }
+    }
+
+    /// Returns `true` if the publisher waits for the end of the last message.
+    pub(super) const fn is_awaited(&self) -> bool {
+        self.current.is_some()
+    }
+
+    /// Reports the end of the last message, if its publisher waits for that.
+    pub(super) fn settle(&mut self, failure: Option<DeliveryFailure>) {
+        let Some((ticket, message)) = self.current.take() else { return };
+        if failure.is_some() {
+            self.state.expect_again(message);
+        }
+        self.shared.receipt(ReaderReceipt { sub: self.state.id, ticket, count: 1, failure });
+    }
+
+    pub(super) async fn next_unacknowledged(&mut self) -> Option<Event> {
+        loop {
+            if let Some(event) = self.take() {
                 return Some(event);
             }
             if self.state.is_closed() {
@@ -58,28 +165,28 @@ impl Subscription {
         }
     }
 
-    /// Waits for the next message, and returns `None` once the node's pub/sub has ended. Skips the
-    /// events that [`next`](Self::next) also reports: gaps and refusals.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, no message is lost.
-    pub async fn next_message(&mut self) -> Option<Message> {
+    /// Acknowledges the last message, and takes the next event.
+    fn take(&mut self) -> Option<Event> {
+        self.acknowledge();
+        let sub = self.state.id;
         loop {
-            match self.next().await? {
-                Event::Message(message) => return Some(message),
-                Event::Gap(_) | Event::Refused { .. } => {}
+            let TakenEvent { event, ticket, freed } = self.state.next(&mut self.buffer)?;
+            if let Some(freed) = freed {
+                self.shared.actor.send_unbounded(Input::Consumed { id: sub, freed });
             }
+            match (&event, ticket) {
+                (None, None) => continue,
+                (None, Some(ticket)) => {
+                    self.shared.receipt(ReaderReceipt { sub, ticket, count: 1, failure: None });
+                    continue;
+                }
+                (Some(Event::Message(message)), Some(ticket)) => {
+                    self.current = Some((ticket, MessageId::of(message)));
+                }
+                (Some(_), _) => {}
+            }
+            return event;
         }
-    }
-
-    /// Returns the next event, if one waits.
-    pub fn try_next(&mut self) -> Option<Event> {
-        let (event, freed) = self.state.next(&mut self.buffer)?;
-        if let Some(freed) = freed {
-            self.shared.actor.send_unbounded(Input::Consumed { id: self.state.id, freed });
-        }
-        Some(event)
     }
 
     /// Returns the number of waiting events.
@@ -97,6 +204,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
+        self.settle(Some(DeliveryFailure::Interrupted));
         self.shared.unsubscribe(&self.state);
     }
 }

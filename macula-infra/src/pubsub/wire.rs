@@ -21,7 +21,7 @@ use super::proto::broadcast::{CONTACTS_MAX, LIST_LEN_MAX};
 use super::proto::ids::{FLOWS, FlowId, SubId};
 use super::proto::message::{
     BATCH_ENTRIES_MAX, DeliveryTarget, ENTRIES_MAX, FAILURES_MAX, FlowBatch, FlowEntry, GROUPS_MAX,
-    MissingMessages, PREFIXES_MAX, RoutedMessage, SessionMessage,
+    MissingMessages, PREFIXES_MAX, RECEIPTS_MAX, RoutedMessage, SessionMessage,
 };
 use super::proto::retained::{ReplicaMessage, TOPICS_MAX, Version};
 use super::proto::stored::FollowingPayloads;
@@ -281,11 +281,13 @@ fn check(message: &SessionMessage) -> Result<(), PubSubDecodeError> {
         }
         SessionMessage::Report { flows, .. } => {
             few("flows", flows.len(), FLOWS)?;
+            let mut receipts = flows.iter().filter_map(|flow| flow.receipts.as_ref());
+            receipts.try_for_each(|of| few("receipts", of.list.len(), RECEIPTS_MAX))?;
             flows.iter().try_for_each(|flow| few("failures", flow.failures.len(), FAILURES_MAX))
         }
         SessionMessage::TreeInvite(invite) => few("contacts", invite.contacts.len(), CONTACTS_MAX),
         SessionMessage::TreeMessage { message, .. } => few("parts", message.len(), LIST_LEN_MAX),
-        SessionMessage::Retained(ReplicaMessage::Have { versions }) => {
+        SessionMessage::Retained(ReplicaMessage::Have { versions, .. }) => {
             few("topics", versions.len(), TOPICS_MAX)
         }
         SessionMessage::Retained(ReplicaMessage::Want { topics, .. }) => {

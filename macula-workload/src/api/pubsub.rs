@@ -19,10 +19,11 @@
 
 #[doc(inline)]
 pub use macula_infra::pubsub::{
-    ActorSubscription, Config, DeliveryReport, Doubt, DropReason, Event, GROUP_LEN_MAX, Gap,
-    GapReason, InvalidPayload, Message, PAYLOAD_LEN_MAX, Priority, PubSub, PublishBuilder,
-    PublishError, PublishOptions, PublishOutcome, QUEUE_LEN_MAX, Qos, Replay, SUBSCRIPTIONS_MAX,
-    SubscribeBuilder, SubscribeError, SubscribeOptions, Subscription,
+    ActorSubscription, Config, DEAD_LETTERS_MAX, DeadLetter, DeliveryReport, Doubt, DropReason,
+    Event, GROUP_LEN_MAX, Gap, GapReason, HandlerBuilder, HandlerSubscription, InvalidPayload,
+    Message, PAYLOAD_LEN_MAX, Priority, PubSub, PublishBuilder, PublishError, PublishOptions,
+    PublishOutcome, QUEUE_LEN_MAX, Qos, Replay, SUBSCRIPTIONS_MAX, SubscribeBuilder,
+    SubscribeError, SubscribeOptions, Subscription,
 };
 
 // Internals, which programs could reach in release 546fc10.

@@ -18,15 +18,16 @@ const NEAR: Duration = Duration::from_secs(1);
 /// Checks them all. A violation begins with the name of its invariant.
 pub(crate) fn check(entries: &[Entry<Seen>], load: &Load) -> Verdict {
     let history = History::of(entries, load.cast);
-    let all: [(&str, Verdict); 9] = [
+    let all: [(&str, Verdict); 10] = [
         ("everything_was_killed", everything_was_killed(&history, load.kills)),
         ("nothing_fails", nothing_fails(&history)),
         ("what_is_got_was_published", what_is_got_was_published_and_wanted(&history)),
-        ("nothing_comes_twice", nothing_comes_twice(&history)),
+        ("nothing_comes_twice", nothing_comes_twice(&history, load.stops)),
         ("one_of_a_group_has_it", one_of_a_group_has_it(&history)),
         ("the_order_holds", the_order_holds(&history)),
         ("each_copy_ends", each_copy_ends(&history)),
-        ("what_is_counted_was_seen", what_is_counted_was_seen(&history)),
+        ("what_is_delivered_was_handled", what_is_delivered_was_handled(&history)),
+        ("what_is_counted_was_seen", what_is_counted_was_seen(&history, load.stops)),
         ("what_is_promised_arrives", what_is_promised_arrives(&history, load.crashes)),
     ];
     all.into_iter().try_for_each(|(name, held)| held.map_err(|why| format!("{name}: {why}")))
@@ -79,8 +80,8 @@ fn what_is_got_was_published_and_wanted(history: &History<'_>) -> Verdict {
 }
 
 /// At-most-once messages arrive once. At-least-once messages may arrive again if one of the two
-/// ends was restarted.
-fn nothing_comes_twice(history: &History<'_>) -> Verdict {
+/// ends was restarted, or a subscriber has stopped.
+fn nothing_comes_twice(history: &History<'_>, stops: bool) -> Verdict {
     let mut first: BTreeMap<(usize, Op), &Got> = BTreeMap::new();
     for got in &history.got {
         let Some(before) = first.insert((got.by.0, got.op), got) else { continue };
@@ -89,7 +90,7 @@ fn nothing_comes_twice(history: &History<'_>) -> Verdict {
             *part == Part::PubSub && ends.contains(node) && *at <= got.at
         });
         let is_crashed = history.crashed.keys().any(|(node, _)| ends.contains(node));
-        if !is_promised(got.topic) || !(is_killed || is_crashed) {
+        if !is_promised(got.topic) || !(is_killed || is_crashed || stops) {
             return Err(format!("{got:x?} came twice, and before that {before:x?}"));
         }
     }
@@ -138,8 +139,22 @@ fn of(report: &DeliveryReport, reason: DropReason) -> u64 {
     report.dropped.get(&reason).copied().unwrap_or_default()
 }
 
+/// An at-least-once message counts as delivered only if its subscriber has read it, even if that
+/// subscriber has stopped or crashed since.
+fn what_is_delivered_was_handled(history: &History<'_>) -> Verdict {
+    for (by, (_, told)) in &history.settled {
+        let own = history.got.iter().filter(|got| got.op.by() == *by && is_promised(got.topic));
+        let copy = |got: &Got| ((!history.cast.is_team).then_some(got.by), got.op);
+        let handled = u64::try_from(own.map(copy).collect::<BTreeSet<_>>().len()).unwrap();
+        if handled < told.promised.delivered {
+            return Err(format!("{handled} copies of {by:?} were handled: {:?}", told.promised));
+        }
+    }
+    Ok(())
+}
+
 /// Each copy of a message ends once, and as its subscriber saw it.
-fn what_is_counted_was_seen(history: &History<'_>) -> Verdict {
+fn what_is_counted_was_seen(history: &History<'_>, stops: bool) -> Verdict {
     for (by, (at, told)) in &history.settled {
         if !history.lives_on(*by) {
             continue;
@@ -165,7 +180,8 @@ fn what_is_counted_was_seen(history: &History<'_>) -> Verdict {
             history.crashed.keys().filter(|(node, _)| history.cast.is_slow(*node)).count();
         let unread = u64::try_from(crashed * QUEUE_LEN).unwrap();
         let unknown = of(report, DropReason::NodeLost) + of(report, DropReason::Restarted);
-        if seen + unread < report.delivered || seen > report.delivered + unknown {
+        // At-most-once messages count as delivered in the queue of a subscriber that then stops.
+        if (seen + unread < report.delivered && !stops) || seen > report.delivered + unknown {
             return Err(format!("{seen} copies of {by:?} were seen, and told was {report:?}"));
         }
     }

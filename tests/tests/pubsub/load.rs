@@ -32,6 +32,9 @@ pub(crate) const QUEUE_LEN: usize = 16;
 /// Maximum time that a slow subscriber takes for a message, in milliseconds.
 const SLOW_MAX_MS: u64 = 40;
 
+/// Maximum time until a subscriber stops in order, in milliseconds.
+const STOP_MAX_MS: u64 = 2_000;
+
 /// The longest pause between two messages of one publisher, in milliseconds.
 const PAUSE_MAX_MS: u64 = 60;
 
@@ -98,6 +101,8 @@ fn name(topic: usize) -> Topic {
 pub(crate) struct Load {
     /// True if publishers and subscribers crash.
     pub(crate) crashes: bool,
+    /// True if nodes drain during the storm, and their subscribers stop in order and come back.
+    pub(crate) stops: bool,
     pub(crate) cast: Cast,
     /// Duration of the faults.
     pub(crate) storm: Duration,
@@ -120,7 +125,12 @@ impl Scenario for Load {
         let options = SubscribeOptions { queue_len, group, ..SubscribeOptions::default() };
         let subscription = life.node.mesh().pubsub().subscribe(&pattern, &options).unwrap();
         let entropy = life.entropy.split();
-        life.spawn(read(life.clone(), subscription, entropy, slow_until));
+        if self.stops {
+            let reading = read_with_stops(life.clone(), subscription, options, self.storm);
+            life.spawn(reading);
+        } else {
+            life.spawn(read(life.clone(), subscription, entropy, slow_until));
+        }
         let publishers = (0..2).map(|kind| {
             let entropy = life.entropy.split();
             Publisher { life: life.clone(), kind, entropy, count: 0 }
@@ -199,6 +209,36 @@ async fn read(
             tokio::time::sleep(Duration::from_millis(entropy.gen_range(SLOW_MAX_MS))).await;
         }
     }
+}
+
+/// Reads slowly. Until the end of the storm the node drains now and then, and the subscriber stops
+/// and subscribes again.
+async fn read_with_stops(
+    mut life: Life<Seen>,
+    mut subscription: Subscription,
+    options: SubscribeOptions,
+    storm: Duration,
+) {
+    let pattern = subscription.pattern().clone();
+    while life.now() < storm {
+        let reading = read(life.clone(), subscription, life.entropy.split(), Some(storm));
+        let lasts = Duration::from_millis(life.entropy.gen_range(STOP_MAX_MS));
+        let drains = life.entropy.gen_bool(0.5);
+        let stop = async {
+            tokio::time::sleep(lasts).await;
+            if drains {
+                life.node.mesh().drain();
+                tokio::time::sleep(lasts / 4).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = reading => return,
+            () = stop => life.node.mesh().cancel_drain(),
+        }
+        subscription = life.node.mesh().pubsub().subscribe(&pattern, &options).unwrap();
+    }
+    read(life.clone(), subscription, life.entropy.split(), None).await;
 }
 
 fn place(priority: Priority) -> usize {

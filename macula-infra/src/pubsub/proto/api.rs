@@ -7,12 +7,14 @@ use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::topic::Topic;
 
-use super::super::message::{DeliveryReport, Doubt, Gap, PublishOptions};
+use super::super::message::{DeadLetter, DeliveryReport, Doubt, Gap, PublishOptions, Qos};
 use super::broadcast::TreeId;
 use super::config::Config;
 use super::event_run::EventRun;
-use super::ids::{PublisherIncarnation, SessionId, SubId, TopicId};
+use super::ids::{PublisherIncarnation, SessionId, SubId, Ticket, TopicId};
 use super::message::SessionMessage;
+use super::progress::SkippedCounter;
+use super::receipt::ReceiptQueue;
 use super::subscribers::{Replayed, SubscriberCapacity, SubscriptionSpec};
 use crate::memory::MemoryPermit;
 
@@ -35,11 +37,15 @@ pub(crate) struct PubSubIdentity {
 #[derive(Debug)]
 pub(crate) enum Input {
     /// A topic that messages will be published to.
-    Open { id: TopicId, topic: Topic },
+    Open { id: TopicId, topic: Topic, skipped: SkippedCounter },
     /// A topic that nothing is published to any more.
     Close { id: TopicId },
     /// Request to search for subscribers of a topic that has none.
     Seek { id: TopicId },
+    /// Request to search for subscribers of a dormant topic, while publishers wait.
+    Refresh { id: TopicId },
+    /// Topic whose messages the previous incarnation of the actor may have lost.
+    Lost { topic: Topic },
     /// Messages wait in the publish queue.
     MessagesQueued,
     /// Messages to publish, in this order.
@@ -55,6 +61,12 @@ pub(crate) enum Input {
     Unsubscribe { id: SubId },
     /// Capacity that was freed by reading from a subscription.
     Consumed { id: SubId, freed: SubscriberCapacity },
+    /// Receipts of readers wait in the queue.
+    Receipts { queue: ReceiptQueue },
+    /// Beginning or cancellation of a drain.
+    Draining { is_draining: bool },
+    /// Beginning of the node's stop: a drain that also hands waiting jobs to their groups.
+    Leave,
     /// Message from another node. `permit` holds its bytes of the inbox until the message is
     /// processed.
     Received {
@@ -152,6 +164,27 @@ impl UnsentMessage {
     }
 }
 
+/// Known subscribers of a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct TopicAudience {
+    /// Number of nodes and queue groups.
+    pub(crate) count: usize,
+    /// Number of further queue groups, which have just lost their last member.
+    pub(crate) vacant: usize,
+    /// Reason why more subscribers may exist.
+    pub(crate) doubt: Option<Doubt>,
+}
+
+impl TopicAudience {
+    /// Returns the number of subscribers of a message. At-least-once messages wait for vacant groups.
+    pub(crate) const fn count_for(self, qos: Qos) -> usize {
+        match qos {
+            Qos::AtMostOnce => self.count,
+            Qos::AtLeastOnce => self.count + self.vacant,
+        }
+    }
+}
+
 /// Output of the state machine, for the actor to carry out.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Output {
@@ -165,14 +198,21 @@ pub(crate) enum Output {
     Find { prefix: Arc<str>, max: usize },
     /// Announce this node under a prefix at `depth` keys besides the first.
     Announce { prefix: Arc<str>, depth: u8 },
-    /// Number of known subscribers of a topic: nodes and queue groups. `doubt` tells why more may
-    /// exist.
-    Subscribers { topic: TopicId, count: usize, doubt: Option<Doubt> },
+    /// Known subscribers of a topic.
+    Subscribers { topic: TopicId, audience: TopicAudience },
+    /// End of the searches for subscribers of a topic that nothing is published to.
+    Dormant { topic: TopicId },
+    /// Open a topic whose retained value this node has taken over, so that subscribers find it.
+    Adopted { topic: Topic },
+    /// Give back the queued messages of a subscription that have one of these ascending tickets.
+    Recall { from: SubId, tickets: Vec<Ticket> },
+    /// Message that no subscriber could handle.
+    DeadLetter(Box<DeadLetter>),
     /// Outcomes of a topic's messages since the last such output, and the released capacity.
     Report { topic: TopicId, report: DeliveryReport, freed: Weight },
     /// Progress of a replay from a publisher's node to a subscription. A restarted actor needs it,
-    /// so that nothing is replayed twice.
-    Replayed { to: SubId, publisher: NodeId, replayed: Replayed },
+    /// so that nothing is replayed twice. `None` for a publisher that is gone.
+    Replayed { to: SubId, publisher: NodeId, replayed: Option<Replayed> },
     /// Gaps that a subscription is notified of once it has capacity. A restarted actor needs them.
     PendingGaps { to: SubId, gaps: Vec<Gap> },
     /// Topic of a broadcast tree of this node, or that this node is a member of; `None` when that

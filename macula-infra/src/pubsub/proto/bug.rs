@@ -15,4 +15,8 @@ pub enum PubSubDefect {
     ForgetsGaps,
     /// Messages that an actor held are not counted when it ends.
     ForgetsWhatItHad,
+    /// A message counts as handled if its subscription ends before the subscriber has read it.
+    AcknowledgesUnread,
+    /// A subscription is not notified of messages that it missed while its node counted as crashed.
+    ForgetsAbsence,
 }

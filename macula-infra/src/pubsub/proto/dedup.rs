@@ -27,6 +27,22 @@ const FACTOR: usize = 16;
 /// Maximum number of remembered publishers, priorities and QoS.
 const FLOWS_MAX: usize = 4_096;
 
+/// Identity of a message.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MessageId {
+    publisher: NodeId,
+    life: u64,
+    flow: FlowId,
+    sequence: u64,
+}
+
+impl MessageId {
+    pub(crate) fn of(message: &Message) -> Self {
+        let Message { publisher, life, sequence, qos, priority, .. } = *message;
+        Self { publisher, life, flow: FlowId::of(priority, qos), sequence }
+    }
+}
+
 /// Received messages of a subscription.
 #[derive(Debug)]
 pub(crate) struct DedupWindow {
@@ -117,6 +133,17 @@ impl DedupWindow {
         self.count = self.count + sequences.last.len() - before;
         self.forget((*publisher, flow));
         true
+    }
+
+    /// Removes a message that the subscriber has not handled, so that it may come again.
+    pub(crate) fn remove(&mut self, id: MessageId) {
+        let sequences = self.flows.get_mut(&(id.publisher, id.flow));
+        if let Some(sequences) = sequences.filter(|sequences| sequences.incarnation == id.life)
+            && let Ok(index) = sequences.last.binary_search(&id.sequence)
+        {
+            sequences.last.remove(index);
+            self.count -= 1;
+        }
     }
 
     /// Returns `true` if a later message of its topic was received before.

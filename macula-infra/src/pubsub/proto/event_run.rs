@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::super::message::{Event, Message};
+use super::ids::Ticket;
 use super::stored::FollowingPayloads;
 
 /// Event for a subscription. A message may be followed by others that differ only in their payloads
@@ -11,18 +12,27 @@ use super::stored::FollowingPayloads;
 pub(crate) struct EventRun {
     first: Event,
     more: FollowingPayloads,
+    /// Ticket of messages for which the actor expects receipts.
+    pub(crate) ticket: Option<Ticket>,
+    /// Set if the subscription has queued the message before. The reader skips it with a receipt,
+    /// unless the subscriber has failed with the first copy.
+    pub(crate) is_duplicate: bool,
 }
 
 impl From<Event> for EventRun {
     fn from(first: Event) -> Self {
-        Self { first, more: FollowingPayloads::default() }
+        Self { first, more: FollowingPayloads::default(), ticket: None, is_duplicate: false }
     }
 }
 
 impl EventRun {
     /// Returns a run of messages. `more` are the payloads after the first one.
     pub(crate) const fn new(first: Message, more: FollowingPayloads) -> Self {
-        Self { first: Event::Message(first), more }
+        Self { first: Event::Message(first), more, ticket: None, is_duplicate: false }
+    }
+
+    pub(crate) fn with_ticket(self, ticket: Option<Ticket>) -> Self {
+        Self { ticket, ..self }
     }
 
     /// Returns the number of events.

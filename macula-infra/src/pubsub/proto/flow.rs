@@ -5,18 +5,23 @@
 //! missing position on, entries are sent again (go-back-N), and the receiver discards duplicates.
 //! So an entry is delivered at most once while both ends know the session. A run of messages is one
 //! entry with a position for each message.
+//!
+//! A delivered entry frees its credit. An at-least-once message is *unsettled* then, until a receipt
+//! reports that its subscribers are done with it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
+use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 
 use super::super::message::{DeliveryOutcome, GapReason, Qos};
-use super::ids::{FlowId, SubId};
+use super::ids::{FlowId, SubId, TopicId};
 use super::message::{
-    DeliveryFailure, DeliveryTarget, FlowBatch, FlowEntry, FlowReport, MissingMessages,
-    RoutedMessage, Window,
+    DeliveryFailure, DeliveryTarget, FlowBatch, FlowEntry, FlowReceipt, FlowReport,
+    MissingMessages, RoutedMessage, Window,
 };
+use super::receipt::UNSETTLED_MAX;
 use super::stored::{ENTRY_LEN, MessageRun};
 
 /// Target length of a batch, in bytes.
@@ -26,9 +31,29 @@ const BATCH_LEN: usize = 24 * 1024;
 /// `BATCH_LEN`.
 const LONG_LEN: usize = 32 * 1024;
 
-/// Maximum number of topics with a pending gap notification. Beyond it, the topics that sort last
-/// are not reported.
-const MISSING_MAX: usize = 1_024;
+/// Maximum number of topics with a pending gap notification: as many as a node publishes to.
+const MISSING_MAX: usize = 65_536;
+
+/// Maximum length of the unsettled messages of a flow: 64 MiB. Further messages wait.
+const UNSETTLED_LEN_MAX: usize = 64 << 20;
+
+/// Deliveries that a subscriber's node has reported, each with its failure.
+pub(crate) type ReportedDeliveries = Vec<(QueuedDelivery, Option<DeliveryFailure>)>;
+
+/// Attempts to have a message handled by a member of its queue group.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct JobAttempts {
+    /// Node that has the message, and since when.
+    pub(crate) assigned: Option<(NodeId, Instant)>,
+    /// Number of members that were lost or have stopped with the message.
+    pub(crate) moves: u32,
+    /// Number of failures of subscribers.
+    pub(crate) failures: u32,
+    /// Number of members that could not decode the message, and the time of the first one.
+    pub(crate) undecoded: Option<(u32, Instant)>,
+    /// Nodes that have not handled the message, in ascending order. Other nodes are preferred.
+    pub(crate) avoided: Vec<NodeId>,
+}
 
 /// Delivery of a message, or of a run of messages, to one node.
 #[derive(Debug, Clone)]
@@ -37,13 +62,13 @@ pub(crate) struct QueuedDelivery {
     pub(crate) target: DeliveryTarget,
     /// Set if an earlier incarnation of the subscriber's end may have delivered the message.
     pub(crate) may_be_delivered: bool,
-    /// Number of members of its group that the message was assigned to before.
-    pub(crate) moved: u8,
+    /// Attempts of an at-least-once message for a queue group.
+    pub(crate) attempts: Option<Box<JobAttempts>>,
 }
 
 impl QueuedDelivery {
     pub(crate) fn new(run: impl Into<MessageRun>, target: DeliveryTarget) -> Self {
-        Self { run: run.into(), target, may_be_delivered: false, moved: 0 }
+        Self { run: run.into(), target, may_be_delivered: false, attempts: None }
     }
 
     /// Returns `true` if the message may be delivered by any member of its queue group, and must be
@@ -62,17 +87,17 @@ impl QueuedDelivery {
     fn take_front(&mut self, count: usize) -> Option<Self> {
         let run = self.run.front(count);
         let target = self.target.clone();
-        self.run.skip(count).then(|| Self { run, target, ..*self })
+        self.run.skip(count).then(|| Self { run, target, attempts: None, ..*self })
     }
 
     /// Returns the deliveries of the messages one by one.
-    fn singles(self) -> impl Iterator<Item = Self> {
-        let Self { run, target, may_be_delivered, moved } = self;
+    pub(crate) fn singles(self) -> impl Iterator<Item = Self> {
+        let Self { run, target, may_be_delivered, attempts } = self;
         run.singles().map(move |stored| Self {
             run: stored.into(),
             target: target.clone(),
             may_be_delivered,
-            moved,
+            attempts: attempts.clone(),
         })
     }
 }
@@ -166,6 +191,10 @@ pub(crate) struct SessionSendQueue {
     /// overtake it.
     long: Option<u64>,
     missing: BTreeMap<Topic, MissingMessages>,
+    /// Delivered messages without a receipt, by position.
+    unsettled: BTreeMap<u64, QueuedDelivery>,
+    unsettled_count: usize,
+    unsettled_len: usize,
 }
 
 impl SessionSendQueue {
@@ -184,6 +213,9 @@ impl SessionSendQueue {
             received: 0,
             long: None,
             missing: BTreeMap::new(),
+            unsettled: BTreeMap::new(),
+            unsettled_count: 0,
+            unsettled_len: 0,
         }
     }
 
@@ -192,9 +224,22 @@ impl SessionSendQueue {
         (self.waiting_count, self.waiting_len)
     }
 
-    /// Returns the number of entries that have not ended.
+    /// Returns the number of entries that are not delivered.
     pub(crate) const fn outstanding(&self) -> usize {
         self.waiting_count + self.in_flight_count
+    }
+
+    /// Returns the number of delivered messages without a receipt.
+    pub(crate) const fn unsettled(&self) -> usize {
+        self.unsettled_count
+    }
+
+    /// Returns `true` if a message of a topic is on its way to subscribers outside of queue groups.
+    pub(crate) fn is_sending(&self, topic: TopicId) -> bool {
+        self.in_flight.iter().chain(&self.waiting).any(|item| {
+            matches!(item, SessionQueueItem::Delivery(delivery)
+                if delivery.run.stored.topic_id == topic && !delivery.is_for_any_member())
+        })
     }
 
     /// Returns `true` if another entry could be sent at once, within this credit.
@@ -242,7 +287,7 @@ impl SessionSendQueue {
     }
 
     /// Adds missing messages to the next gap notification.
-    fn add_missing(&mut self, missing: MissingMessages) {
+    pub(crate) fn add_missing(&mut self, missing: MissingMessages) {
         match self.missing.get_mut(&missing.topic) {
             Some(before) => before.add(&missing),
             None => drop(self.missing.insert(missing.topic.clone(), missing)),
@@ -333,7 +378,9 @@ impl SessionSendQueue {
         let free = |max: u32, used| usize::try_from(max).unwrap_or(usize::MAX).saturating_sub(used);
         let credit = free(window.messages, self.in_flight_count);
         let credit_len = free(window.bytes, self.in_flight_len);
-        if credit == 0 || credit_len == 0 {
+        let is_full =
+            self.unsettled_count >= UNSETTLED_MAX || self.unsettled_len >= UNSETTLED_LEN_MAX;
+        if credit == 0 || credit_len == 0 || is_full {
             return false;
         }
         loop {
@@ -385,11 +432,7 @@ impl SessionSendQueue {
     }
 
     /// Processes a report of the subscriber's node. Returns `false` if the report is invalid.
-    pub(crate) fn report(
-        &mut self,
-        report: &FlowReport,
-        ended: &mut Vec<(QueuedDelivery, DeliveryOutcome)>,
-    ) -> bool {
+    pub(crate) fn report(&mut self, report: &FlowReport, ended: &mut ReportedDeliveries) -> bool {
         let sent = self.done + position(self.in_flight_count);
         if report.received > sent || report.done > report.received {
             return false;
@@ -408,16 +451,50 @@ impl SessionSendQueue {
             let same = usize::try_from(same).unwrap_or(usize::MAX);
             let Some(item) = self.take_in_flight(same) else { return false };
             let failure = failure.filter(|(at, _)| **at == self.done).map(|(_, failure)| *failure);
+            let at = self.done;
             self.done += position(item.count());
             if let SessionQueueItem::Delivery(delivery) | SessionQueueItem::Expired(delivery) = item
             {
-                ended.push((delivery, DeliveryFailure::outcome(failure)));
+                if failure.is_none() && report.receipts.is_some() {
+                    self.unsettled_count += delivery.run.count();
+                    self.unsettled_len += delivery.len();
+                    self.unsettled.insert(at, delivery);
+                } else {
+                    ended.push((delivery, failure));
+                }
             }
+        }
+        for receipt in report.receipts.iter().flat_map(|receipts| &receipts.list) {
+            self.settle(*receipt, ended);
         }
         if report.again {
             self.rewind(report.received);
         }
         true
+    }
+
+    /// Ends the unsettled messages of a receipt. A repeated receipt finds none.
+    fn settle(&mut self, receipt: FlowReceipt, ended: &mut ReportedDeliveries) {
+        let (first, end) = (receipt.position, receipt.position.saturating_add(receipt.count));
+        self.split_unsettled(first);
+        self.split_unsettled(end);
+        for (_, delivery) in self.unsettled.extract_if(first..end, |_, _| true) {
+            self.unsettled_count -= delivery.run.count();
+            self.unsettled_len -= delivery.len();
+            ended.push((delivery, receipt.failure));
+        }
+    }
+
+    /// Splits the unsettled run that has messages before a position and from it on.
+    fn split_unsettled(&mut self, at: u64) {
+        let Some((first, delivery)) = self.unsettled.range_mut(..at).next_back() else { return };
+        let count = usize::try_from(at - first).unwrap_or(usize::MAX);
+        if count < delivery.run.count()
+            && let Some(front) = delivery.take_front(count)
+        {
+            let rest = std::mem::replace(delivery, front);
+            self.unsettled.insert(at, rest);
+        }
     }
 
     /// Resets the flow when the session is over, and returns the messages in flight and the queued
@@ -428,7 +505,8 @@ impl SessionSendQueue {
         let sent = gone.index_of(gone.sent);
         let mut in_flight = gone.in_flight;
         let unsent = in_flight.split_off(sent);
-        let in_flight = self.take_deliveries(in_flight);
+        let unsettled = gone.unsettled.into_values().map(SessionQueueItem::Delivery);
+        let in_flight = self.take_deliveries(unsettled.chain(in_flight));
         let rest = self.take_deliveries(unsent.into_iter().chain(gone.waiting));
         gone.missing.into_values().for_each(|missing| self.add_missing(missing));
         (in_flight, rest)
@@ -453,8 +531,8 @@ impl SessionSendQueue {
         items.into_iter().filter_map(delivery).flat_map(QueuedDelivery::singles).collect()
     }
 
-    /// Discards gap notifications, because their subscribers are gone.
-    pub(crate) fn clear_missing(&mut self) {
-        self.missing.clear();
+    /// Removes and returns the pending gap notifications.
+    pub(crate) fn take_missing(&mut self) -> BTreeMap<Topic, MissingMessages> {
+        std::mem::take(&mut self.missing)
     }
 }

@@ -21,6 +21,18 @@ pub(crate) struct TopicId(pub(crate) u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct SubId(pub(crate) u64);
 
+/// Id of queued at-least-once messages whose receipts the actor waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub(crate) struct Ticket(pub(crate) u64);
+
+impl Ticket {
+    /// Returns the first ticket of an actor. Queued messages outlive the actor, so each incarnation
+    /// has tickets of its own.
+    pub(crate) const fn first(incarnation: PublisherIncarnation) -> Self {
+        Self(incarnation.actor << 44)
+    }
+}
+
 /// A session, as its publisher's end names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u64);

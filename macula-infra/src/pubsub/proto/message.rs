@@ -28,6 +28,9 @@ pub(crate) const GROUPS_MAX: usize = 64;
 /// Maximum number of failures in a flow report, and so of messages in flight in the flow.
 pub(crate) const FAILURES_MAX: usize = 8_192;
 
+/// Maximum number of receipts in a flow report.
+pub(crate) const RECEIPTS_MAX: usize = 512;
+
 /// Credit of a flow: the maximum that may be in flight, until the subscriber's node has delivered
 /// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -214,9 +217,31 @@ pub(crate) struct FlowReport {
     pub(crate) failures: Vec<(u64, DeliveryFailure)>,
     /// Request to send the entries from `received` on again.
     pub(crate) again: bool,
+    /// Receipts, if the publisher has asked for them and the flow is at-least-once. An entry before
+    /// `done` is only queued then, and ends with its receipt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) receipts: Option<FlowReceipts>,
 }
 
-/// Reason why an entry was not delivered.
+/// Receipts of a flow that the publisher has not confirmed.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct FlowReceipts {
+    /// Number of all receipts of the flow, up to the last one of this list.
+    pub(crate) upto: u64,
+    pub(crate) list: Vec<FlowReceipt>,
+}
+
+/// Report that the subscribers of a node are done with consecutive entries of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct FlowReceipt {
+    pub(crate) position: u64,
+    pub(crate) count: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) failure: Option<DeliveryFailure>,
+}
+
+/// Reason why an entry was not delivered. Releases up to 0f40337 know the first four, so the others
+/// occur only in receipts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DeliveryFailure {
@@ -228,6 +253,14 @@ pub(crate) enum DeliveryFailure {
     Unsubscribed,
     /// No permission to publish the message.
     Forbidden,
+    /// Message given back unread.
+    Returned,
+    /// Subscription or node stopped while the subscriber had the message.
+    Interrupted,
+    /// Failure of the subscriber, which allows this number of attempts.
+    Failed(u32),
+    /// Payload of a type that the subscriber does not know.
+    Undecodable,
 }
 
 impl DeliveryFailure {
@@ -237,7 +270,11 @@ impl DeliveryFailure {
             None => DeliveryOutcome::Delivered,
             Some(Self::Expired) => DeliveryOutcome::Expired,
             Some(Self::Slow) => DeliveryOutcome::Dropped(DropReason::SlowSubscriber),
-            Some(Self::Unsubscribed) => DeliveryOutcome::Dropped(DropReason::Unsubscribed),
+            Some(Self::Unsubscribed | Self::Returned | Self::Interrupted) => {
+                DeliveryOutcome::Dropped(DropReason::Unsubscribed)
+            }
+            Some(Self::Failed(_)) => DeliveryOutcome::Dropped(DropReason::Failed),
+            Some(Self::Undecodable) => DeliveryOutcome::Dropped(DropReason::Undecodable),
             Some(Self::Forbidden) => DeliveryOutcome::Dropped(DropReason::Forbidden),
         }
     }
@@ -279,6 +316,23 @@ pub(crate) struct InterestEntry {
     pub(crate) group: Option<Arc<str>>,
     #[serde(rename = "standing")]
     pub(crate) state: InterestState,
+    /// Number of members of the queue group at the node; 0 while the node drains. Releases up to
+    /// 0f40337 neither set nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) members: Option<u32>,
+    /// Age of the oldest subscription outside of queue groups, likewise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) age_ms: Option<u64>,
+}
+
+impl InterestEntry {
+    pub(crate) fn new(InterestKey { pattern, group }: InterestKey, state: InterestState) -> Self {
+        Self { pattern, group, state, members: None, age_ms: None }
+    }
+
+    pub(crate) fn key(&self) -> InterestKey {
+        InterestKey { pattern: self.pattern.clone(), group: self.group.clone() }
+    }
 }
 
 /// Changed interests of a node.
@@ -349,7 +403,12 @@ pub(crate) enum SessionMessage {
         #[serde(rename = "life")]
         incarnation: PublisherIncarnation,
         is_new: bool,
+        /// Set if the publisher takes receipts. Releases up to 0f40337 neither set nor read it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        wants_receipts: bool,
     },
+    /// Publisher's confirmation of the first `upto` receipts of a flow.
+    Confirm { flow: FlowId, upto: u64 },
     /// Publisher's request for all interests in these prefixes.
     Ask { prefixes: Vec<Arc<str>> },
     /// Batch of messages, which has an encoding of its own.

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::message::PAYLOAD_LEN_MAX;
-use super::ids::FlowId;
+use super::super::message::{PAYLOAD_LEN_MAX, Qos};
+use super::ids::{FlowId, Ticket};
 use super::message::{
-    BATCH_ENTRIES_MAX, DeliveryFailure, FlowBatch, FlowEntry, FlowReport, RoutedMessage, Window,
+    BATCH_ENTRIES_MAX, DeliveryFailure, FlowBatch, FlowEntry, FlowReceipt, FlowReport,
+    RoutedMessage, Window,
 };
+use super::receipt::{ReceiptLog, UNSETTLED_MAX};
 
 /// The receiving end of a flow.
 #[derive(Debug)]
@@ -27,6 +29,10 @@ pub(crate) struct SessionReceiveQueue {
     /// Number of entries processed since the last report.
     unreported: usize,
     is_changed: bool,
+    /// Set if the publisher gets receipts. For a publisher of an earlier release, the reported
+    /// position stays at the first message of a queue group that its member is not done with.
+    sends_receipts: bool,
+    receipts: ReceiptLog,
 }
 
 /// Result of receiving a batch.
@@ -41,7 +47,7 @@ pub(crate) enum BatchResult {
 }
 
 impl SessionReceiveQueue {
-    pub(crate) const fn new(id: FlowId) -> Self {
+    pub(crate) fn new(id: FlowId, wants_receipts: bool) -> Self {
         Self {
             id,
             received: 0,
@@ -53,6 +59,8 @@ impl SessionReceiveQueue {
             resend_from: None,
             unreported: 0,
             is_changed: false,
+            sends_receipts: wants_receipts && id.qos() == Qos::AtLeastOnce,
+            receipts: ReceiptLog::default(),
         }
     }
 
@@ -84,7 +92,10 @@ impl SessionReceiveQueue {
         // The last message under way may go beyond the credit.
         let room_len = usize::try_from(window.bytes).unwrap_or(usize::MAX) + PAYLOAD_LEN_MAX;
         let fresh_len: usize = entries.iter().map(FlowEntry::payload_len).sum();
-        if self.buffer_count + fresh > room || self.buffer_len + fresh_len > room_len {
+        if self.buffer_count + fresh > room
+            || self.buffer_len + fresh_len > room_len
+            || self.receipts.unconfirmed() > 4 * UNSETTLED_MAX
+        {
             return BatchResult::Overrun;
         }
         self.buffer_count += fresh;
@@ -121,17 +132,68 @@ impl SessionReceiveQueue {
 
     /// Records an entry as delivered or failed.
     pub(crate) fn complete(&mut self, failure: Option<DeliveryFailure>) {
-        if let Some(failure) = failure {
-            self.failures.insert(self.done, failure);
-        }
-        self.complete_many(1);
+        let Some(failure) = failure else { return self.complete_many(1, None) };
+        self.failures.insert(self.done, failure);
+        self.advance(1);
     }
 
-    /// Records the first messages of a run as delivered.
-    pub(crate) fn complete_many(&mut self, count: usize) {
+    /// Records the first messages of a run as delivered, or as queued with a ticket.
+    pub(crate) fn complete_many(&mut self, count: usize, ticket: Option<Ticket>) {
+        if self.sends_receipts && count > 0 {
+            let (position, count) = (self.done, u64::try_from(count).unwrap_or(u64::MAX));
+            match ticket {
+                Some(ticket) => self.receipts.open(ticket, position, count),
+                None => self.receipts.push(FlowReceipt { position, count, failure: None }),
+            }
+        }
+        self.advance(count);
+    }
+
+    /// Records a message as queued for a member of a queue group.
+    pub(crate) fn complete_job(&mut self, ticket: Ticket) {
+        self.receipts.open(ticket, self.done, 1);
+        self.advance(1);
+    }
+
+    fn advance(&mut self, count: usize) {
         self.done += u64::try_from(count).unwrap_or(u64::MAX);
         self.unreported += count;
         self.is_changed |= count > 0;
+    }
+
+    /// Returns `true` if the publisher waits for the messages of a ticket.
+    pub(crate) fn awaits(&self, ticket: Ticket) -> bool {
+        self.receipts.is_open(ticket)
+    }
+
+    /// Records that subscribers are done with the next messages of a ticket. Returns `false` if the
+    /// publisher does not wait for them.
+    pub(crate) fn settle(
+        &mut self,
+        ticket: Ticket,
+        count: u64,
+        failure: Option<DeliveryFailure>,
+    ) -> bool {
+        let Some(position) = self.receipts.close(ticket, count) else { return false };
+        if self.sends_receipts {
+            self.receipts.push(FlowReceipt { position, count, failure });
+        } else if failure.is_some() {
+            // This failure makes an earlier release select another member.
+            self.failures.insert(position, DeliveryFailure::Unsubscribed);
+        }
+        self.is_changed = true;
+        true
+    }
+
+    /// Processes the confirmation of receipts. Returns `true` if another report is due.
+    pub(crate) fn confirm(&mut self, upto: u64) -> bool {
+        self.is_changed |= self.receipts.confirm(upto);
+        self.is_changed
+    }
+
+    /// Returns `true` if the publisher may not know of an outcome yet.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.is_changed || self.receipts.unconfirmed() > 0
     }
 
     /// Returns the first message of a run that was taken, and puts back the others.
@@ -151,12 +213,14 @@ impl SessionReceiveQueue {
             return None;
         }
         self.unreported = 0;
+        let first_open = self.receipts.first_open().filter(|_| !self.sends_receipts);
         Some(FlowReport {
             flow: self.id,
             received: self.received,
-            done: self.done,
+            done: first_open.unwrap_or(self.done),
             failures: self.failures.clone().into_iter().collect(),
             again: self.resend_from.is_some(),
+            receipts: self.sends_receipts.then(|| self.receipts.report()),
         })
     }
 

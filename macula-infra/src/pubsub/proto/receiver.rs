@@ -9,7 +9,8 @@ use super::message::{
 };
 use super::receive_flow::SessionReceiveQueue;
 
-/// Maximum number of prefixes that a publisher may request.
+/// Maximum number of recorded prefixes of a publisher. Beyond it, the publisher gets the changes of
+/// all interests.
 const ASKED_MAX: usize = 65_536;
 
 /// Target length of the patterns in one message, in bytes. Interests must arrive in order, and so
@@ -24,7 +25,7 @@ const PORTIONS_MAX: usize = 16;
 const QUEUE_LEN_MAX: usize = 4_096;
 
 /// Overhead of a pattern, in bytes.
-const ENTRY_LEN: usize = 48;
+const ENTRY_LEN: usize = 64;
 
 /// The subscriber's end.
 #[derive(Debug)]
@@ -35,6 +36,10 @@ pub(crate) struct ReceiverSession {
     flows: [SessionReceiveQueue; FLOWS],
     /// Prefixes that the publisher has requested.
     asked: BTreeSet<Arc<str>>,
+    /// Set once the publisher has requested too many prefixes to record them.
+    asks_all: bool,
+    /// Set if the publisher has sent a message since the last check.
+    pub(crate) is_heard: bool,
     /// Version of the last interest message.
     pub(crate) version: u64,
     /// Changed interests that are not queued yet.
@@ -50,12 +55,18 @@ pub(crate) struct ReceiverSession {
 }
 
 impl ReceiverSession {
-    pub(crate) fn new(session: SessionId, incarnation: PublisherIncarnation) -> Self {
+    pub(crate) fn new(
+        session: SessionId,
+        incarnation: PublisherIncarnation,
+        wants_receipts: bool,
+    ) -> Self {
         Self {
             session,
             incarnation,
-            flows: FlowId::each(SessionReceiveQueue::new),
+            flows: FlowId::each(|id| SessionReceiveQueue::new(id, wants_receipts)),
             asked: BTreeSet::new(),
+            asks_all: false,
+            is_heard: true,
             version: 0,
             changes: BTreeMap::new(),
             queue: VecDeque::new(),
@@ -94,17 +105,24 @@ impl ReceiverSession {
         prefixes
     }
 
-    /// Records a requested prefix. Returns `false` if the maximum is reached.
-    pub(crate) fn ask(&mut self, prefix: &Arc<str>) -> bool {
-        if self.asked.len() >= ASKED_MAX && !self.asked.contains(prefix) {
-            return false;
+    /// Records a requested prefix.
+    pub(crate) fn ask(&mut self, prefix: &Arc<str>) {
+        if !self.asks_all {
+            self.asked.insert(Arc::clone(prefix));
         }
-        self.asked.insert(Arc::clone(prefix));
-        true
+        if self.asked.len() > ASKED_MAX {
+            (self.asked, self.asks_all) = (BTreeSet::new(), true);
+        }
     }
 
+    /// Returns `true` if the publisher gets the changes of the interests in a prefix.
     pub(crate) fn is_asked(&self, prefix: &str) -> bool {
-        self.asked.contains(prefix)
+        self.asks_all || self.asked.contains(prefix)
+    }
+
+    /// Returns `true` if the publisher may not know of an outcome yet.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.flows.iter().any(SessionReceiveQueue::is_unconfirmed)
     }
 
     /// Records a changed interest.
@@ -181,11 +199,11 @@ impl ReceiverSession {
         loop {
             let (mut portion, mut len) = (Vec::new(), 0);
             while len < PORTION_LEN
-                && let Some((InterestKey { pattern, group }, state)) = entries.next()
+                && let Some((key, state)) = entries.next()
             {
-                let group_len = group.as_ref().map_or(0, |group| group.len());
-                len += pattern.as_str().len() + group_len + ENTRY_LEN;
-                portion.push(InterestEntry { pattern, group, state });
+                let group_len = key.group.as_ref().map_or(0, |group| group.len());
+                len += key.pattern.as_str().len() + group_len + ENTRY_LEN;
+                portion.push(InterestEntry::new(key, state));
             }
             self.version += 1;
             let message = SessionMessage::Interest(InterestUpdate {
@@ -219,7 +237,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::{
-        InterestEntry, InterestKey, InterestState, PORTIONS_MAX, PublisherIncarnation,
+        ASKED_MAX, InterestEntry, InterestKey, InterestState, PORTIONS_MAX, PublisherIncarnation,
         QUEUE_LEN_MAX, ReceiverSession, SessionId, SessionMessage,
     };
 
@@ -242,7 +260,8 @@ mod tests {
 
     #[test]
     fn repeated_requests_for_prefix_get_one_response_at_a_time() {
-        let mut receiver = ReceiverSession::new(SessionId(1), PublisherIncarnation::default());
+        let mut receiver =
+            ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
         let entries = much();
         ask(&mut receiver, "a", &entries);
         let once = receiver.queue.len();
@@ -259,8 +278,7 @@ mod tests {
         }
         assert_eq!(messages.len(), once + 1);
         let Some(SessionMessage::Interest(last)) = messages.last() else { panic!("{messages:?}") };
-        let InterestKey { pattern, group } = entries[0].0.clone();
-        assert_eq!(last.entries, [InterestEntry { pattern, group, state: InterestState::Gone }]);
+        assert_eq!(last.entries, [InterestEntry::new(entries[0].0.clone(), InterestState::Gone)]);
         ask(&mut receiver, "a", &entries);
         assert_eq!(
             receiver.queue.len(),
@@ -270,8 +288,19 @@ mod tests {
     }
 
     #[test]
+    fn receiver_session_follows_prefixes_beyond_limit() {
+        let mut receiver =
+            ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
+        let prefixes: Vec<Arc<str>> = (0..ASKED_MAX + 2).map(|n| format!("p{n}").into()).collect();
+        prefixes.iter().for_each(|prefix| receiver.ask(prefix));
+        assert!(prefixes.iter().all(|prefix| receiver.is_asked(prefix)));
+        assert!(receiver.asked.is_empty());
+    }
+
+    #[test]
     fn receiver_session_limits_pending_responses() {
-        let mut receiver = ReceiverSession::new(SessionId(1), PublisherIncarnation::default());
+        let mut receiver =
+            ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
         for number in 0..2 * QUEUE_LEN_MAX {
             ask(&mut receiver, &format!("p{number}"), &[]);
         }

@@ -11,6 +11,9 @@
 //! and request values that are later than their own. A node accepts a value only from a peer that
 //! may publish to the topic, and only if it already stores one itself. A node that may publish to a
 //! topic but not subscribe to it stores only its own value, until there is a later one.
+//!
+//! A draining replica offers its values to a few nodes, which take them over. So the values outlive
+//! a deploy that replaces all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -59,7 +62,13 @@ pub(crate) enum ReplicaMessage {
     #[serde(rename = "keeper")]
     Announce { at: Timestamp },
     /// Versions of the sender's values: topic, clock and publisher.
-    Have { versions: Vec<(Topic, Timestamp, NodeId)> },
+    Have {
+        versions: Vec<(Topic, Timestamp, NodeId)>,
+        /// Set if the sender drains. The receiver requests the values that it lacks, and confirms the
+        /// others. Release 0f40337 ignores it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_offer: bool,
+    },
     /// Request for values.
     Want {
         topics: Vec<Topic>,
@@ -88,6 +97,9 @@ pub(crate) struct RetainedValue {
     /// outdated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) withheld: bool,
+    /// Set if the receiver shall store the value even if it has none of the topic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_offered: bool,
     /// Set by the receiver if the sender may not publish to the topic.
     #[serde(skip)]
     pub(crate) is_forbidden: bool,
@@ -108,6 +120,10 @@ pub(crate) struct RetainedReplicas {
     pub(crate) is_replica: bool,
     /// Set if the clock has advanced since its last announcement.
     pub(crate) is_clock_due: bool,
+    /// Values of this draining node that no other node has confirmed.
+    pub(crate) offered: BTreeMap<Topic, Version>,
+    /// Number of offers in this drain.
+    pub(crate) offers: usize,
 }
 
 impl RetainedReplicas {
@@ -122,6 +138,8 @@ impl RetainedReplicas {
             changed: BTreeMap::new(),
             is_replica,
             is_clock_due: false,
+            offered: BTreeMap::new(),
+            offers: 0,
         }
     }
 

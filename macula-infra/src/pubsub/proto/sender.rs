@@ -9,24 +9,21 @@ use macula_core::topic::Pattern;
 
 use super::super::message::DeliveryOutcome;
 use super::config::Config;
-use super::flow::{QueuedDelivery, SessionSendQueue};
-use super::ids::{FLOWS, FlowId, PublisherIncarnation, SessionId, SubId};
+use super::flow::{QueuedDelivery, ReportedDeliveries, SessionSendQueue};
+use super::ids::{FLOWS, FlowId, PublisherIncarnation, SessionId, SubId, TopicId};
 use super::message::{
     FlowBatch, FlowReport, InterestEntry, InterestKey, InterestState, InterestUpdate, PREFIXES_MAX,
     ReplayRequest, Window,
 };
 use super::stored::MessageRun;
 
-/// Maximum number of prefixes whose interests are requested from a node.
-const ASKED_MAX: usize = 65_536;
-
 /// Maximum number of remembered patterns that a node may not subscribe to.
 const FORBIDDEN_MAX: usize = 4_096;
 
-/// Maximum number of interests of a node.
+/// Maximum number of interests of a node. Beyond it, the node counts as one that has not answered.
 const INTERESTS_MAX: usize = 65_536;
 
-/// Maximum number of replays in one session.
+/// Maximum number of remembered replays of a session. The subscriber's end discards a repeated one.
 const REPLAYS_MAX: usize = 65_536;
 
 /// Maximum number of replays that wait for capacity. Further ones are dropped. A hello then makes
@@ -77,11 +74,17 @@ pub(crate) struct SenderSession {
     config: Config,
     /// Incarnation of the subscriber's end, once it has responded.
     pub(crate) subscriber: Option<PublisherIncarnation>,
-    /// Requested prefixes, and whether the node has responded.
+    /// Incarnation of the subscriber's node at its last response, in this session or an earlier one.
+    pub(crate) last_incarnation: Option<u64>,
+    /// Requested prefixes of open topics, and whether the node has responded.
     asked: BTreeMap<Arc<str>, bool>,
     /// Version of the interests.
     version: u64,
     interests: BTreeMap<InterestKey, InterestState>,
+    /// Set if interests beyond the limit were not recorded.
+    has_skipped: bool,
+    /// Number of members of the queue groups that do not have exactly one at the node.
+    members: BTreeMap<InterestKey, u32>,
     replacement: Option<InterestReplacement>,
     /// Number of interests without capacity.
     paused: usize,
@@ -108,9 +111,12 @@ impl SenderSession {
             window: Window { messages: 0, bytes: 0 },
             config,
             subscriber: None,
+            last_incarnation: None,
             asked: BTreeMap::new(),
             version: 0,
             interests: BTreeMap::new(),
+            has_skipped: false,
+            members: BTreeMap::new(),
             replacement: None,
             paused: 0,
             forbidden: BTreeSet::new(),
@@ -162,7 +168,23 @@ impl SenderSession {
 
     /// Returns the number of entries that have not ended.
     pub(crate) fn outstanding(&self) -> usize {
-        self.flows.iter().map(SessionSendQueue::outstanding).sum()
+        self.flows.iter().map(|flow| flow.outstanding() + flow.unsettled()).sum()
+    }
+
+    /// Returns `true` if the node has queued all entries for its subscribers.
+    pub(crate) fn is_delivered(&self) -> bool {
+        self.flows.iter().all(|flow| flow.outstanding() == 0)
+    }
+
+    /// Returns `true` if a message of a topic is on its way to subscribers outside of queue groups.
+    pub(crate) fn is_sending(&self, topic: TopicId) -> bool {
+        self.flows.iter().any(|flow| flow.is_sending(topic))
+    }
+
+    /// Returns the number of members of a queue group at the node; 0 while the node drains.
+    pub(crate) fn members(&self, group: &str) -> u32 {
+        let of_group = self.members.iter().filter(|(key, _)| key.group.as_deref() == Some(group));
+        of_group.map(|(_, members)| *members).max().unwrap_or(1)
     }
 
     /// Returns `true` if a sent entry is not known to have arrived.
@@ -170,14 +192,18 @@ impl SenderSession {
         self.flows.iter().any(SessionSendQueue::is_unacknowledged)
     }
 
-    /// Requests the interests in a prefix. Returns `false` if they were requested before, or the
-    /// maximum is reached.
+    /// Requests the interests in a prefix. Returns `false` if they were requested before.
     pub(crate) fn ask(&mut self, prefix: &Arc<str>) -> bool {
-        if self.asked.contains_key(prefix) || self.asked.len() >= ASKED_MAX {
+        if self.asked.contains_key(prefix) {
             return false;
         }
         self.asked.insert(Arc::clone(prefix), false);
         true
+    }
+
+    /// Removes a prefix that no open topic has any more.
+    pub(crate) fn forget(&mut self, prefix: &str) {
+        self.asked.remove(prefix);
     }
 
     /// Returns the requested prefixes without a response, in portions.
@@ -194,8 +220,9 @@ impl SenderSession {
 
     /// Returns `true` if the subscriber's node has sent all its interests in these prefixes.
     pub(crate) fn has_answered(&self, prefixes: &[Arc<str>]) -> bool {
+        let is_answered = |prefix| self.asked.get(prefix).is_none_or(|answered| *answered);
         self.state == SessionState::Refused
-            || prefixes.iter().all(|prefix| self.asked.get(prefix).is_none_or(|answered| *answered))
+            || (!self.has_skipped && prefixes.iter().all(is_answered))
     }
 
     /// Returns the delay before the next hello.
@@ -220,7 +247,7 @@ impl SenderSession {
             return false;
         }
         (self.subscriber, self.window, self.attempts) = (Some(subscriber), window, 0);
-        self.state = SessionState::Open;
+        (self.state, self.last_incarnation) = (SessionState::Open, Some(subscriber.node));
         for (flow, received) in self.flows.iter_mut().zip(received) {
             flow.rewind(*received);
         }
@@ -249,7 +276,7 @@ impl SenderSession {
     pub(crate) fn report(
         &mut self,
         reports: &[FlowReport],
-        ended: &mut Vec<(QueuedDelivery, DeliveryOutcome)>,
+        ended: &mut ReportedDeliveries,
     ) -> bool {
         self.attempts = 0;
         reports
@@ -274,8 +301,17 @@ impl SenderSession {
         }
         // A complete list is valid even if earlier versions were lost.
         self.version = version;
+        let has_capacity = self.members.len() < INTERESTS_MAX;
+        for entry in entries.iter().filter(|entry| entry.group.is_some()) {
+            match entry.members {
+                Some(members) if members != 1 && has_capacity => {
+                    self.members.insert(entry.key(), members)
+                }
+                _ => self.members.remove(&entry.key()),
+            };
+        }
         let entry =
-            |InterestEntry { pattern, group, state }| (InterestKey { pattern, group }, state);
+            |InterestEntry { pattern, group, state, .. }| (InterestKey { pattern, group }, state);
         let mut entries: BTreeMap<InterestKey, InterestState> =
             entries.into_iter().map(entry).collect();
         let gone = self.replace_interests(replaced, &entries, has_more);
@@ -289,8 +325,14 @@ impl SenderSession {
                 {
                     self.interests.insert(interest.clone(), now)
                 }
-                Some(_) => continue,
-                None => self.interests.remove(&interest),
+                Some(_) => {
+                    self.has_skipped = true;
+                    continue;
+                }
+                None => {
+                    self.members.remove(&interest);
+                    self.interests.remove(&interest)
+                }
             };
             let paused = |state| usize::from(state == Some(InterestState::Paused));
             self.paused = self.paused + paused(now) - paused(before);
@@ -298,7 +340,10 @@ impl SenderSession {
                 changed(&interest, before, now);
             }
         }
-        is_next
+        // Skipped interests are requested again once there is capacity for many.
+        let asks_again = self.has_skipped && self.interests.len() < INTERESTS_MAX / 4 * 3;
+        self.has_skipped &= !asks_again;
+        is_next && !asks_again
     }
 
     /// Processes a portion of a list that replaces interests; the first one names the prefixes. After the
@@ -370,7 +415,7 @@ impl SenderSession {
     /// Returns `true` if the interests in its prefix must be requested again. The subscriber's end
     /// sends the interest before the request, so an unknown interest may be lost.
     pub(crate) fn queue_replay(&mut self, request: ReplayRequest) -> bool {
-        if self.replayed.len() >= REPLAYS_MAX || self.replayed.contains(&request.sub) {
+        if self.replayed.contains(&request.sub) {
             return false;
         }
         if self.replays.len() >= REPLAYS_WAITING_MAX {
@@ -379,6 +424,9 @@ impl SenderSession {
         }
         let pattern = request.pattern.clone();
         self.replayed.insert(request.sub);
+        if self.replayed.len() > REPLAYS_MAX {
+            self.replayed.pop_first();
+        }
         self.replays.push_back(request);
         !self.has_interest(&pattern)
             && self.asked.get_mut(pattern.prefix()).is_some_and(std::mem::take)
@@ -414,9 +462,15 @@ impl SenderSession {
         self.interests.keys().take(max).map(|interest| interest.pattern.clone()).collect()
     }
 
+    /// Returns the patterns of the node's subscriptions outside of queue groups.
+    pub(crate) fn plain_patterns(&self) -> impl Iterator<Item = &Pattern> {
+        self.interests.keys().filter(|key| key.group.is_none()).map(|key| &key.pattern)
+    }
+
     /// Removes and returns all interests of the node.
     pub(crate) fn take_interests(&mut self) -> BTreeMap<InterestKey, InterestState> {
         (self.version, self.paused, self.replacement) = (0, 0, None);
+        (self.has_skipped, self.members) = (false, BTreeMap::new());
         std::mem::take(&mut self.interests)
     }
 
@@ -460,13 +514,47 @@ mod tests {
     use crate::pubsub::message::Replay;
 
     #[test]
+    fn replay_is_served_after_more_replays_than_session_remembers() {
+        let mut sender = SenderSession::new(SessionId(1), TokioClock.now(), Config::default());
+        let pattern: Pattern = "a".parse().unwrap();
+        for number in (0..).take(REPLAYS_MAX + 2) {
+            sender.queue_replay(ReplayRequest::new(
+                SubId(number),
+                pattern.clone(),
+                Replay::default(),
+                1,
+            ));
+            assert_eq!(sender.next_replay().map(|request| request.sub), Some(SubId(number)));
+        }
+        assert_eq!(sender.replayed.len(), REPLAYS_MAX);
+    }
+
+    #[test]
+    fn node_with_interests_beyond_limit_counts_as_unanswered() {
+        let mut sender = SenderSession::new(SessionId(1), TokioClock.now(), Config::default());
+        let mut update = |version, count, state| {
+            let entry = |number: usize| {
+                let pattern = format!("a.{number}").parse().unwrap();
+                InterestEntry::new(InterestKey { pattern, group: None }, state)
+            };
+            let (replaced, entries, forbidden) =
+                (Vec::new(), (0..count).map(entry).collect(), Vec::new());
+            let update = InterestUpdate { version, replaced, entries, has_more: false, forbidden };
+            (sender.update_interests(update, |_, _, _| {}), sender.has_answered(&[]))
+        };
+        assert_eq!(update(1, INTERESTS_MAX + 1, InterestState::Open), (true, false));
+        assert_eq!(update(2, INTERESTS_MAX / 2, InterestState::Gone), (false, true));
+    }
+
+    #[test]
     fn interests_in_several_portions_replace_earlier_ones_after_last_portion() {
         let prefix: Arc<str> = "a".into();
         let key = |number: usize| InterestKey {
             pattern: format!("a.*.{number}").parse().unwrap(),
             group: None,
         };
-        let mut receiver = ReceiverSession::new(SessionId(1), PublisherIncarnation::default());
+        let mut receiver =
+            ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
         let mut sender = SenderSession::new(SessionId(1), TokioClock.now(), Config::default());
         sender.ask(&prefix);
         let mut answer = |sender: &mut SenderSession, first: usize| {

@@ -1,10 +1,12 @@
 //! All of a node's pub/sub, as one machine.
 
+mod assigning;
 mod discovery;
+mod draining;
+mod gaps;
 mod peers;
 mod publishing;
 mod receiving;
-mod rerouting;
 mod retained_replication;
 mod sending;
 mod subscribing;
@@ -20,20 +22,23 @@ use macula_core::random::SeededRng;
 use macula_core::topic::Pattern;
 use parking_lot::Mutex;
 
-use super::super::message::{DeliveryOutcome, DeliveryReport, DropReason};
+use super::super::message::{DeliveryOutcome, DeliveryReport, DropReason, GapReason};
 use super::api::{Input, Output, PubSubIdentity, Weight};
 use super::archive::Archive;
 use super::broadcast::{BroadcastOutput, Broadcasts};
 use super::flow::QueuedDelivery;
-use super::ids::{PublisherIncarnation, SessionId, TopicId};
-use super::message::{DeliveryTarget, SessionMessage};
-use super::reassign::ReassignQueue;
+use super::ids::{PublisherIncarnation, SessionId, Ticket, TopicId};
+use super::jobs::{MemberLoads, WaitingJobs};
+use super::message::{DeliveryTarget, InterestKey, SessionMessage};
 use super::receiver::ReceiverSession;
 use super::retained::RetainedReplicas;
 use super::sender::SenderSession;
 use super::sharding::PrefixShards;
 use super::subscribers::Subscribers;
 use super::topics::TopicTable;
+
+pub(crate) use assigning::{RETRY_INITIAL, RETRY_MAX};
+use gaps::{AbsentSubscriber, HeardPublisher};
 
 /// Reason for refusing a node of another realm, for the node and for the audit log.
 pub(crate) const OTHER_REALM: &str = "the node belongs to another realm";
@@ -62,6 +67,18 @@ enum Timer {
     AnnounceClock,
     /// Next delivery of collected retained values.
     DeliverCollected,
+    /// End of the next back-off of a job.
+    RetryJobs,
+    /// Next offer of retained values during a drain.
+    OfferValues,
+    /// End of a drain's wait for confirmations.
+    Drained,
+    /// Next check whether a publisher still sends anything.
+    Silent(NodeId),
+    /// Gap notice for a publisher that has not come back.
+    Unheard(NodeId),
+    /// Removal of a node that has not come back from all tables.
+    Forget(NodeId),
 }
 
 /// Work deferred until all current inputs are processed.
@@ -76,6 +93,8 @@ struct PubSubDeferred {
     reports: BTreeMap<TopicId, (DeliveryReport, Weight)>,
     /// Prefixes that have got their first subscription.
     prefixes: BTreeSet<Arc<str>>,
+    /// Patterns of local subscriptions that have begun or ended.
+    patterns: BTreeSet<Pattern>,
     /// Set if capacity has become free.
     is_free: bool,
 }
@@ -95,8 +114,22 @@ pub(crate) struct PubSubState {
     subscribers: Subscribers,
     broadcasts: Broadcasts,
     replicas: RetainedReplicas,
-    /// Messages that wait for another member of their queue group.
-    unassigned: ReassignQueue,
+    /// At-least-once messages that wait for a member of their queue group.
+    jobs: WaitingJobs,
+    loads: MemberLoads,
+    /// Ends of the vacancies of queue groups, and their number.
+    vacancies: TimerQueue<InterestKey>,
+    vacancy_count: usize,
+    /// Messages of this node that local subscribers are not done with.
+    unsettled: BTreeMap<Ticket, QueuedDelivery>,
+    absent: BTreeMap<NodeId, AbsentSubscriber>,
+    heard: BTreeMap<NodeId, HeardPublisher>,
+    /// First ticket after the beginning of the drain.
+    drain_ticket: Ticket,
+    /// Set once the drain has no more to wait for.
+    is_drained: bool,
+    /// Set once the node stops.
+    is_leaving: bool,
     /// Publishers whose messages wait for capacity.
     blocked: BTreeSet<NodeId>,
     /// Removed nodes, and the prefixes in which they had subscriptions.
@@ -125,6 +158,7 @@ impl PubSubState {
             replicas: RetainedReplicas::new(identity.node, identity.epoch, is_replica),
             shards: PrefixShards::new(identity.node, entropy.split()),
             broadcasts: Broadcasts::new(&identity, entropy.split()),
+            subscribers: Subscribers::new(Ticket::first(identity.incarnation)),
             incarnation: identity.incarnation,
             identity,
             entropy,
@@ -132,8 +166,16 @@ impl PubSubState {
             topics: TopicTable::default(),
             senders: BTreeMap::new(),
             receivers: BTreeMap::new(),
-            subscribers: Subscribers::default(),
-            unassigned: ReassignQueue::default(),
+            jobs: WaitingJobs::default(),
+            loads: MemberLoads::default(),
+            vacancies: TimerQueue::default(),
+            vacancy_count: 0,
+            unsettled: BTreeMap::new(),
+            absent: BTreeMap::new(),
+            heard: BTreeMap::new(),
+            drain_ticket: Ticket::default(),
+            is_drained: false,
+            is_leaving: false,
             blocked: BTreeSet::new(),
             removed: BTreeMap::new(),
             connected: BTreeMap::new(),
@@ -169,7 +211,17 @@ impl PubSubState {
         let parked: usize = parked.map(|(run, _)| run.count()).sum();
         let senders: usize = self.senders.values().map(SenderSession::outstanding).sum();
         let receivers: usize = self.receivers.values().map(ReceiverSession::buffered).sum();
-        (parked + senders + self.unassigned.count() + self.out.len(), receivers)
+        (parked + senders + self.jobs.count() + self.unsettled.len() + self.out.len(), receivers)
+    }
+
+    /// Returns the number of entries in all tables about other nodes and their queue groups.
+    #[cfg(test)]
+    pub(super) fn peer_entries(&self) -> usize {
+        let sessions = self.senders.len() + self.receivers.len() + self.blocked.len();
+        let gone = self.removed.len() + self.departed.len() + self.crashed.len();
+        let gaps = self.absent.len() + self.heard.len();
+        let groups = self.loads.len() + self.vacancy_count + self.topics.vacancies.len();
+        sessions + gone + gaps + groups + self.topics.interests.len() + self.connected.len()
     }
 
     /// Returns the session in which a node publishes to this one.
@@ -217,7 +269,8 @@ impl PubSubState {
 
     /// Counts ended deliveries.
     fn ended(&mut self, deliveries: impl IntoIterator<Item = (QueuedDelivery, DeliveryOutcome)>) {
-        let ended = deliveries.into_iter().map(|(delivery, outcome)| {
+        let ended = deliveries.into_iter().map(|(mut delivery, outcome)| {
+            self.loads.release(&mut delivery, None);
             // The outcome of an earlier delivery is unknown.
             let is_unknown = delivery.may_be_delivered && outcome != DeliveryOutcome::Delivered;
             let lost = DeliveryOutcome::Dropped(DropReason::NodeLost);
@@ -228,9 +281,6 @@ impl PubSubState {
         for same in ended.collect::<Vec<_>>().chunk_by(|(one, _), (next, _)| one == next) {
             let Some(((id, outcome), _)) = same.first().copied() else { continue };
             let count = same.iter().map(|(_, count)| count).sum();
-            if let Some(topic) = self.topics.get_mut(id) {
-                topic.direct = topic.direct.saturating_sub(count);
-            }
             self.report(id).ended(outcome, count);
         }
     }
@@ -243,11 +293,14 @@ impl PubSubState {
     }
 
     fn flush(&mut self, now: Instant) {
-        self.deferred.at = None;
-        if std::mem::take(&mut self.deferred.is_free) {
-            self.retry_unassigned(now);
+        self.update_local_recipients(now);
+        // Parked messages become jobs, and assigned jobs make room for parked messages.
+        while std::mem::take(&mut self.deferred.is_free) {
+            self.assign_jobs(now);
             self.retry_parked(now);
         }
+        self.loads.forget_idle();
+        self.deferred.at = None;
         for node in std::mem::take(&mut self.deferred.senders) {
             self.send_batches(now, node);
         }
@@ -262,12 +315,14 @@ impl PubSubState {
 
     /// Emits the changes of subscriptions, for subscribers and publishers.
     fn emit_changes(&mut self, now: Instant) {
+        self.report_settlements(now);
         self.deliver_collected_soon(now);
         self.out.extend(std::iter::from_fn(|| self.subscribers.poll_output()));
         while let Some((interest, state)) = self.subscribers.poll_change() {
             self.local_interest_changed(now, &interest, state);
         }
         self.drive_broadcasts(now);
+        self.check_drained(now);
         if !self.deferred.reports.is_empty() {
             self.flush_soon(now);
         }
@@ -284,9 +339,6 @@ impl PubSubState {
                     self.capacity_freed(now);
                 }
                 BroadcastOutput::Direct(node, stored) => {
-                    if let Some(topic) = self.topics.get_mut(stored.topic_id) {
-                        topic.direct += 1;
-                    }
                     let delivery = QueuedDelivery::new(Arc::new(stored), DeliveryTarget::PLAIN);
                     self.queue(now, node, delivery);
                 }
@@ -301,7 +353,9 @@ impl Machine for PubSubState {
 
     fn handle(&mut self, now: Instant, input: Input) {
         match input {
-            Input::Open { id, topic } => self.open(now, id, topic),
+            Input::Open { id, topic, skipped } => self.open(now, id, topic, skipped),
+            Input::Refresh { id } => self.refresh(now, id),
+            Input::Lost { topic } => self.notify_lost(topic),
             Input::Close { id } => self.close(now, id),
             Input::Seek { id } => self.seek(now, id),
             Input::MessagesQueued => self.out.push_back(Output::TakeMessages),
@@ -315,6 +369,11 @@ impl Machine for PubSubState {
                     self.retry_blocked(now);
                 }
             }
+            Input::Receipts { queue } => {
+                queue.take().into_iter().for_each(|receipt| self.subscribers.receipt(receipt));
+            }
+            Input::Draining { is_draining } => self.set_draining(now, is_draining),
+            Input::Leave => self.leave(now),
             Input::Received { from, session, message, permit } => {
                 self.receive(now, from, session, message);
                 drop(permit);
@@ -325,7 +384,7 @@ impl Machine for PubSubState {
             Input::Gone { node } => self.gone(now, node),
             Input::Returned { node } => self.returned(now, node),
             Input::Exceeded { incarnation } => self.exceeded(now, incarnation),
-            Input::Left { node } => self.departed(node, true),
+            Input::Left { node } => self.departed(now, node, true),
         }
         self.emit_changes(now);
     }
@@ -348,7 +407,16 @@ impl Machine for PubSubState {
                 Timer::AnnounceValues => self.announce_values(),
                 Timer::AnnounceClock => self.announce_clock(now),
                 Timer::DeliverCollected => self.subscribers.deliver_collected(),
+                Timer::RetryJobs => self.capacity_freed(now),
+                Timer::Drained => self.is_drained = true,
+                Timer::OfferValues => self.offer_values(now),
+                Timer::Silent(node) => self.check_silence(now, node),
+                Timer::Unheard(node) => self.notify_unheard(node, GapReason::OutOfReach),
+                Timer::Forget(node) => self.forget(node),
             }
+        }
+        while let Some(interest) = self.vacancies.due(now) {
+            self.end_vacancy(now, interest);
         }
         self.broadcasts.handle_timeout(now, &mut self.subscribers);
         self.emit_changes(now);
@@ -363,6 +431,7 @@ impl Machine for PubSubState {
             (self.deferred.at, "flush"),
             (self.timers.next().map(|(at, _)| at), "session"),
             (self.shards.next(), "shards"),
+            (self.vacancies.next().map(|(at, _)| at), "vacancy"),
             (self.broadcasts.next_timeout(), "broadcast"),
         ];
         let due = parts.into_iter().filter_map(|(at, reason)| Some((at?, reason)));

@@ -6,12 +6,15 @@
 //! capacity, it waits and is delivered to none yet. An at-most-once message skips subscribers
 //! without capacity, which are notified of the gap once they have some.
 
+mod awaited;
 mod held;
+mod interests;
 mod latest;
 mod replay;
 mod run;
 mod spec;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -21,12 +24,14 @@ use macula_core::topic::{Pattern, Topic};
 use super::super::message::{Event, Gap, GapReason, Message, Qos};
 use super::api::Output;
 use super::event_run::EventRun;
-use super::ids::{ById, SubId};
+use super::ids::{ById, SubId, Ticket};
 use super::message::{
     DeliveryFailure, DeliveryTarget, InterestKey, InterestState, MissingMessages, RoutedMessage,
 };
 use super::trie::Trie;
 
+use awaited::AwaitedMessages;
+pub(crate) use awaited::Settlement;
 use held::HeldMessages;
 use latest::Latest;
 pub(crate) use spec::{
@@ -42,6 +47,7 @@ const COVER_AT: usize = 1_024;
 const SHORT_AT: usize = 2;
 
 /// Maximum number of publishers and topics whose gaps a subscription without capacity remembers.
+/// Further gaps are added to one of these.
 const GAPS_MAX: usize = 64;
 
 /// Maximum number of refusing nodes that a subscription is notified of.
@@ -69,6 +75,8 @@ struct LocalSubscription {
     latest: Option<Box<Latest>>,
     /// Messages of broadcasts that wait for the end of a replay.
     held: HeldMessages,
+    /// Number of messages that the subscriber has not reported as done.
+    awaited: u64,
 }
 
 /// All subscriptions with the same pattern and group.
@@ -76,16 +84,6 @@ struct LocalSubscription {
 struct InterestMembers {
     subs: BTreeSet<SubId>,
     short: usize,
-}
-
-impl InterestMembers {
-    fn state(&self) -> InterestState {
-        match self.subs.len() {
-            0 => InterestState::Gone,
-            len if len == self.short => InterestState::Paused,
-            _ => InterestState::Open,
-        }
-    }
 }
 
 /// The subscriptions of a node.
@@ -113,9 +111,20 @@ pub(crate) struct Subscribers {
     changes: VecDeque<(InterestKey, InterestState)>,
     /// Prefixes that have got their first pattern.
     new_prefixes: Vec<Arc<str>>,
+    awaited: AwaitedMessages,
+    /// Number of subscriptions in queue groups.
+    members: usize,
+    is_draining: bool,
 }
 
 impl Subscribers {
+    /// Creates the table of an actor whose tickets begin with `first`.
+    pub(crate) fn new(first: Ticket) -> Self {
+        let mut subscribers = Self::default();
+        subscribers.awaited.next = first;
+        subscribers
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.subs.len()
     }
@@ -149,7 +158,7 @@ impl Subscribers {
         prefix: &str,
     ) -> impl Iterator<Item = (&InterestKey, InterestState)> {
         let interests = self.interests.get(prefix).into_iter().flatten();
-        interests.map(|(interest, members)| (interest, members.state()))
+        interests.map(|(interest, members)| (interest, members.state(interest, self.is_draining)))
     }
 
     /// Returns at most `max` prefixes of patterns.
@@ -164,6 +173,7 @@ impl Subscribers {
         let prefix: Arc<str> = spec.interest.pattern.prefix().into();
         let announced = self.announced_for(&spec.interest, &prefix);
         self.trie.insert(&spec.interest.pattern, id);
+        self.members += usize::from(spec.interest.group.is_some());
         if spec.replay.is_wanted() {
             self.replaying.insert(id);
         }
@@ -178,6 +188,7 @@ impl Subscribers {
             refusals: BTreeMap::new(),
             latest: spec.replay.is_latest().then(Box::default),
             held: HeldMessages::default(),
+            awaited: 0,
             spec,
         };
         let is_short = sub.is_short;
@@ -222,10 +233,10 @@ impl Subscribers {
         let Some(members) = interests.and_then(|interests| interests.get_mut(interest)) else {
             return;
         };
-        let before = members.state();
+        let (before, count) = (members.state(interest, self.is_draining), members.subs.len());
         change(members);
-        let now = members.state();
-        if now != before {
+        let now = members.state(interest, self.is_draining);
+        if now != before || (interest.group.is_some() && members.subs.len() != count) {
             self.changes.push_back((interest.clone(), now));
         }
     }
@@ -269,12 +280,14 @@ impl Subscribers {
         InterestKey::covering(prefix).unwrap_or_else(|| interest.clone())
     }
 
-    /// Removes a subscription that has ended.
-    pub(crate) fn remove(&mut self, id: SubId) {
-        let Some(sub) = self.subs.remove(&id) else { return };
+    /// Removes a subscription that has ended, and returns its pattern.
+    pub(crate) fn remove(&mut self, id: SubId) -> Option<Pattern> {
+        let sub = self.subs.remove(&id)?;
         self.trie.remove(&sub.spec.interest.pattern, &id);
+        self.members -= usize::from(sub.spec.interest.group.is_some());
         self.replaying.remove(&id);
         self.leave(id, &sub.announced, sub.is_short);
+        Some(sub.spec.interest.pattern)
     }
 
     /// Adds the capacity that was freed by reading. Returns `false` if the subscription does not
@@ -353,12 +366,14 @@ impl Subscribers {
             let Some(members) = recipients.groups.get(group) else { continue };
             let count = u64::try_from(members.len()).unwrap_or(1).max(1);
             let members = members.iter().filter_map(live);
-            // Subscriptions with equal capacity take turns.
+            // Members with equal load take turns, also between the attempts of one message.
+            let is_job = origin.flow.qos() == Qos::AtLeastOnce;
+            let turn = if is_job { self.awaited.next.0 } else { message.sequence };
             let by_capacity = members.zip(0_u64..).map(|(sub, index)| {
-                let SubscriberCapacity { messages, bytes } = sub.spec.free;
-                (messages.min(bytes), (index + message.sequence) % count, sub.id)
+                let free = sub.spec.free.messages.min(sub.spec.free.bytes);
+                (free > 0, Reverse(sub.awaited), free, index.wrapping_add(turn) % count, sub.id)
             });
-            targets.extend(by_capacity.max().map(|(_, _, id)| id));
+            targets.extend(by_capacity.max().map(|(.., id)| id));
         }
     }
 
@@ -395,13 +410,16 @@ impl Subscribers {
         if origin.flow.qos() == Qos::AtLeastOnce && targets.iter().any(waits) {
             return HandOff::Waiting(message);
         }
-        let mut failure = None;
+        // A replayed message counts as delivered when it is queued.
+        let (is_awaited, mut failure) = (message.target.only.is_none(), None);
         for id in others {
-            let failed = self.deliver_one(origin, message.clone(), *id);
+            let failed = self.deliver_one(origin, message.clone(), *id, is_awaited);
             failure = failure.or(failed);
         }
-        let failed = self.deliver_one(origin, message, *last);
-        HandOff::Ended(failure.or(failed))
+        let failed = self.deliver_one(origin, message, *last, is_awaited);
+        let failure = failure.or(failed);
+        let ticket = is_awaited.then(|| self.await_receipts(origin, targets, 1, failure));
+        ticket.flatten().map_or(HandOff::Ended(failure), HandOff::Queued)
     }
 
     /// Delivers a message to a subscription, or records that it misses the message.
@@ -410,14 +428,16 @@ impl Subscribers {
         origin: MessageOrigin,
         message: RoutedMessage,
         id: SubId,
+        is_awaited: bool,
     ) -> Option<DeliveryFailure> {
         let sub = self.subs.get_mut(&id)?;
+        let ticket = sub.ticket_for(origin, self.awaited.next).filter(|_| is_awaited);
         let is_replayed = message.target.only.is_some();
         if is_replayed {
             if !sub.is_new(origin, message.sequence) {
                 return None;
             }
-            let replayed = *sub.replayed_by(origin);
+            let replayed = Some(*sub.replayed_by(origin));
             self.replays.push_back(Output::Replayed {
                 to: id,
                 publisher: origin.publisher,
@@ -432,10 +452,12 @@ impl Subscribers {
             }
             if let Some((origin, before)) = latest.take_before(origin, &message) {
                 // The publisher has already counted the message as delivered.
-                let _missed = sub.receive(origin, before, &mut self.events, &mut self.changed_gaps);
+                let _missed =
+                    sub.receive(origin, before, None, &mut self.events, &mut self.changed_gaps);
             }
         }
-        let failure = sub.receive(origin, message, &mut self.events, &mut self.changed_gaps);
+        let failure =
+            sub.receive(origin, message, ticket, &mut self.events, &mut self.changed_gaps);
         if sub.is_short != sub.is_short_now() {
             self.update_short(id);
         }
@@ -459,7 +481,7 @@ impl Subscribers {
             for (origin, message) in values {
                 // The publisher has already counted the message as delivered.
                 let _missed =
-                    sub.receive(origin, message, &mut self.events, &mut self.changed_gaps);
+                    sub.receive(origin, message, None, &mut self.events, &mut self.changed_gaps);
             }
             self.update_short(id);
         }
@@ -498,10 +520,12 @@ impl LocalSubscription {
         &mut self,
         origin: MessageOrigin,
         message: RoutedMessage,
+        ticket: Option<Ticket>,
         events: &mut SubscriberEvents,
         changed_gaps: &mut BTreeSet<SubId>,
     ) -> Option<DeliveryFailure> {
-        if !self.spec.free.is_free() {
+        // A message with a ticket has waited for capacity. A retained value may have taken it since.
+        if !self.spec.free.is_free() && ticket.is_none() {
             let why = GapReason::SlowSubscriber;
             let missing = MissingMessages::one(&message.topic, message.sequence, why);
             self.miss(origin.publisher, &missing);
@@ -518,14 +542,14 @@ impl LocalSubscription {
             priority: origin.flow.priority(),
             is_replayed: message.target.only.is_some(),
         });
-        self.emit(event, events);
+        self.emit(EventRun::from(event).with_ticket(ticket), events);
         None
     }
 
     /// Queues an event, which takes capacity.
-    fn emit(&mut self, event: Event, events: &mut SubscriberEvents) {
-        self.spec.free = self.spec.free.saturating_sub(SubscriberCapacity::of(&event));
-        events.entry(self.id).or_default().push(event.into());
+    fn emit(&mut self, event: EventRun, events: &mut SubscriberEvents) {
+        self.spec.free = self.spec.free.saturating_sub(SubscriberCapacity::of_run(&event));
+        events.entry(self.id).or_default().push(event);
     }
 
     /// Queues the pending refusals and gaps, as far as there is capacity.
@@ -536,12 +560,12 @@ impl LocalSubscription {
         {
             *is_notified = true;
             let event = Event::Refused { publisher: *publisher };
-            self.emit(event, events);
+            self.emit(event.into(), events);
         }
         while self.spec.free.is_free()
             && let Some((_, gap)) = self.gaps.pop_first()
         {
-            self.emit(Event::Gap(gap), events);
+            self.emit(Event::Gap(gap).into(), events);
         }
     }
 
@@ -552,7 +576,11 @@ impl LocalSubscription {
             gap.to = gap.to.max(missing.to);
             gap.count = gap.count.saturating_add(missing.count);
             gap.why = missing.why;
-        } else if self.gaps.len() < GAPS_MAX {
+        } else if self.gaps.len() >= GAPS_MAX
+            && let Some(gap) = self.gaps.values_mut().next_back()
+        {
+            gap.count = gap.count.saturating_add(missing.count);
+        } else {
             let MissingMessages { topic, from, to, count, why } = missing.clone();
             self.gaps.insert(key, Gap { topic, publisher, from, to, count, why });
         }

@@ -2,11 +2,15 @@
 
 mod broadcast;
 mod churn;
+mod deploys;
 mod directed;
 mod faults;
 mod found;
+mod gaps;
 mod groups;
+mod jobs;
 mod large;
 mod lost_interests;
 mod retained;
+mod subscriber;
 mod world;

@@ -8,8 +8,9 @@ use macula_core::identity::NodeId;
 use macula_core::topic::{Pattern, Topic};
 
 use super::super::message::Doubt;
-use super::api::Weight;
+use super::api::{TopicAudience, Weight};
 use super::ids::{ById, TopicId};
+use super::progress::TopicProgress;
 use super::sharding::{self, SPLIT_AT};
 use super::stored::MessageRun;
 use super::subscribers::LocalRecipients;
@@ -37,6 +38,8 @@ pub(crate) struct Recipients {
     pub(crate) plain: RecipientNodes,
     /// The nodes with members of each group, likewise.
     pub(crate) groups: Vec<(Arc<str>, RecipientNodes)>,
+    /// Groups that have just lost their last member. At-least-once messages wait for another one.
+    pub(crate) vacant: Vec<Arc<str>>,
     /// Subscriptions of this node.
     pub(crate) local: LocalRecipients,
 }
@@ -44,6 +47,16 @@ pub(crate) struct Recipients {
 impl Recipients {
     pub(crate) fn len(&self) -> usize {
         self.plain.len() + self.groups.len()
+    }
+
+    /// Returns `true` if a node has subscribers outside of queue groups.
+    pub(crate) fn has_plain(&self, node: NodeId) -> bool {
+        self.plain.binary_search_by_key(&node, |(node, _)| *node).is_ok()
+    }
+
+    /// Returns the names of all groups, with and without members.
+    pub(crate) fn group_names(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.groups.iter().map(|(group, _)| group).chain(&self.vacant)
     }
 }
 
@@ -63,8 +76,8 @@ pub(crate) struct TopicState {
     /// Prefixes under which the subscribers can be found.
     pub(crate) prefixes: Vec<Arc<str>>,
     pub(crate) recipients: Arc<Recipients>,
-    /// The number of subscribers and the doubt that were reported last.
-    pub(crate) reported: Option<(usize, Option<Doubt>)>,
+    /// Subscribers that were reported last.
+    pub(crate) reported: Option<TopicAudience>,
     /// The reason why there may be more subscribers than are known.
     pub(crate) doubt: Option<Doubt>,
     /// Set if a message was published since the last search for subscribers.
@@ -72,8 +85,7 @@ pub(crate) struct TopicState {
     /// Set while the search for subscribers is suspended, because nothing was published for a
     /// while.
     pub(crate) is_dormant: bool,
-    /// Number of messages in flight to single nodes.
-    pub(crate) direct: u64,
+    pub(crate) progress: TopicProgress,
     /// Messages that wait for capacity.
     pub(crate) parked: VecDeque<(MessageRun, Weight)>,
 }
@@ -86,7 +98,7 @@ struct PrefixSubscribers {
     /// Keys with a pending lookup.
     lookups: BTreeSet<Arc<str>>,
     found_at: Option<Instant>,
-    /// Set once the directory has answered.
+    /// Set if the directory has answered the last lookup.
     is_answered: bool,
 }
 
@@ -99,6 +111,8 @@ pub(crate) struct TopicTable {
     prefixes: BTreeMap<Arc<str>, PrefixSubscribers>,
     /// Interests of other nodes.
     pub(crate) interests: Trie<Interested>,
+    /// Patterns of queue groups that have lost a member a short time ago.
+    pub(crate) vacancies: Trie<Arc<str>>,
     /// Topics with messages that wait for capacity.
     pub(crate) parked: BTreeSet<TopicId>,
     /// Topics whose subscribers are not known yet.
@@ -112,6 +126,20 @@ impl TopicTable {
 
     pub(crate) fn get_mut(&mut self, id: TopicId) -> Option<&mut TopicState> {
         self.by_id.get_mut(&id)
+    }
+
+    pub(crate) fn id_of(&self, name: &Topic) -> Option<TopicId> {
+        self.by_name.get(name).copied()
+    }
+
+    /// Returns the topics that have a prefix.
+    pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<TopicId> {
+        self.prefixes.get(prefix).into_iter().flat_map(|at| &at.topics).copied().collect()
+    }
+
+    /// Returns `true` if an open topic has a prefix.
+    pub(crate) fn has_prefix(&self, prefix: &str) -> bool {
+        self.prefixes.contains_key(prefix)
     }
 
     /// Opens a topic. Returns `false` if it is open already.
@@ -133,7 +161,7 @@ impl TopicTable {
             doubt: None,
             is_used: false,
             is_dormant: false,
-            direct: 0,
+            progress: TopicProgress::default(),
             parked: VecDeque::new(),
         };
         self.by_id.insert(id, topic);
@@ -189,10 +217,15 @@ impl TopicTable {
         for group in subscriptions.groups() {
             groups.entry(Arc::clone(group)).or_default().insert(local, true);
         }
+        let mut vacant = BTreeSet::new();
+        self.vacancies.matches(&topic.name, |group| {
+            vacant.extend((!groups.contains_key(group)).then(|| Arc::clone(group)));
+        });
         let groups = groups.into_iter().map(|(group, nodes)| (group, nodes.into_iter().collect()));
         topic.recipients = Arc::new(Recipients {
             plain: plain.into_iter().collect(),
             groups: groups.collect(),
+            vacant: vacant.into_iter().collect(),
             local: subscriptions,
         });
     }
@@ -235,7 +268,9 @@ impl TopicTable {
         if !subscribers.lookups.remove(key) {
             return Vec::new();
         }
-        if depth == 0 && nodes.is_some() {
+        if nodes.is_none() {
+            (subscribers.found_at, subscribers.is_answered) = (None, false);
+        } else if depth == 0 {
             subscribers.found_at = Some(now);
         }
         let mut next = Vec::new();
@@ -245,6 +280,15 @@ impl TopicTable {
         }
         subscribers.is_answered |= subscribers.lookups.is_empty() && subscribers.found_at.is_some();
         next
+    }
+
+    /// Marks the prefixes of a topic as unanswered whose last lookup is too old to rely on.
+    pub(crate) fn outdate(&mut self, id: TopicId, now: Instant) {
+        for prefix in self.by_id.get(&id).into_iter().flat_map(|topic| &topic.prefixes) {
+            if let Some(at) = self.prefixes.get_mut(prefix) {
+                at.is_answered &= at.found_at.is_some_and(|found| now < found + FOUND_TTL);
+            }
+        }
     }
 
     /// Returns the nodes that may subscribe to a topic.

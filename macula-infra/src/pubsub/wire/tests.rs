@@ -6,7 +6,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use macula_core::hlc::Timestamp;
 use macula_core::identity::Keypair;
-use macula_core::wire::{Limits, MessageKind, to_body};
+use macula_core::wire::{Limits, MessageKind, from_body, to_body};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -18,9 +18,9 @@ use crate::pubsub::proto::broadcast::{
 };
 use crate::pubsub::proto::ids::{FlowId, PublisherIncarnation, SubId};
 use crate::pubsub::proto::message::{
-    BATCH_ENTRIES_MAX, DeliveryFailure, DeliveryTarget, FlowBatch, FlowEntry, FlowReport,
-    InterestEntry, InterestState, InterestUpdate, MissingMessages, PREFIXES_MAX, ReplayRequest,
-    RoutedMessage, SessionMessage, Window,
+    BATCH_ENTRIES_MAX, DeliveryFailure, DeliveryTarget, FlowBatch, FlowEntry, FlowReceipt,
+    FlowReceipts, FlowReport, InterestEntry, InterestKey, InterestState, InterestUpdate,
+    MissingMessages, PREFIXES_MAX, ReplayRequest, RoutedMessage, SessionMessage, Window,
 };
 use crate::pubsub::proto::retained::{ReplicaMessage, RetainedValue, Version};
 use crate::pubsub::proto::stored::FollowingPayloads;
@@ -53,6 +53,8 @@ fn of_sessions() -> Vec<SessionMessage> {
         pattern: pattern.parse().unwrap(),
         group: group.map(Arc::from),
         state,
+        members: None,
+        age_ms: None,
     };
     let report = FlowReport {
         flow: FlowId::of(Priority::High, Qos::AtLeastOnce),
@@ -65,9 +67,15 @@ fn of_sessions() -> Vec<SessionMessage> {
             (10, DeliveryFailure::Forbidden),
         ],
         again: true,
+        receipts: None,
     };
     vec![
-        SessionMessage::Hello { realm: [9; 32], incarnation: INCARNATION, is_new: true },
+        SessionMessage::Hello {
+            realm: [9; 32],
+            incarnation: INCARNATION,
+            is_new: true,
+            wants_receipts: false,
+        },
         SessionMessage::Ask { prefixes: prefixes() },
         SessionMessage::Bye,
         SessionMessage::Welcome {
@@ -110,8 +118,14 @@ fn of_broadcasts() -> Vec<SessionMessage> {
     let tree = TreeId { publisher: node(1), number: 1 << 63 };
     let origin = tree.origin();
     let digest = GossipDigest { origin, oldest: 2, have: 300, seen: 70_000 };
-    let failed =
-        UndeliveredCounts { slow: 1, unsubscribed: 2, forbidden: 3, expired: 4, unreached: 5 };
+    let failed = UndeliveredCounts {
+        slow: 1,
+        unsubscribed: 2,
+        forbidden: 3,
+        expired: 4,
+        unreached: 5,
+        failed: 0,
+    };
     let known = vec![node(2), node(3)];
     let views = [
         HyParViewMessage::Join,
@@ -221,6 +235,46 @@ fn pubsub_messages_round_trip() {
     }
 }
 
+#[test]
+fn receipts_round_trip_and_release_0f40337_reads_their_report() {
+    /// The fields that the release knows.
+    #[derive(Debug, PartialEq, serde::Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    enum Released {
+        Hello { is_new: bool },
+        Report { flows: Vec<ReleasedFlow> },
+    }
+    #[derive(Debug, PartialEq, serde::Deserialize)]
+    struct ReleasedFlow {
+        done: u64,
+    }
+    let flow = FlowId::of(Priority::Normal, Qos::AtLeastOnce);
+    let failures = [None, Some(DeliveryFailure::Failed(5)), Some(DeliveryFailure::Undecodable)];
+    let list = failures.map(|failure| FlowReceipt { position: 3, count: 2, failure }).to_vec();
+    let receipts = Some(FlowReceipts { upto: 9, list });
+    let flows = vec![FlowReport {
+        flow,
+        received: 8,
+        done: 7,
+        failures: Vec::new(),
+        again: false,
+        receipts,
+    }];
+    let (realm, incarnation) = ([9; 32], INCARNATION);
+    let hello = SessionMessage::Hello { realm, incarnation, is_new: true, wants_receipts: true };
+    let messages = [
+        hello,
+        SessionMessage::Report { incarnation, flows },
+        SessionMessage::Confirm { flow, upto: 9 },
+    ];
+    for message in &messages {
+        assert_eq!(decode(&encode(message)).as_ref(), Ok(message));
+    }
+    let released = |message| from_body::<Released>(&encode(message).1, &limits()).unwrap();
+    assert_eq!(released(&messages[0]), Released::Hello { is_new: true });
+    assert_eq!(released(&messages[1]), Released::Report { flows: vec![ReleasedFlow { done: 7 }] });
+}
+
 fn version() -> Version {
     let at = Timestamp { wall_ms: 1_700_000_000_000, counter: 3 };
     Version { at, by: Keypair::from_seed([5; 32]).node_id() }
@@ -238,11 +292,12 @@ fn of_retained_values() -> Vec<SessionMessage> {
         priority: Priority::Normal,
         left_ms: Some(60_000),
         withheld: false,
+        is_offered: false,
         is_forbidden: false,
     };
     let messages = [
         ReplicaMessage::Announce { at },
-        ReplicaMessage::Have { versions: vec![(topic(), at, by)] },
+        ReplicaMessage::Have { versions: vec![(topic(), at, by)], is_offer: false },
         ReplicaMessage::Want { topics: vec![topic()], forbidden: Vec::new() },
         ReplicaMessage::Value(value.clone()),
         ReplicaMessage::Value(RetainedValue { withheld: true, ..value }),
@@ -293,7 +348,10 @@ fn decoding_rejects_messages_above_limits() {
     let wrong = refused(&SessionMessage::NewPrefixes { prefixes: vec![Arc::from("a..b")] });
     assert!(matches!(wrong, PubSubDecodeError::Topic(_)));
     let group = Some("g".repeat(GROUP_LEN_MAX + 1).into());
-    let entry = InterestEntry { pattern: "a".parse().unwrap(), group, state: InterestState::Open };
+    let entry = InterestEntry::new(
+        InterestKey { pattern: "a".parse().unwrap(), group },
+        InterestState::Open,
+    );
     let (replaced, entries, forbidden) = (Vec::new(), vec![entry], Vec::new());
     let update = InterestUpdate { version: 1, replaced, entries, has_more: false, forbidden };
     let long = refused(&SessionMessage::Interest(update));

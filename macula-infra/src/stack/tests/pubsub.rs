@@ -1,5 +1,7 @@
 //! Topics over several nodes, with real connections between them.
 
+mod handling;
+
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::{Pattern, Topic};
@@ -115,21 +117,20 @@ async fn wildcard_subscriptions_work_over_three_nodes() {
         let published = of(one).publish(&topic(name), name, options).await;
         assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers: count }));
     }
-    all_ended(one).await;
-    let got = |subscription: &mut Subscription| {
-        let mut got = Vec::new();
-        while let Some(Event::Message(message)) = subscription.try_next() {
-            assert_eq!(message.payload, message.topic.as_str());
+    let got = async |subscription: &mut Subscription, expected: &[&str]| {
+        for name in expected {
+            let message = next(subscription).await;
+            assert_eq!((message.topic.as_str(), &*message.payload), (*name, name.as_bytes()));
             assert_eq!(message.publisher, one.infra.mesh.node());
-            got.push(message.topic.to_string());
         }
-        got
     };
-    assert_eq!(got(&mut exact), ["sensor.temp.room1"]);
-    assert_eq!(got(&mut star), ["sensor.temp.room1", "sensor.humidity.room1"]);
+    got(&mut exact, &["sensor.temp.room1"]).await;
+    got(&mut star, &["sensor.temp.room1", "sensor.humidity.room1"]).await;
     let all = topics.map(|(name, _)| name);
-    assert_eq!(got(&mut rest), all);
-    assert_eq!(got(&mut own), all);
+    got(&mut rest, &all).await;
+    got(&mut own, &all).await;
+    all_ended(one).await;
+    assert!([exact, star, rest, own].iter().all(Subscription::is_empty));
     let report = of(one).delivery_report(&topic("sensor.temp.room1"));
     assert_eq!((report.delivered, report.dropped()), (report.accepted, 0), "{report:?}");
     stop(nodes).await;
@@ -275,7 +276,10 @@ async fn subscriptions_survive_actor_restarts() {
         let text = format!("round {round}");
         let options = PublishOptions::at_least_once();
         accepted(of(&one), &a, text.clone(), options).await;
-        while next(&mut orders).await.payload != text {}
+        // A restart of the publisher's actor is reported as a gap.
+        let message = tokio::time::timeout(WITHIN, orders.next_message()).await.unwrap().unwrap();
+        assert_eq!(message.payload, text);
+        orders.acknowledge();
     }
     all_ended(&one).await;
     stop([one, two]).await;
@@ -319,6 +323,7 @@ async fn queue_group_shares_messages() {
             }
             let options = PublishOptions::at_least_once();
             accepted(of(one), &topic("jobs"), "probe", options).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(WITHIN, both).await.expect("one member gets nothing");
@@ -326,16 +331,18 @@ async fn queue_group_shares_messages() {
         let options = PublishOptions::at_least_once();
         accepted(of(one), &topic("jobs"), number.to_string(), options).await;
     }
-    all_ended(one).await;
     let mut got = Vec::new();
-    for member in &mut members {
-        while let Some(Event::Message(message)) = member.try_next() {
-            if message.payload != "probe" {
-                let text = std::str::from_utf8(&message.payload).unwrap();
-                got.push(text.parse::<u32>().unwrap());
+    let reading = async {
+        while of(one).delivery_report_of_all().pending() > 0 {
+            for member in &mut members {
+                while let Some(Event::Message(message)) = member.try_next() {
+                    got.extend(std::str::from_utf8(&message.payload).unwrap().parse::<u32>());
+                }
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
+    };
+    tokio::time::timeout(WITHIN, reading).await.expect("messages are pending");
     got.sort_unstable();
     assert_eq!(got, (0..200).collect::<Vec<_>>());
     stop(nodes).await;

@@ -172,17 +172,25 @@ pub(crate) struct UndeliveredCounts {
     pub(crate) expired: u64,
     /// No reachable node with the message.
     pub(crate) unreached: u64,
+    /// Failures of subscribers. Releases up to 0f40337 neither set nor read it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) failed: u64,
+}
+
+const fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl UndeliveredCounts {
     /// Returns the number of messages with each outcome.
-    pub(crate) const fn outcomes(&self) -> [(DeliveryOutcome, u64); 5] {
+    pub(crate) const fn outcomes(&self) -> [(DeliveryOutcome, u64); 6] {
         [
             (DeliveryOutcome::Expired, self.expired),
             (DeliveryOutcome::Dropped(DropReason::SlowSubscriber), self.slow),
             (DeliveryOutcome::Dropped(DropReason::Unsubscribed), self.unsubscribed),
             (DeliveryOutcome::Dropped(DropReason::Forbidden), self.forbidden),
             (DeliveryOutcome::Dropped(DropReason::OutOfReach), self.unreached),
+            (DeliveryOutcome::Dropped(DropReason::Failed), self.failed),
         ]
     }
 
@@ -194,6 +202,9 @@ impl UndeliveredCounts {
             DeliveryOutcome::Dropped(DropReason::SlowSubscriber) => self.slow += count,
             DeliveryOutcome::Dropped(DropReason::Unsubscribed) => self.unsubscribed += count,
             DeliveryOutcome::Dropped(DropReason::Forbidden) => self.forbidden += count,
+            DeliveryOutcome::Dropped(DropReason::Failed | DropReason::Undecodable) => {
+                self.failed += count;
+            }
             DeliveryOutcome::Dropped(_) => self.unreached += count,
         }
     }

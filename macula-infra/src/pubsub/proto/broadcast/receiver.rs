@@ -9,7 +9,7 @@ use macula_core::topic::Topic;
 
 use super::super::super::message::{DeliveryOutcome, DropReason, GapReason};
 use super::super::api::Output;
-use super::super::ids::{PublisherIncarnation, SessionId};
+use super::super::ids::{PublisherIncarnation, SessionId, Ticket};
 use super::super::message::{
     DeliveryFailure, DeliveryTarget, MissingMessages, RoutedMessage, SessionMessage,
 };
@@ -45,6 +45,15 @@ impl PendingDelivery {
     }
 }
 
+/// Messages that have left the queue of a member, and are not acknowledged yet.
+#[derive(Debug, Clone, Copy)]
+enum PassedMessages {
+    /// Message whose subscribers are not done with it.
+    Queued(Ticket),
+    /// Number of messages with an outcome.
+    Ended(u64, DeliveryOutcome),
+}
+
 /// A broadcast, at one of its members.
 #[derive(Debug)]
 pub(super) struct BroadcastReceiver {
@@ -56,6 +65,8 @@ pub(super) struct BroadcastReceiver {
     waiting: VecDeque<PendingDelivery>,
     /// Length of the waiting messages, in bytes.
     pub(super) waiting_len: usize,
+    /// Messages after `done`, from the first one that a subscriber is not done with.
+    passed: VecDeque<PassedMessages>,
     /// First message for this node.
     pub(super) from: u64,
     /// Last message that was delivered, or has failed.
@@ -85,6 +96,7 @@ impl BroadcastReceiver {
             verifier: SignatureVerifier::default(),
             waiting: VecDeque::new(),
             waiting_len: 0,
+            passed: VecDeque::new(),
             from,
             done: from.saturating_sub(1),
             failed: UndeliveredCounts::default(),
@@ -98,14 +110,30 @@ impl BroadcastReceiver {
         self.waiting.push_back(pending);
     }
 
-    /// Records messages as delivered or failed. `last` is the publisher's sequence number of the
+    /// Records messages that have left the queue. `last` is the publisher's sequence number of the
     /// last one.
-    fn pass(&mut self, count: u64, last: u64, outcome: DeliveryOutcome) {
-        // Messages before the first one are not counted.
-        let counted = (self.done + count + 1).saturating_sub(self.from).min(count);
-        self.failed.add(outcome, counted);
-        self.done += count;
+    fn pass(&mut self, passed: PassedMessages, last: u64) {
+        self.passed.push_back(passed);
         self.last = self.last.max(last);
+        self.advance();
+    }
+
+    /// Counts the messages as done that no earlier one waits before.
+    fn advance(&mut self) {
+        while let Some(PassedMessages::Ended(count, outcome)) = self.passed.front().copied() {
+            self.passed.pop_front();
+            // Messages before the first one are not counted.
+            let counted = (self.done + count + 1).saturating_sub(self.from).min(count);
+            self.failed.add(outcome, counted);
+            self.done += count;
+        }
+    }
+
+    /// Records that subscribers are done with a message. Returns `false` if it is not of this tree.
+    pub(super) fn settle(&mut self, ticket: Ticket, outcome: DeliveryOutcome) -> bool {
+        let is_ticket = |passed: &&mut PassedMessages| matches!(passed, PassedMessages::Queued(of) if *of == ticket);
+        let passed = self.passed.iter_mut().find(is_ticket);
+        passed.map(|passed| *passed = PassedMessages::Ended(1, outcome)).is_some()
     }
 
     /// Queues a gap. The sequence numbers of its messages among all of the publisher are unknown.
@@ -179,7 +207,10 @@ impl BroadcastReceiver {
         let (publisher, incarnation, flow) = (self.id.publisher, self.incarnation, self.id.flow());
         let origin = MessageOrigin { publisher, incarnation, flow };
         let recipients = subscribers.recipients(&self.topic);
-        while let Some(pending) = self.waiting.pop_front() {
+        self.advance();
+        while self.passed.len() < WAITING_MAX
+            && let Some(pending) = self.waiting.pop_front()
+        {
             self.waiting_len -= pending.len();
             let missing = match pending {
                 PendingDelivery::Message(message, until)
@@ -191,7 +222,11 @@ impl BroadcastReceiver {
                     let sequence = message.sequence;
                     match subscribers.deliver_broadcast(origin, message, &recipients) {
                         HandOff::Ended(failure) => {
-                            self.pass(1, sequence, DeliveryFailure::outcome(failure));
+                            let outcome = DeliveryFailure::outcome(failure);
+                            self.pass(PassedMessages::Ended(1, outcome), sequence);
+                        }
+                        HandOff::Queued(ticket) => {
+                            self.pass(PassedMessages::Queued(ticket), sequence);
                         }
                         HandOff::Waiting(message) => {
                             let pending = PendingDelivery::Message(message, until);
@@ -212,7 +247,7 @@ impl BroadcastReceiver {
                     DeliveryOutcome::Dropped(DropReason::OutOfReach)
                 }
             };
-            self.pass(missing.count, missing.to, outcome);
+            self.pass(PassedMessages::Ended(missing.count, outcome), missing.to);
         }
         if self.done > before {
             let (upto, failed) = (self.done, self.failed);

@@ -7,8 +7,9 @@ use macula_core::identity::NodeId;
 use macula_core::topic::{Pattern, Topic};
 
 use super::super::super::message::{DeliveryOutcome, Doubt, DropReason};
-use super::super::api::Output;
+use super::super::api::{Output, TopicAudience};
 use super::super::ids::TopicId;
+use super::super::progress::SkippedCounter;
 use super::super::sharding;
 use super::super::topics::{FOUND_TTL, TopicState};
 use super::{PubSubState, Timer};
@@ -23,11 +24,23 @@ const SEEK_AGAIN: Duration = Duration::from_millis(250);
 const KNOWN_WITHIN: Duration = Duration::from_secs(3);
 
 impl PubSubState {
-    pub(super) fn open(&mut self, now: Instant, id: TopicId, name: Topic) {
+    pub(super) fn open(&mut self, now: Instant, id: TopicId, name: Topic, skipped: SkippedCounter) {
         if !self.topics.open(id, name) {
             return;
         }
+        if let Some(topic) = self.topics.get_mut(id) {
+            topic.progress.skipped = skipped;
+        }
         self.update_recipients(id);
+        self.refresh(now, id);
+    }
+
+    /// Searches for the subscribers of a topic, while its publishers wait.
+    pub(super) fn refresh(&mut self, now: Instant, id: TopicId) {
+        let Some(topic) = self.topics.get_mut(id) else { return };
+        (topic.reported, topic.is_dormant) = (None, false);
+        self.topics.unknown.insert(id);
+        self.topics.outdate(id, now);
         self.seek(now, id);
         self.timers.set(Timer::SearchEnd(id), now + KNOWN_WITHIN);
         for node in self.topics.nodes_of(id) {
@@ -40,8 +53,15 @@ impl PubSubState {
         self.broadcasts.close(now, id);
         self.timers.clear(Timer::Seek(id));
         self.timers.clear(Timer::SearchEnd(id));
-        self.end_unassigned(id);
+        self.remove_marks(id);
+        if self.jobs.has(id) {
+            let jobs = self.jobs.take_if(|job| job.run.stored.topic_id == id).into_iter();
+            self.ended(jobs.map(|job| (job, DeliveryOutcome::Dropped(DropReason::Unsubscribed))));
+        }
         let Some(topic) = self.topics.close(id) else { return };
+        for prefix in topic.prefixes.iter().filter(|prefix| !self.topics.has_prefix(prefix)) {
+            self.senders.values_mut().for_each(|sender| sender.forget(prefix));
+        }
         for (run, weight) in topic.parked {
             let dropped = DeliveryOutcome::Dropped(DropReason::SlowSubscriber);
             self.report(id).accepted_and_ended(dropped, run.deliveries());
@@ -51,10 +71,18 @@ impl PubSubState {
 
     /// Searches for subscribers of a topic, in the background.
     pub(super) fn seek(&mut self, now: Instant, id: TopicId) {
+        let Some(topic) = self.topics.get_mut(id) else { return };
+        topic.progress.sought(now);
         self.timers.set(Timer::Seek(id), now + FOUND_TTL);
         self.crashed.retain(|_, (until, _)| *until > now);
         for prefix in self.topics.seek(id, now) {
             self.out.push_back(Output::Find { prefix, max: FOUND_MAX });
+        }
+        // Nodes beyond the limit of sessions have none yet.
+        if self.topics.get(id).is_some_and(|topic| topic.doubt.is_some()) {
+            for node in self.topics.nodes_of(id) {
+                self.request_interests(now, node, &[id]);
+            }
         }
         self.report_subscribers(id);
     }
@@ -65,7 +93,9 @@ impl PubSubState {
         let is_unknown = self.topics.unknown.contains(&id);
         let Some(topic) = self.topics.get_mut(id) else { return };
         topic.is_dormant = !std::mem::take(&mut topic.is_used) && !is_unknown;
-        if !topic.is_dormant {
+        if topic.is_dormant {
+            self.out.push_back(Output::Dormant { topic: id });
+        } else {
             self.seek(now, id);
         }
     }
@@ -80,6 +110,9 @@ impl PubSubState {
         let prefix = Arc::from(sharding::prefix_of(key).0);
         if nodes.is_none() {
             self.retry_search(now, &prefix);
+            for id in self.topics.with_prefix(&prefix) {
+                self.report_subscribers(id);
+            }
         }
         self.add_nodes(now, &prefix, nodes.unwrap_or_default());
         self.check_searches(now);
@@ -97,8 +130,8 @@ impl PubSubState {
     /// Adds nodes with subscriptions in a prefix.
     pub(super) fn add_nodes(&mut self, now: Instant, prefix: &Arc<str>, nodes: Vec<NodeId>) {
         let local = self.identity.node;
-        let has_left = |node: &NodeId| self.departed.get(node).is_some_and(|has_left| *has_left);
-        let others = nodes.into_iter().filter(|node| *node != local && !has_left(node));
+        let others = nodes.into_iter().filter(|node| *node != local && !self.has_left(*node));
+        let others: Vec<NodeId> = others.collect();
         let (new, topics) = self.topics.add_nodes(prefix, others);
         for node in new {
             self.request_interests(now, node, &topics);
@@ -130,7 +163,7 @@ impl PubSubState {
                 self.broadcasts.update_members(now, id, topic);
             }
             self.report_subscribers(id);
-            if self.topics.parked.contains(&id) || self.unassigned.has(id) {
+            if self.topics.parked.contains(&id) || self.jobs.has(id) {
                 self.capacity_freed(now);
             }
         }
@@ -153,9 +186,10 @@ impl PubSubState {
             self.update_doubt(id);
         }
         let Some(topic) = self.topics.get_mut(id) else { return };
-        let (count, doubt) = (topic.recipients.len(), topic.doubt);
-        if topic.reported.replace((count, doubt)) != Some((count, doubt)) {
-            self.out.push_back(Output::Subscribers { topic: id, count, doubt });
+        let (count, vacant) = (topic.recipients.len(), topic.recipients.vacant.len());
+        let audience = TopicAudience { count, vacant, doubt: topic.doubt };
+        if topic.reported.replace(audience) != Some(audience) {
+            self.out.push_back(Output::Subscribers { topic: id, audience });
         }
     }
 
@@ -178,8 +212,8 @@ impl PubSubState {
     fn update_doubt(&mut self, id: TopicId) {
         let Some(topic) = self.topics.get(id) else { return };
         let is_silent = |node: &NodeId| {
-            let sender = self.senders.get(node).filter(|_| !self.crashed.contains_key(node));
-            sender.is_some_and(|sender| !sender.has_answered(&topic.prefixes))
+            !self.crashed.contains_key(node)
+                && self.senders.get(node).is_none_or(|sender| !sender.has_answered(&topic.prefixes))
         };
         let silent = self.topics.nodes_of(id).into_iter().filter(is_silent);
         // Reasons that waiting may resolve come first.

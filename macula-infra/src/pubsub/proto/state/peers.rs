@@ -29,6 +29,10 @@ const CRASHED_PATTERNS_MAX: usize = 1_024;
 /// expire.
 const CRASHED_FOR: Duration = Duration::from_secs(300);
 
+/// Time after which a node that has not come back is removed from all tables. Its announcements
+/// have long expired.
+const FORGET_AFTER: Duration = Duration::from_secs(3_600);
+
 impl PubSubState {
     /// Processes a new connection, and notifies the node of the subscriptions here.
     pub(super) fn connected(&mut self, now: Instant, node: NodeId) {
@@ -76,7 +80,7 @@ impl PubSubState {
     /// before the previous one is reported as gone.
     pub(super) fn gone(&mut self, now: Instant, node: NodeId) {
         let prefixes = self.topics.prefixes_of(node);
-        self.departed(node, false);
+        self.departed(now, node, false);
         self.replicas.remove(node);
         self.remember_crashed(now, node);
         self.drop_sender(now, node);
@@ -87,7 +91,7 @@ impl PubSubState {
                 self.removed.pop_first();
             }
         }
-        self.drop_receiver(node);
+        self.drop_receiver(now, node);
     }
 
     /// Requests the interests of a node that is a member again. The node may have restarted before
@@ -117,7 +121,7 @@ impl PubSubState {
     /// Remembers the interests of a node that has not left gracefully. While its announcements may
     /// exist, its subscriptions are not known to be over.
     fn remember_crashed(&mut self, now: Instant, node: NodeId) {
-        let has_left = self.departed.get(&node).is_some_and(|has_left| *has_left);
+        let has_left = self.has_left(node);
         let sender = self.senders.get(&node).filter(|sender| sender.subscriber.is_some());
         if let Some(sender) = sender.filter(|_| !has_left)
             && self.crashed.len() < CRASHED_MAX
@@ -128,10 +132,36 @@ impl PubSubState {
     }
 
     /// Records the departure of a node, and whether it was graceful.
-    pub(super) fn departed(&mut self, node: NodeId, has_left: bool) {
+    pub(super) fn departed(&mut self, now: Instant, node: NodeId, has_left: bool) {
+        if has_left {
+            self.heard.remove(&node);
+        }
+        self.forget_later(now, node);
         *self.departed.entry(node).or_default() |= has_left;
         if self.departed.len() > DEPARTED_MAX {
             self.departed.pop_first();
+        }
+    }
+
+    /// Returns `true` if a node has left the mesh gracefully.
+    pub(super) fn has_left(&self, node: NodeId) -> bool {
+        self.departed.get(&node).is_some_and(|has_left| *has_left)
+    }
+
+    /// Schedules the removal of a node from all tables, in case it does not come back.
+    pub(super) fn forget_later(&mut self, now: Instant, node: NodeId) {
+        self.timers.set(Timer::Forget(node), now + FORGET_AFTER);
+    }
+
+    /// Removes all that is remembered of a node besides its sessions.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.departed.remove(&node);
+        self.crashed.remove(&node);
+        self.removed.remove(&node);
+        self.absent.remove(&node);
+        if !self.receivers.contains_key(&node) {
+            self.heard.remove(&node);
+            self.subscribers.forget_publisher(node);
         }
     }
 

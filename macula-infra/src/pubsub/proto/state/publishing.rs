@@ -28,9 +28,9 @@ const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 type Targets = Vec<(NodeId, DeliveryTarget)>;
 
 /// Adds one member of a group at a node. The group shares a delivery with others for the same node,
-/// as far as they fit, unless `is_apart`.
-fn add_group(targets: &mut Targets, node: NodeId, group: &Arc<str>, is_apart: bool) {
-    let fits = |target: &DeliveryTarget| !is_apart && target.groups.len() < GROUPS_MAX;
+/// as far as they fit.
+fn add_group(targets: &mut Targets, node: NodeId, group: &Arc<str>) {
+    let fits = |target: &DeliveryTarget| target.groups.len() < GROUPS_MAX;
     match targets.iter_mut().find(|(of, target)| *of == node && fits(target)) {
         Some((_, target)) => target.groups.push(Arc::clone(group)),
         None => {
@@ -53,6 +53,7 @@ fn take_target(targets: &mut Targets, node: NodeId) -> Option<DeliveryTarget> {
 impl PubSubState {
     pub(super) fn publish(&mut self, now: Instant, messages: Vec<QueuedMessage>) {
         self.flush_soon(now);
+        self.update_local_recipients(now);
         // Most messages are of the topic of the one before.
         let mut last: Option<(TopicId, Option<Topic>)> = None;
         for QueuedMessage { topic: id, request, more, weight } in messages {
@@ -63,8 +64,11 @@ impl PubSubState {
                 let stored = self.store(now, (id, name), request);
                 self.identity.sequence += u64::try_from(more.len()).unwrap_or_default();
                 // A message without weight is only stored, because the topic has no subscribers.
-                if weight != Weight::default() {
-                    self.send_or_park(now, MessageRun::new(stored, more.into()), weight);
+                let run = MessageRun::new(stored, more.into());
+                if weight == Weight::default() {
+                    self.count_published(now, &run, 1);
+                } else {
+                    self.send_or_park(now, run, weight);
                 }
             } else {
                 // The topic was closed meanwhile, which does not happen while publishers use it.
@@ -115,6 +119,13 @@ impl PubSubState {
         stored
     }
 
+    /// Counts the first messages of a run, whose recipients are decided.
+    fn count_published(&mut self, now: Instant, run: &MessageRun, count: usize) {
+        if let Some(topic) = self.topics.get_mut(run.stored.topic_id) {
+            topic.progress.add(now, run, count);
+        }
+    }
+
     fn send_or_park(&mut self, now: Instant, run: MessageRun, weight: Weight) {
         let id = run.stored.topic_id;
         let is_behind = self.topics.parked.contains(&id) || self.topics.unknown.contains(&id);
@@ -141,6 +152,7 @@ impl PubSubState {
             if count == 0 {
                 return Some((run, weight));
             }
+            self.count_published(now, &run, count);
             self.release(run.stored.topic_id, weight.take(count));
             if !run.skip(count) {
                 return None;
@@ -161,7 +173,7 @@ impl PubSubState {
             && let Some((run, weight)) = topic.parked.pop_front()
         {
             if run.stored.is_expired(now) {
-                self.expired(&run);
+                self.expired(now, &run);
                 self.release(id, weight);
             } else if let Some(left) = self.send_run(now, run, weight) {
                 if let Some(topic) = self.topics.get_mut(id) {
@@ -182,7 +194,18 @@ impl PubSubState {
 
     /// Ends waiting messages that have expired.
     pub(super) fn expire(&mut self, now: Instant) {
-        self.retry_unassigned(now);
+        let mut may_expire = false;
+        let expired = self.jobs.take_if(|job| {
+            may_expire |= job.run.stored.until.is_some();
+            job.run.stored.is_expired(now)
+        });
+        if may_expire {
+            self.expire_soon(now);
+        }
+        if !expired.is_empty() {
+            self.ended(expired.into_iter().map(|job| (job, DeliveryOutcome::Expired)));
+            self.capacity_freed(now);
+        }
         for id in self.topics.parked.iter().copied().collect::<Vec<_>>() {
             let Some(topic) = self.topics.get_mut(id) else { continue };
             let parked = std::mem::take(&mut topic.parked).into_iter();
@@ -195,23 +218,21 @@ impl PubSubState {
                 self.expire_soon(now);
             }
             for (run, weight) in expired {
-                self.expired(&run);
+                self.expired(now, &run);
                 self.release(id, weight);
             }
         }
     }
 
     /// Ends a message that expired before any subscriber had capacity. Subscribers are notified of
-    /// the gap, except for members of a broadcast tree.
-    fn expired(&mut self, run: &MessageRun) {
-        let (id, flow) = (run.stored.topic_id, run.stored.flow());
+    /// the gap.
+    fn expired(&mut self, now: Instant, run: &MessageRun) {
+        let id = run.stored.topic_id;
         self.report(id).accepted_and_ended(DeliveryOutcome::Expired, run.deliveries());
+        self.count_published(now, run, run.count());
         let Some(topic) = self.topics.get(id) else { return };
         for (node, _) in &Arc::clone(&topic.recipients).plain {
-            let broadcast = self.broadcasts.get(id, flow);
-            if !broadcast.is_some_and(|broadcast| broadcast.has_member(*node)) {
-                self.notify_missing(*node, run, GapReason::Expired);
-            }
+            self.notify_missing(*node, run, GapReason::Expired);
         }
     }
 
@@ -228,7 +249,7 @@ impl PubSubState {
 
     /// Returns `true` if a node can take a message now, for its subscribers in a group or outside
     /// of queue groups.
-    fn has_capacity(
+    pub(super) fn has_capacity(
         &self,
         (node, is_open): (NodeId, bool),
         flow: FlowId,
@@ -241,9 +262,9 @@ impl PubSubState {
         is_open && self.senders.get(&node).is_some_and(|sender| sender.has_capacity(flow))
     }
 
-    /// Selects the node that gets a message for a group: the least loaded one with capacity. Nodes
-    /// with equal load take turns.
-    pub(super) fn select_member(
+    /// Selects the node that gets an at-most-once message for a group: the least loaded one with
+    /// capacity. Nodes with equal load take turns. A draining node is the last resort.
+    fn select_member(
         &self,
         recipients: &Recipients,
         group: &str,
@@ -251,21 +272,26 @@ impl PubSubState {
         stored: &StoredMessage,
     ) -> Option<NodeId> {
         let count = u64::try_from(nodes.len()).unwrap_or(1).max(1);
-        let free = nodes
-            .iter()
-            .zip(0_u64..)
-            .filter(|(node, _)| self.has_capacity(**node, stored.flow(), recipients, Some(group)));
-        let by_load = free.map(|((node, _), index)| {
-            let outstanding = self.senders.get(node).map_or(0, |sender| sender.outstanding());
-            (outstanding, (index + stored.sequence) % count, *node)
-        });
-        by_load.min().map(|(_, _, node)| node)
+        let free =
+            nodes.iter().zip(0_u64..).filter_map(|((node, is_open), index)| {
+                let (is_draining, load) = match self.senders.get(node) {
+                    Some(sender) => (!is_open && sender.members(group) == 0, sender.outstanding()),
+                    None => (
+                        self.subscribers.is_draining(),
+                        self.subscribers.backlog(&recipients.local, group),
+                    ),
+                };
+                let is_open = *is_open || is_draining;
+                self.has_capacity((*node, is_open), stored.flow(), recipients, Some(group))
+                    .then_some((is_draining, load, (index + stored.sequence) % count, *node))
+            });
+        free.min().map(|(.., node)| node)
     }
 
     /// Returns how many messages of a run can be sent as one: 1, unless all recipients are other
     /// nodes outside of queue groups. Nodes without capacity do not count.
     fn count_sent_as_one(&self, run: &MessageRun, recipients: &Recipients) -> usize {
-        if run.count() == 1 || !recipients.groups.is_empty() {
+        if run.count() == 1 || recipients.group_names().next().is_some() {
             return 1;
         }
         let free = |(node, is_open): &(NodeId, bool)| match self.senders.get(node) {
@@ -295,18 +321,19 @@ impl PubSubState {
     fn dispatch(&mut self, now: Instant, run: &MessageRun) -> usize {
         let stored = &run.stored;
         let id = stored.topic_id;
-        if stored.qos == Qos::AtLeastOnce && self.unassigned.has(id) {
-            // Earlier messages of the topic wait for a member of their queue group.
+        let is_promised = stored.qos == Qos::AtLeastOnce;
+        if is_promised && !self.jobs.has_capacity(id) {
             return 0;
         }
         let Some(topic) = self.topics.get(id) else { return run.count() };
         let recipients = Arc::clone(&topic.recipients);
-        if recipients.len() == 0 {
+        if recipients.len() == 0 && (!is_promised || recipients.vacant.is_empty()) {
             let dropped = DeliveryOutcome::Dropped(DropReason::Unsubscribed);
             self.report(id).accepted_and_ended(dropped, run.deliveries());
             return run.count();
         }
-        let mode = self.broadcasts.mode(now, (id, stored.flow()), topic);
+        let is_sending = || self.senders.values().any(|sender| sender.is_sending(id));
+        let mode = self.broadcasts.mode(now, (id, stored.flow()), topic, is_sending);
         if mode == TopicDeliveryMode::Waiting {
             return 0;
         }
@@ -317,6 +344,17 @@ impl PubSubState {
         let is_sent = self.dispatch_to(now, &part, (&recipients, is_broadcast), &mut targets);
         targets.clear();
         self.targets = targets;
+        if is_sent && is_promised {
+            for group in recipients.group_names() {
+                let target = DeliveryTarget { groups: vec![Arc::clone(group)], ..<_>::default() };
+                self.report(id).accepted += 1;
+                self.wait_for_member(
+                    now,
+                    QueuedDelivery::new(part.clone(), target),
+                    Duration::ZERO,
+                );
+            }
+        }
         if is_sent { count } else { 0 }
     }
 
@@ -341,13 +379,10 @@ impl PubSubState {
             }
         }
         let mut unserved = 0;
-        for (group, nodes) in &recipients.groups {
+        // At-least-once messages for queue groups become jobs.
+        for (group, nodes) in recipients.groups.iter().filter(|_| stored.qos == Qos::AtMostOnce) {
             match self.select_member(recipients, group, nodes, stored) {
-                Some(node) => {
-                    // An at-least-once message may have to move to another member.
-                    let is_apart = node != local && stored.qos == Qos::AtLeastOnce;
-                    add_group(targets, node, group, is_apart);
-                }
+                Some(node) => add_group(targets, node, group),
                 None => unserved += 1,
             }
         }
@@ -364,10 +399,17 @@ impl PubSubState {
             return false;
         }
         if let Some(target) = take_target(targets, local) {
-            let Some(outcome) = self.deliver_local(stored, target, recipients) else {
-                return false;
-            };
-            self.report(id).accepted_and_ended(outcome, 1);
+            match self.deliver_local(stored, target, recipients) {
+                HandOff::Waiting(_) => return false,
+                HandOff::Ended(failure) => {
+                    self.report(id).ended(DeliveryFailure::outcome(failure), 1);
+                }
+                HandOff::Queued(ticket) => {
+                    let delivery = QueuedDelivery::new(Arc::clone(stored), DeliveryTarget::PLAIN);
+                    self.unsettled.insert(ticket, delivery);
+                }
+            }
+            self.report(id).accepted += 1;
         }
         if is_broadcast {
             let deliveries = self.broadcasts.publish(now, stored);
@@ -396,9 +438,6 @@ impl PubSubState {
     pub(super) fn accept(&mut self, now: Instant, node: NodeId, delivery: QueuedDelivery) {
         let (id, count) = (delivery.run.stored.topic_id, delivery.run.deliveries());
         self.report(id).accepted += count;
-        if let Some(topic) = self.topics.get_mut(id) {
-            topic.direct += count;
-        }
         self.queue(now, node, delivery);
     }
 
@@ -420,19 +459,15 @@ impl PubSubState {
         MessageOrigin { publisher, incarnation, flow }
     }
 
-    /// Delivers a message to local subscribers, and returns the outcome; `None` if the message has
-    /// to wait.
+    /// Delivers a message to local subscribers.
     pub(super) fn deliver_local(
         &mut self,
         stored: &Arc<StoredMessage>,
         target: DeliveryTarget,
         recipients: &Recipients,
-    ) -> Option<DeliveryOutcome> {
+    ) -> HandOff {
         let origin = self.local_origin(stored.flow());
         let message = RoutedMessage::new(&Arc::clone(stored).into(), target);
-        match self.subscribers.deliver(origin, message, &recipients.local) {
-            HandOff::Ended(failure) => Some(DeliveryFailure::outcome(failure)),
-            HandOff::Waiting(_) => None,
-        }
+        self.subscribers.deliver(origin, message, &recipients.local)
     }
 }

@@ -6,12 +6,15 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 
+use super::super::super::message::Qos;
 use super::super::api::Output;
 use super::super::ids::{FlowId, PublisherIncarnation, SessionId};
-use super::super::message::{DeliveryFailure, FlowBatch, FlowEntry, SessionMessage, Window};
-use super::super::receive_flow::BatchResult;
+use super::super::message::{
+    DeliveryFailure, FlowBatch, FlowEntry, RoutedMessage, SessionMessage, Window,
+};
+use super::super::receive_flow::{BatchResult, SessionReceiveQueue};
 use super::super::receiver::ReceiverSession;
-use super::super::subscribers::{HandOff, LocalRecipients, MessageOrigin};
+use super::super::subscribers::{HandOff, LocalRecipients, MessageOrigin, Subscribers};
 use super::{OTHER_REALM, PubSubState, SESSIONS_MAX, Timer};
 
 /// Delay of a report to a publisher, which collects received messages.
@@ -26,6 +29,12 @@ const MORE_AFTER: Duration = Duration::from_millis(20);
 /// Number of processed entries after which a report is sent at once.
 const REPORT_AT: usize = 512;
 
+/// Time without any message after which a publisher's session ends. Publishers probe far more often.
+const SILENT_FOR: Duration = Duration::from_secs(300);
+
+/// Time without a session after which subscribers are notified that they may have missed messages.
+const UNHEARD_FOR: Duration = Duration::from_secs(60);
+
 impl PubSubState {
     pub(super) fn receive(
         &mut self,
@@ -36,8 +45,13 @@ impl PubSubState {
     ) {
         let subscribers = &mut self.subscribers;
         match message {
-            SessionMessage::Hello { realm, incarnation, is_new } => {
-                self.greeted(now, from, (session, is_new), (realm, incarnation));
+            SessionMessage::Hello { realm, .. } if realm != self.identity.realm => {
+                self.out.push_back(Output::Misbehaved { peer: from, why: OTHER_REALM });
+                let why = OTHER_REALM.to_owned();
+                self.send(from, session, SessionMessage::Refused { why });
+            }
+            SessionMessage::Hello { incarnation, is_new, wants_receipts, .. } => {
+                self.greeted(now, from, (session, is_new), incarnation, wants_receipts);
             }
             SessionMessage::NewPrefixes { prefixes } => {
                 for prefix in prefixes {
@@ -46,6 +60,7 @@ impl PubSubState {
                 self.check_searches(now);
             }
             SessionMessage::TreeInvite(invite) => {
+                self.heard.entry(from).and_modify(|heard| heard.add(&invite.topic));
                 self.broadcasts.invited(now, from, invite, subscribers);
             }
             SessionMessage::TreeMessage { tree, message, is_forbidden } => {
@@ -62,26 +77,43 @@ impl PubSubState {
             SessionMessage::Ask { .. }
             | SessionMessage::Batch(_)
             | SessionMessage::Forbidden { .. }
-            | SessionMessage::Bye => {
-                if self.receivers.get(&from).is_none_or(|receiver| receiver.session != session) {
-                    return self.send(from, session, SessionMessage::Reset);
-                }
-                match message {
-                    SessionMessage::Ask { prefixes } => self.asked(now, from, prefixes),
-                    SessionMessage::Batch(batch) => self.receive_batch(now, from, batch),
-                    SessionMessage::Forbidden { patterns } => {
-                        for pattern in &patterns {
-                            self.subscribers.refused(from, pattern);
-                        }
-                    }
-                    _ => self.drop_receiver(from),
-                }
-            }
+            | SessionMessage::Confirm { .. }
+            | SessionMessage::Bye => self.receive_request(now, from, session, message),
             message => {
                 if self.senders.get(&from).is_some_and(|sender| sender.session == session) {
                     self.receive_response(now, from, message);
                 }
             }
+        }
+    }
+
+    /// Processes a message of the publisher's end of a session.
+    fn receive_request(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        session: SessionId,
+        message: SessionMessage,
+    ) {
+        let receiver = self.receivers.get_mut(&from);
+        let Some(receiver) = receiver.filter(|receiver| receiver.session == session) else {
+            return self.send(from, session, SessionMessage::Reset);
+        };
+        receiver.is_heard = true;
+        match message {
+            SessionMessage::Ask { prefixes } => self.asked(now, from, prefixes),
+            SessionMessage::Batch(batch) => self.receive_batch(now, from, batch),
+            SessionMessage::Forbidden { patterns } => {
+                for pattern in &patterns {
+                    self.subscribers.refused(from, pattern);
+                }
+            }
+            SessionMessage::Confirm { flow, upto } => {
+                if receiver.flow(flow).is_some_and(|flow| flow.confirm(upto)) {
+                    self.report_soon(now, from, false);
+                }
+            }
+            _ => self.drop_receiver(now, from),
         }
     }
 
@@ -91,13 +123,9 @@ impl PubSubState {
         now: Instant,
         from: NodeId,
         (session, is_new): (SessionId, bool),
-        (realm, incarnation): ([u8; 32], PublisherIncarnation),
+        incarnation: PublisherIncarnation,
+        wants_receipts: bool,
     ) {
-        if realm != self.identity.realm {
-            self.out.push_back(Output::Misbehaved { peer: from, why: OTHER_REALM });
-            let why = OTHER_REALM.to_owned();
-            return self.send(from, session, SessionMessage::Refused { why });
-        }
         let known = self.receivers.get(&from);
         if known.is_none_or(|receiver| receiver.session != session) {
             if !is_new || known.is_some_and(|receiver| receiver.incarnation > incarnation) {
@@ -108,12 +136,16 @@ impl PubSubState {
                 return;
             }
             self.broadcasts.end_all(from, Some(incarnation));
-            self.receivers.insert(from, ReceiverSession::new(session, incarnation));
+            self.hear_publisher(from, incarnation);
+            self.receivers.insert(from, ReceiverSession::new(session, incarnation, wants_receipts));
+            self.timers.clear(Timer::Unheard(from));
+            self.timers.set(Timer::Silent(from), now + SILENT_FOR);
             self.blocked.remove(&from);
         }
         // Replay requests may be lost with a connection.
         self.repeat_replays(from);
         let Some(receiver) = self.receivers.get_mut(&from) else { return };
+        receiver.is_heard = true;
         receiver.resend_report();
         let (version, received) = (receiver.version, receiver.received());
         let incarnation = self.identity.incarnation;
@@ -134,9 +166,22 @@ impl PubSubState {
         }
     }
 
-    pub(super) fn drop_receiver(&mut self, node: NodeId) {
+    /// Ends the session of a publisher that has sent nothing since the last check.
+    pub(super) fn check_silence(&mut self, now: Instant, node: NodeId) {
+        if self.receivers.get_mut(&node).is_some_and(|of| std::mem::take(&mut of.is_heard)) {
+            self.timers.set(Timer::Silent(node), now + SILENT_FOR);
+        } else {
+            self.drop_receiver(now, node);
+        }
+    }
+
+    pub(super) fn drop_receiver(&mut self, now: Instant, node: NodeId) {
         self.broadcasts.end_all(node, None);
-        self.receivers.remove(&node);
+        if self.receivers.remove(&node).is_some() {
+            self.timers.set(Timer::Unheard(node), now + UNHEARD_FOR);
+            self.forget_later(now, node);
+        }
+        self.timers.clear(Timer::Silent(node));
         self.blocked.remove(&node);
         self.timers.clear(Timer::Report(node));
     }
@@ -147,9 +192,7 @@ impl PubSubState {
         let prefixes = receiver.to_be_answered(prefixes);
         let (mut entries, mut replays) = (Vec::new(), Vec::new());
         for prefix in &prefixes {
-            if !receiver.ask(prefix) {
-                continue;
-            }
+            receiver.ask(prefix);
             let interests = self.subscribers.interests_in(prefix);
             entries.extend(interests.map(|(interest, state)| (interest.clone(), state)));
             let incarnation = receiver.incarnation;
@@ -181,7 +224,7 @@ impl PubSubState {
         }
     }
 
-    fn report_soon(&mut self, now: Instant, node: NodeId, at_once: bool) {
+    pub(super) fn report_soon(&mut self, now: Instant, node: NodeId, at_once: bool) {
         let unreported = self.receivers.get(&node).map_or(0, ReceiverSession::unreported);
         if at_once || unreported >= REPORT_AT {
             self.report_at_once(now, node);
@@ -212,7 +255,10 @@ impl PubSubState {
         if receiver.has_more() {
             self.timers.set(Timer::Report(node), now + MORE_AFTER);
         }
-        for message in messages {
+        for mut message in messages {
+            if let SessionMessage::Interest(update) = &mut message {
+                update.entries.iter_mut().for_each(|entry| self.subscribers.describe(now, entry));
+            }
             self.send(node, session, message);
         }
     }
@@ -249,29 +295,17 @@ impl PubSubState {
             let Some(flow) = receiver.flow(id) else { continue };
             while let Some(entry) = flow.next() {
                 let failure = match entry {
-                    FlowEntry::Message(mut message) => {
-                        let known = last.take().filter(|(topic, _)| *topic == message.topic);
-                        let (topic, recipients) = known.unwrap_or_else(|| {
-                            let recipients = self.subscribers.recipients(&message.topic);
-                            (message.topic.clone(), recipients)
+                    FlowEntry::Message(message) => {
+                        last.take_if(|(topic, _)| *topic != message.topic);
+                        let (_, recipients) = last.get_or_insert_with(|| {
+                            self.heard.entry(from).and_modify(|heard| heard.add(&message.topic));
+                            (message.topic.clone(), self.subscribers.recipients(&message.topic))
                         });
-                        let count = self.subscribers.deliver_run(origin, &message, &recipients);
-                        flow.complete_many(count);
-                        if !message.skip(count) {
-                            last = Some((topic, recipients));
+                        if deliver_front(&mut self.subscribers, flow, origin, message, recipients) {
                             continue;
                         }
-                        let message = flow.take_first(message);
-                        let result = self.subscribers.deliver(origin, message, &recipients);
-                        last = Some((topic, recipients));
-                        match result {
-                            HandOff::Ended(failure) => failure,
-                            HandOff::Waiting(message) => {
-                                flow.put_back(FlowEntry::Message(message));
-                                self.blocked.insert(from);
-                                break;
-                            }
-                        }
+                        self.blocked.insert(from);
+                        break;
                     }
                     FlowEntry::Missing(missing) => {
                         self.subscribers.missing(origin, &missing);
@@ -290,4 +324,36 @@ impl PubSubState {
             }
         }
     }
+}
+
+/// Delivers the first messages of a run from a flow, and puts back the others. Returns `false` if
+/// the next message has to wait.
+fn deliver_front(
+    subscribers: &mut Subscribers,
+    flow: &mut SessionReceiveQueue,
+    origin: MessageOrigin,
+    mut run: RoutedMessage,
+    recipients: &LocalRecipients,
+) -> bool {
+    let (count, ticket) = subscribers.deliver_run(origin, &run, recipients);
+    flow.complete_many(count, ticket);
+    if !run.skip(count) {
+        return true;
+    }
+    let message = flow.take_first(run);
+    let is_job = origin.flow.qos() == Qos::AtLeastOnce && !message.target.groups.is_empty();
+    if is_job && subscribers.is_draining() {
+        flow.complete(Some(DeliveryFailure::Unsubscribed));
+        return true;
+    }
+    match subscribers.deliver(origin, message, recipients) {
+        HandOff::Ended(failure) => flow.complete(failure),
+        HandOff::Queued(ticket) if is_job => flow.complete_job(ticket),
+        HandOff::Queued(ticket) => flow.complete_many(1, Some(ticket)),
+        HandOff::Waiting(message) => {
+            flow.put_back(FlowEntry::Message(message));
+            return false;
+        }
+    }
+    true
 }

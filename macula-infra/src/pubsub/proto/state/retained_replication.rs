@@ -1,5 +1,6 @@
 //! Replication of retained values between nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use macula_core::hlc::Timestamp;
 use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 
+use super::super::api::Output;
 use super::super::ids::{SessionId, TopicId};
 use super::super::message::SessionMessage;
 use super::super::retained::{COMPARED_MAX, ReplicaMessage, RetainedValue, TOPICS_MAX, Version};
@@ -28,6 +30,18 @@ const SENT_LEN_MAX: usize = 16 << 20;
 /// Interval of delivering collected values. A value waits between one and two intervals.
 const DELIVER_EVERY: Duration = Duration::from_millis(150);
 
+/// Interval at which a draining node offers the values that no other node has confirmed.
+const OFFER_EVERY: Duration = Duration::from_millis(200);
+
+/// Maximum number of offers in a row that no node takes a value from.
+const OFFERS_MAX: usize = 5;
+
+/// Number of nodes that get each offer.
+const OFFERED_NODES: usize = 2;
+
+/// Maximum number of values in one offer.
+const OFFERED_MAX: usize = 1_000;
+
 /// Topic of messages that other nodes have published. No publisher waits for them.
 const NO_TOPIC: TopicId = TopicId(0);
 
@@ -37,12 +51,7 @@ impl PubSubState {
         let known = self.archive.lock().version(topic);
         let version = self.replicas.next(now, known);
         self.value_changed(now, topic.clone(), version);
-        self.replicas.is_clock_due = true;
-        if !std::mem::replace(&mut self.replicas.is_replica, true)
-            || self.timers.get(Timer::AnnounceClock).is_none()
-        {
-            self.announce_clock(now);
-        }
+        self.become_replica(now);
         version
     }
 
@@ -57,7 +66,7 @@ impl PubSubState {
     pub(super) fn announce_values(&mut self) {
         let changed: Vec<_> = std::mem::take(&mut self.replicas.changed).into_iter().collect();
         for replica in self.replicas.others().collect::<Vec<_>>() {
-            self.send_versions(replica, &changed);
+            self.send_versions(replica, &changed, false);
         }
     }
 
@@ -65,10 +74,10 @@ impl PubSubState {
         self.send(to, SessionId::NONE, SessionMessage::Retained(message));
     }
 
-    fn send_versions(&mut self, to: NodeId, versions: &[(Topic, Version)]) {
+    fn send_versions(&mut self, to: NodeId, versions: &[(Topic, Version)], is_offer: bool) {
         for versions in versions.chunks(TOPICS_MAX) {
             let versions = versions.iter().map(|(topic, of)| (topic.clone(), of.at, of.by));
-            self.send_retained(to, ReplicaMessage::Have { versions: versions.collect() });
+            self.send_retained(to, ReplicaMessage::Have { versions: versions.collect(), is_offer });
         }
     }
 
@@ -96,10 +105,12 @@ impl PubSubState {
                 self.replicas.observe(now, at);
                 if self.replicas.add(from) && self.replicas.is_replica {
                     let versions = self.archive.lock().versions(COMPARED_MAX);
-                    self.send_versions(from, &versions);
+                    self.send_versions(from, &versions, false);
                 }
             }
-            ReplicaMessage::Have { versions } => self.compare(now, from, versions),
+            ReplicaMessage::Have { versions, is_offer } => {
+                self.compare(now, from, versions, is_offer);
+            }
             ReplicaMessage::Want { topics, forbidden } => {
                 self.send_values(now, from, topics, &forbidden);
             }
@@ -109,8 +120,15 @@ impl PubSubState {
     }
 
     /// Requests values that are later at another replica, and reports versions that are later here.
-    fn compare(&mut self, now: Instant, from: NodeId, versions: Vec<(Topic, Timestamp, NodeId)>) {
+    fn compare(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        versions: Vec<(Topic, Timestamp, NodeId)>,
+        is_offer: bool,
+    ) {
         self.replicas.add(from);
+        let adopts = is_offer && !self.subscribers.is_draining();
         if let Some(at) = versions.iter().map(|(_, at, _)| *at).max() {
             self.replicas.observe(now, at);
         }
@@ -118,9 +136,14 @@ impl PubSubState {
         let archive = self.archive.lock();
         for (topic, at, by) in versions {
             let theirs = Version { at, by };
+            if !is_offer && self.replicas.offered.get(&topic).is_some_and(|own| *own <= theirs) {
+                self.replicas.offered.remove(&topic);
+                self.replicas.offers = 0;
+            }
             match archive.version(&topic) {
                 Some(own) if own < theirs => topics.push(topic),
-                Some(own) if own > theirs => later.push((topic, own)),
+                Some(own) if own > theirs || adopts => later.push((topic, own)),
+                None if adopts => topics.push(topic),
                 Some(_) | None => {}
             }
         }
@@ -128,7 +151,7 @@ impl PubSubState {
         if !topics.is_empty() {
             self.send_retained(from, ReplicaMessage::Want { topics, forbidden: Vec::new() });
         }
-        self.send_versions(from, &later);
+        self.send_versions(from, &later, false);
     }
 
     /// Sends the values that another replica has requested.
@@ -147,6 +170,7 @@ impl PubSubState {
             }
             let left = stored.until.map(|until| until.saturating_duration_since(now));
             let value = RetainedValue {
+                is_offered: self.replicas.offered.contains_key(&topic),
                 topic,
                 at,
                 by,
@@ -163,10 +187,22 @@ impl PubSubState {
 
     /// Replaces the stored value of a topic with a later one of another node.
     fn replace_value(&mut self, now: Instant, value: RetainedValue) {
-        let RetainedValue { topic, at, by, payload, qos, priority, left_ms, withheld, .. } = value;
+        let RetainedValue {
+            topic,
+            at,
+            by,
+            payload,
+            qos,
+            priority,
+            left_ms,
+            withheld,
+            is_offered,
+            ..
+        } = value;
         let version = Version { at, by };
         self.replicas.observe(now, at);
-        if self.archive.lock().version(&topic).is_none_or(|own| own >= version) {
+        let own = self.archive.lock().version(&topic);
+        if own.map_or(!is_offered, |own| own >= version) {
             return;
         }
         if withheld {
@@ -188,7 +224,54 @@ impl PubSubState {
             trace: None,
         });
         self.archive.lock().keep(&stored, true, false);
-        self.value_changed(now, topic, version);
+        if own.is_none() {
+            self.out.push_back(Output::Adopted { topic: topic.clone() });
+            self.become_replica(now);
+        }
+        if self.archive.lock().version(&topic).is_some() {
+            self.value_changed(now, topic, version);
+        }
+    }
+
+    /// Announces this node as a replica with a later clock: at once, or with the next announcement.
+    fn become_replica(&mut self, now: Instant) {
+        self.replicas.is_clock_due = true;
+        if !std::mem::replace(&mut self.replicas.is_replica, true)
+            || self.timers.get(Timer::AnnounceClock).is_none()
+        {
+            self.announce_clock(now);
+        }
+    }
+
+    /// Begins to offer all values to other nodes, or stops that when the drain is cancelled.
+    pub(super) fn hand_over_values(&mut self, now: Instant, is_draining: bool) {
+        let archive = self.archive.lock();
+        let mut versions = if is_draining { archive.versions(usize::MAX) } else { Vec::new() };
+        versions
+            .retain(|(topic, _)| archive.retained(topic).is_some_and(|of| !of.payload.is_empty()));
+        drop(archive);
+        (self.replicas.offered, self.replicas.offers) = (versions.into_iter().collect(), 0);
+        self.offer_values(now);
+    }
+
+    /// Offers unconfirmed values to some connected nodes, to other ones each time.
+    pub(super) fn offer_values(&mut self, now: Instant) {
+        let (count, offers) = (self.replicas.offered.len(), self.replicas.offers);
+        if count == 0 {
+            return;
+        }
+        if offers >= OFFERS_MAX || self.connected.is_empty() {
+            tracing::info!(count, "no other node took over retained values");
+            return self.replicas.offered.clear();
+        }
+        self.replicas.offers += 1;
+        self.timers.set(Timer::OfferValues, now + OFFER_EVERY);
+        let offered = self.replicas.offered.iter().take(OFFERED_MAX);
+        let versions: Vec<_> = offered.map(|(topic, version)| (topic.clone(), *version)).collect();
+        let nodes = self.connected.keys().cycle().skip(offers * OFFERED_NODES).take(OFFERED_NODES);
+        for node in nodes.copied().collect::<BTreeSet<_>>() {
+            self.send_versions(node, &versions, true);
+        }
     }
 
     /// Schedules the delivery of collected retained values.

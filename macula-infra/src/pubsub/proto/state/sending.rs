@@ -15,6 +15,7 @@ use super::super::message::{
 };
 use super::super::sender::{SenderSession, SessionState};
 use super::super::topics::Interested;
+use super::assigning::{VACANT_AFTER_DROP, VACANT_AFTER_NODE};
 use super::{PubSubState, SESSIONS_MAX, Timer};
 
 /// Timeout of a response, after which the request is repeated.
@@ -48,7 +49,8 @@ impl PubSubState {
 
     fn send_hello(&mut self, node: NodeId, session: SessionId, is_new: bool) {
         let (realm, incarnation) = (self.identity.realm, self.incarnation);
-        self.send(node, session, SessionMessage::Hello { realm, incarnation, is_new });
+        let hello = SessionMessage::Hello { realm, incarnation, is_new, wants_receipts: true };
+        self.send(node, session, hello);
     }
 
     /// Sends a node a hello, or repeats interest requests without a response.
@@ -222,7 +224,7 @@ impl PubSubState {
             incarnation.zip(sender.subscriber).is_none_or(|(now, before)| now.node == before.node);
         let (in_flight, waiting) = sender.restart(session, now);
         if !is_same_node || forgets_gaps {
-            sender.flows().iter_mut().for_each(SessionSendQueue::clear_missing);
+            sender.flows().iter_mut().for_each(|flow| drop(flow.take_missing()));
         }
         let mut lost = Vec::new();
         for delivery in in_flight {
@@ -266,6 +268,7 @@ impl PubSubState {
     fn remove_interests(&mut self, now: Instant, node: NodeId) {
         let Some(sender) = self.senders.get_mut(&node) else { return };
         for (interest, state) in sender.take_interests() {
+            self.keep_vacant(now, &interest, VACANT_AFTER_NODE);
             self.update_interest(now, node, &interest, (Some(state), None));
         }
     }
@@ -300,6 +303,7 @@ impl PubSubState {
     }
 
     fn update_interests(&mut self, now: Instant, node: NodeId, mut update: InterestUpdate) {
+        let new_topics = self.new_topics(node, &update);
         let Some(sender) = self.senders.get_mut(&node) else { return };
         let (session, forbidden) = (sender.session, std::mem::take(&mut update.forbidden));
         sender.forbid(&forbidden);
@@ -315,7 +319,20 @@ impl PubSubState {
         }
         self.forbid(node, session, forbidden);
         for (interest, before, after) in changes {
+            if after.is_none() {
+                // A draining node pauses its groups before its subscriptions end.
+                let is_paused = before == Some(InterestState::Paused);
+                let time = if is_paused { VACANT_AFTER_NODE } else { VACANT_AFTER_DROP };
+                self.keep_vacant(now, &interest, time);
+            }
             self.update_interest(now, node, &interest, (before, after));
+        }
+        for (id, age_ms) in new_topics {
+            self.notify_absence(now, node, id, age_ms);
+        }
+        if self.jobs.count() > 0 {
+            // The node may have more members.
+            self.capacity_freed(now);
         }
         self.check_searches(now);
         self.replay(now, node);
@@ -365,23 +382,23 @@ impl PubSubState {
         if sender.subscriber != Some(incarnation) {
             return;
         }
-        let mut ended = Vec::new();
+        let (session, mut ended) = (sender.session, Vec::new());
         if !sender.report(reports, &mut ended) {
             let why = "reported messages that were not sent";
             self.out.push_back(Output::Misbehaved { peer: node, why });
         }
         self.timers.clear(Timer::Probe(node));
         self.probe_later(now, node);
-        // The node may have no member of the group any more.
-        let unsubscribed = DeliveryOutcome::Dropped(DropReason::Unsubscribed);
-        let (unassigned, ended): (Vec<_>, Vec<_>) =
-            ended.into_iter().partition(|(delivery, outcome)| {
-                *outcome == unsubscribed && delivery.is_for_any_member()
-            });
-        let unassigned = unassigned.into_iter().map(|(delivery, _)| delivery);
-        self.reroute(now, unassigned, unsubscribed);
-        self.ended(ended);
-        self.capacity_freed(now);
+        for FlowReport { flow, receipts, .. } in reports {
+            if let Some(receipts) = receipts.as_ref().filter(|of| !of.list.is_empty()) {
+                self.send(
+                    node,
+                    session,
+                    SessionMessage::Confirm { flow: *flow, upto: receipts.upto },
+                );
+            }
+        }
+        self.settle(now, ended);
         self.send_soon(now, node);
         self.replay(now, node);
     }
@@ -430,12 +447,15 @@ impl PubSubState {
 
     /// Ends the session with a node for good.
     pub(super) fn drop_sender(&mut self, now: Instant, node: NodeId) {
+        self.mark_absence(now, node);
+        self.forget_later(now, node);
         self.broadcasts.remove_node(now, node);
         self.remove_interests(now, node);
         let Some(mut sender) = self.senders.remove(&node) else { return };
         self.timers.clear(Timer::Retry(node));
         self.timers.clear(Timer::Probe(node));
         let (in_flight, waiting) = sender.abandon();
+        self.mark_lost(node, &mut sender, in_flight.iter().chain(&waiting));
         self.reroute(now, in_flight, DeliveryOutcome::Dropped(DropReason::NodeLost));
         self.reroute(now, waiting, DeliveryOutcome::Dropped(DropReason::NodeGone));
         self.topics.remove_node(node);

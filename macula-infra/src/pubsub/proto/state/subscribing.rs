@@ -3,15 +3,20 @@
 use std::time::Instant;
 
 use super::super::ids::{FlowId, SubId};
-use super::super::message::{DeliveryTarget, InterestKey, InterestState, PREFIXES_MAX};
-use super::super::subscribers::SubscriptionSpec;
+use super::super::message::{
+    DeliveryFailure, DeliveryTarget, InterestKey, InterestState, PREFIXES_MAX,
+};
+use super::super::subscribers::{HandOff, Settlement, SubscriptionSpec};
 use super::super::topics::Recipients;
 use super::PubSubState;
+use super::assigning::VACANT_AFTER_DROP;
 
 impl PubSubState {
     pub(super) fn subscribe(&mut self, now: Instant, id: SubId, spec: SubscriptionSpec) {
         let (pattern, is_replay) = (spec.interest.pattern.clone(), spec.replay.is_wanted());
         self.subscribers.add(id, spec);
+        self.deferred.patterns.insert(pattern.clone());
+        self.flush_soon(now);
         if !is_replay {
             return;
         }
@@ -41,11 +46,12 @@ impl PubSubState {
         for stored in stored {
             // The limit counts messages. If they are too long, the subscription misses the last
             // ones.
-            let Some(outcome) = self.deliver_local(&stored, DeliveryTarget::one(id), &nobody)
+            let HandOff::Ended(failure) =
+                self.deliver_local(&stored, DeliveryTarget::one(id), &nobody)
             else {
                 break;
             };
-            self.report(stored.topic_id).accepted_and_ended(outcome, 1);
+            self.report(stored.topic_id).accepted_and_ended(DeliveryFailure::outcome(failure), 1);
         }
         for flow in FlowId::all() {
             self.subscribers.end_replay(self.local_origin(flow), id);
@@ -53,11 +59,45 @@ impl PubSubState {
     }
 
     pub(super) fn unsubscribe(&mut self, now: Instant, id: SubId) {
-        self.subscribers.remove(id);
+        let acknowledges = planted!(
+            self.identity.config.bug,
+            crate::pubsub::proto::bug::PubSubDefect::AcknowledgesUnread
+        );
+        self.subscribers.give_back(id, (!acknowledges).then_some(DeliveryFailure::Returned));
+        self.deferred.patterns.extend(self.subscribers.remove(id));
+        self.flush_soon(now);
         for receiver in self.receivers.values_mut() {
             receiver.replaying.remove(&id);
         }
         self.retry_blocked(now);
+    }
+
+    /// Updates the topics whose local subscriptions have changed. A further subscription with a
+    /// known pattern changes no interest.
+    pub(super) fn update_local_recipients(&mut self, now: Instant) {
+        for pattern in std::mem::take(&mut self.deferred.patterns) {
+            self.interest_changed(now, &pattern);
+        }
+    }
+
+    /// Passes the ends of messages that local subscribers are done with to their publishers.
+    pub(super) fn report_settlements(&mut self, now: Instant) {
+        let mut has_broadcast = false;
+        while let Some(settlement) = self.subscribers.poll_settlement() {
+            let Settlement { origin, ticket, count, failure } = settlement;
+            let receiver = self.receivers.get_mut(&origin.publisher);
+            let flow = receiver.and_then(|receiver| receiver.flow(origin.flow));
+            if flow.is_some_and(|flow| flow.settle(ticket, count, failure)) {
+                self.report_soon(now, origin.publisher, false);
+            } else if let Some(delivery) = self.unsettled.remove(&ticket) {
+                self.settle(now, [(delivery, failure)]);
+            } else {
+                has_broadcast |= self.broadcasts.settle(settlement);
+            }
+        }
+        if has_broadcast {
+            self.broadcasts.retry(now, &mut self.subscribers);
+        }
     }
 
     /// Delivers waiting messages after capacity has become free, or a subscription has ended.
@@ -67,7 +107,7 @@ impl PubSubState {
             self.report_at_once(now, node);
         }
         self.broadcasts.retry(now, &mut self.subscribers);
-        if !self.topics.parked.is_empty() || !self.unassigned.topics().is_empty() {
+        if !self.topics.parked.is_empty() || self.jobs.count() > 0 {
             self.capacity_freed(now);
         }
     }
@@ -90,6 +130,9 @@ impl PubSubState {
         let free = PREFIXES_MAX.saturating_sub(self.deferred.prefixes.len());
         let new = self.subscribers.take_new_prefixes().into_iter().take(free);
         self.deferred.prefixes.extend(new);
+        if state == InterestState::Gone {
+            self.keep_vacant(now, interest, VACANT_AFTER_DROP);
+        }
         self.interest_changed(now, &interest.pattern);
         self.flush_soon(now);
     }

@@ -45,13 +45,13 @@ impl Subscribers {
         if waiting.is_empty() {
             return self.deliver(origin, message, recipients);
         }
-        match self.deliver(origin, message.clone(), recipients) {
-            HandOff::Ended(failure) => {
-                waiting.into_iter().for_each(|id| self.hold(id, origin, message.clone()));
-                HandOff::Ended(failure.filter(|failure| *failure != DeliveryFailure::Unsubscribed))
-            }
-            waiting @ HandOff::Waiting(_) => waiting,
-        }
+        let result = match self.deliver(origin, message.clone(), recipients) {
+            waiting @ HandOff::Waiting(_) => return waiting,
+            HandOff::Ended(Some(DeliveryFailure::Unsubscribed)) => HandOff::Ended(None),
+            result @ (HandOff::Ended(_) | HandOff::Queued(_)) => result,
+        };
+        waiting.into_iter().for_each(|id| self.hold(id, origin, message.clone()));
+        result
     }
 
     /// Records missing messages of a broadcast, also for the subscriptions that wait for a replay.
@@ -91,7 +91,7 @@ impl Subscribers {
                 Some(last) if message.sequence <= last => {}
                 Some(_) if sub.spec.free.is_free() => {
                     // The publisher has already counted the message as delivered.
-                    let _missed = self.deliver_one(origin, message, id);
+                    let _missed = self.deliver_one(origin, message, id, false);
                 }
                 end => {
                     sub.held.is_due |= end.is_some();
@@ -132,6 +132,7 @@ mod tests {
                 interest: InterestKey { pattern: "feed".parse().unwrap(), group: None },
                 qos: Qos::AtLeastOnce,
                 replay: Replay { last: Some(100), ..Replay::default() },
+                since: None,
                 capacity,
                 free: capacity,
                 replayed: BTreeMap::new(),
@@ -194,7 +195,7 @@ mod tests {
         sub.subscribers.end_replay(sub.origin, ID);
         assert!(matches!(sub.receive(7, false), HandOff::Waiting(_)));
         assert_eq!(sub.read(), [1, 2, 3, 4].map(Ok));
-        assert_eq!(sub.receive(7, false), HandOff::Ended(None));
+        assert!(matches!(sub.receive(7, false), HandOff::Queued(_)));
         assert_eq!(sub.read(), [5, 6, 7].map(Ok));
     }
 

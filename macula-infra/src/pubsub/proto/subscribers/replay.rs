@@ -47,6 +47,16 @@ impl Subscribers {
         !self.replaying.contains(&sub.id) || sub.spec.replay_end(origin).is_some()
     }
 
+    /// Removes the replay progress of a publisher that is gone.
+    pub(crate) fn forget_publisher(&mut self, publisher: NodeId) {
+        for id in &self.replaying {
+            let sub = self.subs.get_mut(id);
+            if sub.is_some_and(|sub| sub.spec.replayed.remove(&publisher).is_some()) {
+                self.replays.push_back(Output::Replayed { to: *id, publisher, replayed: None });
+            }
+        }
+    }
+
     /// Records that a publisher has completed the replay of a flow.
     pub(crate) fn end_replay(&mut self, origin: MessageOrigin, id: SubId) {
         let Some(sub) = self.subs.get_mut(&id) else { return };
@@ -58,7 +68,7 @@ impl Subscribers {
             sub.emit_pending(&mut self.events);
         }
         sub.held.is_due = true;
-        self.replays.push_back(Output::Replayed { to: id, publisher, replayed });
+        self.replays.push_back(Output::Replayed { to: id, publisher, replayed: Some(replayed) });
         self.release_held(id);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::super::super::message::Message;
 use super::super::event_run::EventRun;
-use super::super::ids::SubId;
+use super::super::ids::{SubId, Ticket};
 use super::super::message::{DeliveryTarget, RoutedMessage};
 use super::{
     LocalRecipients, LocalSubscription, MessageOrigin, SubscriberCapacity, SubscriberEvents,
@@ -17,15 +17,15 @@ impl Subscribers {
     }
 
     /// Delivers the first messages of a run, as far as all recipients have capacity, and returns
-    /// their number. The next message has to be delivered alone.
+    /// their number and their ticket. The next message has to be delivered alone.
     pub(crate) fn deliver_run(
         &mut self,
         origin: MessageOrigin,
         run: &RoutedMessage,
         recipients: &LocalRecipients,
-    ) -> usize {
+    ) -> (usize, Option<Ticket>) {
         if run.more.is_empty() || run.is_forbidden || run.target != DeliveryTarget::PLAIN {
-            return 0;
+            return (0, None);
         }
         let mut targets = std::mem::take(&mut self.targets);
         self.select(origin, run, recipients, &mut targets);
@@ -33,13 +33,16 @@ impl Subscribers {
         let count = targets.iter().map(free).min().unwrap_or(0);
         for id in targets.iter().filter(|_| count > 0) {
             let Some(sub) = self.subs.get_mut(id) else { continue };
-            sub.receive_run(origin, run, count, &mut self.events);
+            let ticket = sub.ticket_for(origin, self.awaited.next);
+            sub.receive_run(origin, run, count, ticket, &mut self.events);
             if sub.is_short != sub.is_short_now() {
                 self.update_short(*id);
             }
         }
+        let awaited = u64::try_from(count).ok().filter(|count| *count > 0);
+        let ticket = awaited.and_then(|count| self.await_receipts(origin, &targets, count, None));
         self.targets = targets;
-        count
+        (count, ticket)
     }
 }
 
@@ -57,6 +60,7 @@ impl LocalSubscription {
         origin: MessageOrigin,
         run: &RoutedMessage,
         count: usize,
+        ticket: Option<Ticket>,
         events: &mut SubscriberEvents,
     ) {
         let first = Message {
@@ -69,7 +73,7 @@ impl LocalSubscription {
             priority: origin.flow.priority(),
             is_replayed: false,
         };
-        let run = EventRun::new(first, run.more.front(count.saturating_sub(1)));
+        let run = EventRun::new(first, run.more.front(count.saturating_sub(1))).with_ticket(ticket);
         self.spec.free = self.spec.free.saturating_sub(SubscriberCapacity::of_run(&run));
         events.entry(self.id).or_default().push(run);
     }

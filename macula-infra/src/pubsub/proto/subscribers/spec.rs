@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use macula_core::identity::NodeId;
 
 use super::super::super::message::{Event, Gap, Qos, Replay};
 use super::super::event_run::EventRun;
-use super::super::ids::{FLOWS, FlowId, PublisherIncarnation, SubId};
+use super::super::ids::{FLOWS, FlowId, PublisherIncarnation, SubId, Ticket};
 use super::super::message::{DeliveryFailure, InterestKey, ReplayRequest, RoutedMessage};
 
 /// Capacity in messages and bytes.
@@ -59,6 +60,8 @@ pub(crate) struct SubscriptionSpec {
     pub(crate) interest: InterestKey,
     pub(crate) qos: Qos,
     pub(crate) replay: Replay,
+    /// Beginning of the subscription, if it is known.
+    pub(crate) since: Option<Instant>,
     /// Capacity of the empty queue.
     pub(crate) capacity: SubscriberCapacity,
     /// Free capacity.
@@ -114,6 +117,11 @@ impl LocalRecipients {
         !self.plain.is_empty()
     }
 
+    /// Returns the number of members of a queue group.
+    pub(crate) fn members(&self, group: &str) -> u32 {
+        u32::try_from(self.groups.get(group).map_or(0, Vec::len)).unwrap_or(u32::MAX)
+    }
+
     pub(crate) fn groups(&self) -> impl Iterator<Item = &Arc<str>> {
         self.groups.keys()
     }
@@ -132,6 +140,8 @@ pub(crate) struct MessageOrigin {
 pub(crate) enum HandOff {
     /// Delivered, or failed for this reason.
     Ended(Option<DeliveryFailure>),
+    /// Queued for subscribers that report when they are done with it.
+    Queued(Ticket),
     /// No capacity: the message has to wait.
     Waiting(RoutedMessage),
 }

@@ -100,6 +100,55 @@ fn unanswered_lookup_is_not_reported_as_no_subscribers() {
     assert_eq!(doubt(&mut world, ONE, "news.today"), Some(Doubt::Unsearched));
     world.is_directory_silent = false;
     assert_eq!(doubt(&mut world, ONE, "news.today"), None);
+    world.is_directory_silent = true;
+    let later = doubt(&mut world, ONE, "news.today");
+    assert_eq!(later, Some(Doubt::Unsearched), "an earlier answer hides a failed lookup");
+}
+
+#[test]
+fn further_local_subscription_with_same_pattern_gets_local_messages() {
+    let mut world = World::new(1, 1, Faults::NONE);
+    let first = world.subscribe(ONE, "a", None, 100);
+    known(&mut world, ONE, "a", 1);
+    let second = world.subscribe(ONE, "a", None, 100);
+    assert!(world.publish(ONE, "a", promised()));
+    world.run(ms(100));
+    assert_eq!([first, second].map(|id| world.seen(ONE, id).len()), [1, 1]);
+}
+
+#[test]
+fn message_is_delivered_when_all_subscribers_of_node_have_read_it() {
+    let mut world = World::new(1, 2, Faults::NONE);
+    let ids = [ONE, TWO, TWO].map(|at| world.subscribe(at, "a", None, 100));
+    known(&mut world, ONE, "a", 2);
+    assert!(world.publish_run(ONE, "a", promised(), &vec![Bytes::new(); 10]));
+    world.idle(ms(5_000));
+    assert_eq!((world.report(ONE).delivered, world.report(ONE).pending()), (0, 20));
+    world.read(ONE, 3);
+    world.read(TWO, 4);
+    world.unsubscribe(TWO, ids[1]);
+    world.idle(ms(100));
+    assert_eq!((world.report(ONE).delivered, world.report(ONE).pending()), (7, 13));
+    world.run(ms(100));
+    let report = world.report(ONE);
+    assert_eq!((report.delivered, report.dropped[&DropReason::Unsubscribed]), (14, 6));
+}
+
+#[test]
+fn unread_messages_delay_no_receipt_of_another_topic() {
+    let mut world = World::new(1, 2, Faults::NONE);
+    let stuck = world.subscribe(TWO, "stuck", None, 8_192);
+    world.subscribe(TWO, "read", None, 8_192);
+    ["stuck", "read"].into_iter().for_each(|topic| known(&mut world, ONE, topic, 1));
+    // More than the credit of the flow.
+    for _ in 0..30 {
+        assert!(world.publish_run(ONE, "stuck", promised(), &vec![Bytes::new(); 100]));
+        world.idle(ms(20));
+    }
+    assert_eq!(world.with_sub(TWO, stuck, |sub| std::mem::take(&mut sub.unread)).len(), 3_000);
+    assert!(world.publish(ONE, "read", promised()));
+    world.run(ms(100));
+    assert_eq!((world.report(ONE).delivered, world.report(ONE).pending()), (1, 3_000));
 }
 
 #[test]
@@ -370,7 +419,8 @@ fn session_of_another_realm_is_refused() {
     world.sim.run_until(ms(10)).unwrap();
     world.apply_outputs();
     let incarnation = PublisherIncarnation { node: 1, actor: 1 };
-    let hello = SessionMessage::Hello { realm: [8; 32], incarnation, is_new: true };
+    let hello =
+        SessionMessage::Hello { realm: [8; 32], incarnation, is_new: true, wants_receipts: true };
     world.receive(ONE, TWO, hello);
     let seen = world.sim.take_seen();
     let refused = |output: &Output| matches!(output, Output::Misbehaved { .. });

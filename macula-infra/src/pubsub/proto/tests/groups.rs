@@ -70,20 +70,15 @@ fn group_messages_of_dead_member_are_reassigned() {
     full.world.apply_outputs();
     // The other one has as much as it can take.
     full.world.sim.run_until(full.world.sim.now() + ms(1_000)).unwrap();
-    full.world.run(ms(60_000));
+    full.world.run(ms(20_000));
     let report = full.world.report(ONE);
     assert_eq!(report.pending(), 0, "{report:?}");
     // Messages in flight to the removed member may have been delivered. Each counts as lost, and as
     // another delivery.
     let lost = report.dropped.get(&DropReason::NodeLost).copied().unwrap_or_default();
     assert_eq!(report.dropped(), lost, "{report:?}");
-    let unread_len = full.world.records.borrow()[&TWO].subs[&full.members[0].1].unread.len();
-    let (seen, _) = full.seen();
-    assert!(
-        seen + u64::try_from(unread_len).unwrap() >= full.published,
-        "{seen} of {}",
-        full.published
-    );
+    let (at, id) = full.members[1];
+    assert_eq!(u64::try_from(full.world.seen(at, id).len()).unwrap(), full.published);
     assert_eq!(report.delivered + lost, report.accepted);
 }
 
@@ -91,17 +86,15 @@ fn group_messages_of_dead_member_are_reassigned() {
 fn group_messages_of_unsubscribed_member_are_reassigned() {
     let mut full = full(2, promised());
     let (address, id) = full.members[0];
-    let unread_len =
-        u64::try_from(full.world.records.borrow()[&address].subs[&id].unread.len()).unwrap();
     full.world.unsubscribe(address, id);
     full.world.sim.run_until(full.world.sim.now() + ms(5_000)).unwrap();
-    full.world.run(ms(60_000));
+    full.world.run(ms(20_000));
     let report = full.world.report(ONE);
     assert_eq!((report.pending(), report.dropped()), (0, 0), "{report:?}");
     assert_eq!((report.accepted, report.delivered), (full.published, full.published));
     let (seen, all) = full.seen();
     assert_eq!(seen, all, "nothing comes twice");
-    assert_eq!(seen + unread_len, full.published);
+    assert_eq!(seen, full.published);
 }
 
 #[test]
@@ -111,6 +104,8 @@ fn group_messages_are_dropped_when_no_member_is_left() {
         full.world.unsubscribe(address, id);
     }
     full.world.run(ms(5_000));
+    assert_eq!(full.world.report(ONE).pending(), full.published, "jobs wait for a member");
+    full.world.run(ms(15_000));
     let report = full.world.report(ONE);
     assert_eq!(report.pending(), 0, "{report:?}");
     assert_eq!(

@@ -83,9 +83,11 @@ fn broadcast_messages_expire_while_queued_and_are_counted() {
     }
     run_without(&mut audience, ONE, 5_000);
     let report = audience.world.report(PUBLISHER);
+    assert_eq!((report.pending(), report.delivered), (21, 21 * others()), "{report:?}");
+    audience.world.run(ms(3_000));
+    let report = audience.world.report(PUBLISHER);
     assert_eq!((report.pending(), report.expired, report.dropped()), (0, 17, 0), "{report:?}");
     assert_eq!(report.delivered, 21 * others() + 4);
-    audience.world.run(ms(100));
     assert_eq!(numbers(&audience, ONE).len(), 4);
     let record = audience.world.records.borrow();
     assert_eq!(record[&ONE].subs[&audience.subs[&ONE]].missed, [(GapReason::Expired, 17)].into());
@@ -200,21 +202,21 @@ fn broadcast_counts_pending_messages_as_unsubscribed_after_unsubscribe() {
     }
     for _ in 0..20 {
         run_without(&mut audience, ONE, 1_000);
-        if audience.world.report(PUBLISHER).pending() == 16 {
+        if audience.world.report(PUBLISHER).pending() == 20 {
             break;
         }
     }
     assert_eq!(
         audience.world.report(PUBLISHER).pending(),
-        16,
+        20,
         "only the slow member has not read all"
     );
     let id = audience.subs.remove(&ONE).unwrap();
     audience.world.unsubscribe(ONE, id);
     audience.world.run(ms(5_000));
     let report = audience.world.report(PUBLISHER);
-    assert_eq!(report.dropped, [(DropReason::Unsubscribed, 16)].into(), "{report:?}");
-    assert_eq!((report.pending(), report.delivered), (0, 20 * others() + 4));
+    assert_eq!(report.dropped, [(DropReason::Unsubscribed, 20)].into(), "{report:?}");
+    assert_eq!((report.pending(), report.delivered), (0, 20 * others()));
 }
 
 #[test]

@@ -137,6 +137,7 @@ fn replica_without_permission_does_not_treat_withheld_value_as_deletion() {
         priority: Priority::Normal,
         left_ms: None,
         withheld: true,
+        is_offered: false,
         is_forbidden: false,
     };
     world.receive(ONE, TWO, SessionMessage::Retained(ReplicaMessage::Value(value)));
@@ -146,4 +147,18 @@ fn replica_without_permission_does_not_treat_withheld_value_as_deletion() {
     world.restart(TWO, true);
     world.run(ms(500));
     assert_eq!(values(&mut world, THREE), [""; 0]);
+}
+
+#[test]
+fn value_outlives_deploy_that_replaces_its_only_replica() {
+    let mut world = World::new(7, 4, Faults::NONE);
+    retain(&mut world, ONE, "20");
+    for at in [ONE, TWO, THREE, FOUR] {
+        world.set_draining(at, true);
+        world.run(ms(100));
+        assert!(!world.sim.machine(at).unwrap().holds_drain(), "{at:?} has no confirmation");
+        world.restart(at, true);
+        world.run(ms(500));
+    }
+    assert_eq!(values(&mut world, THREE), ["20"]);
 }

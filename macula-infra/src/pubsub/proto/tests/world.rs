@@ -1,10 +1,10 @@
 //! Some nodes in virtual time, and a model of what outlives their actors.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
@@ -19,11 +19,15 @@ use super::super::dedup::DedupWindow;
 use super::super::event_run::EventRun;
 use super::super::ids::{PublisherIncarnation, SessionId, SubId, TopicId};
 use super::super::message::{InterestKey, SessionMessage};
+use super::super::progress::SkippedCounter;
+use super::super::receipt::{ReaderReceipt, ReceiptQueue};
 use super::super::state::PubSubState;
 use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
 use super::super::{Config, PubSubDefect};
+use super::subscriber::{Sub, capacity_of};
 use crate::pubsub::message::{
-    DeliveryReport, Doubt, DropReason, Event, GapReason, Message, PublishOptions, Qos, Replay,
+    DeadLetter, DeliveryOutcome, DeliveryReport, Doubt, DropReason, Message, PublishOptions, Qos,
+    Replay,
 };
 
 pub(super) const REALM: [u8; 32] = [7; 32];
@@ -59,20 +63,14 @@ pub(super) struct NodeRecord {
     pub(super) subs: BTreeMap<SubId, Sub>,
     pub(super) topics: BTreeMap<String, TopicId>,
     pub(super) known: BTreeMap<TopicId, usize>,
+    /// Numbers of vacant groups.
+    vacant: BTreeMap<TopicId, usize>,
+    skipped: BTreeMap<TopicId, SkippedCounter>,
+    pub(super) dead_letters: Vec<DeadLetter>,
+    is_draining: bool,
     pub(super) doubts: BTreeMap<TopicId, Option<Doubt>>,
     pub(super) report: DeliveryReport,
     pub(super) waiting: u64,
-}
-
-pub(super) struct Sub {
-    pub(super) spec: SubscriptionSpec,
-    pub(super) unread: Vec<Event>,
-    pub(super) dedup: DedupWindow,
-    /// Duplicates that were discarded.
-    pub(super) duplicates: Vec<Message>,
-    pub(super) seen: Vec<Message>,
-    pub(super) gaps: u64,
-    pub(super) missed: BTreeMap<GapReason, u64>,
 }
 
 impl NodeRecord {
@@ -85,6 +83,10 @@ impl NodeRecord {
             subs: BTreeMap::new(),
             topics: BTreeMap::new(),
             known: BTreeMap::new(),
+            vacant: BTreeMap::new(),
+            skipped: BTreeMap::new(),
+            dead_letters: Vec::new(),
+            is_draining: false,
             doubts: BTreeMap::new(),
             report: DeliveryReport::default(),
             waiting: 0,
@@ -101,17 +103,10 @@ impl NodeRecord {
     fn actor_ended(&mut self) {
         self.report.accepted += std::mem::take(&mut self.waiting);
         let lost = self.report.pending();
-        *self.report.dropped.entry(DropReason::Restarted).or_default() += lost;
+        self.report.ended(DeliveryOutcome::Dropped(DropReason::Restarted), lost);
         self.topics.clear();
         self.known.clear();
     }
-}
-
-/// Returns the capacity that some events take.
-fn capacity_of(events: &[Event]) -> SubscriberCapacity {
-    let mut total = SubscriberCapacity::default();
-    events.iter().for_each(|event| total.add(SubscriberCapacity::of(event)));
-    total
 }
 
 pub(super) type NodeRecords = Rc<RefCell<BTreeMap<Address, NodeRecord>>>;
@@ -163,6 +158,8 @@ pub(super) struct World {
     pub(super) offences: Option<Vec<&'static str>>,
     /// Set if all directory lookups fail.
     pub(super) is_directory_silent: bool,
+    /// Start of the virtual time.
+    start: Instant,
 }
 
 impl World {
@@ -183,7 +180,10 @@ impl World {
         ));
         let bug: Rc<RefCell<Option<PubSubDefect>>> = Rc::default();
         let (known, planted) = (Rc::clone(&records), Rc::clone(&bug));
+        let started: Rc<Cell<Option<Instant>>> = Rc::default();
+        let first_start = Rc::clone(&started);
         let make = move |start: NodeStart<PubSubState>| {
+            first_start.set(first_start.get().or(Some(start.moment.now)));
             let mut records = known.borrow_mut();
             let here = start.address;
             let others = records
@@ -209,13 +209,15 @@ impl World {
                 let spec = Box::new(sub.spec.clone());
                 machine.handle(start.moment.now, Input::Subscribe { id: *id, spec });
             }
+            machine.handle(start.moment.now, Input::Draining { is_draining: record.is_draining });
             for node in met {
                 machine.handle(start.moment.now, Input::Connected { node });
             }
             machine
         };
         let sim = Sim::new(seed, nodes, faults, make);
-        Self { sim, records, ids: 1, bug, offences: None, is_directory_silent: false }
+        let start = started.get().unwrap();
+        Self { sim, records, ids: 1, bug, offences: None, is_directory_silent: false, start }
     }
 
     pub(super) fn inject(&mut self, bug: PubSubDefect) {
@@ -290,23 +292,69 @@ impl World {
             },
             qos: Qos::AtLeastOnce,
             replay,
+            since: Some(self.start + self.sim.now()),
             capacity,
             free: capacity,
             replayed: BTreeMap::new(),
             gaps: Vec::new(),
         };
-        let (unread, duplicates, seen, missed) = <_>::default();
+        let (unread, duplicates, seen, missed, notices) = <_>::default();
         let dedup = DedupWindow::new(Config::default().credit_messages);
-        let sub = Sub { spec: spec.clone(), unread, dedup, duplicates, seen, gaps: 0, missed };
+        let sub = Sub {
+            spec: spec.clone(),
+            unread,
+            dedup,
+            duplicates,
+            seen,
+            gaps: 0,
+            missed,
+            notices,
+            failure: None,
+            failed: 0,
+        };
         self.records.borrow_mut().get_mut(&address).unwrap().subs.insert(id, sub);
         self.sim.input(address, |_| Input::Subscribe { id, spec: Box::new(spec) });
         id
     }
 
-    /// A subscription ends.
-    pub(super) fn unsubscribe(&mut self, address: Address, id: SubId) {
-        self.records.borrow_mut().get_mut(&address).unwrap().subs.remove(&id);
+    /// Ends a subscription, and returns the messages that it has handled.
+    pub(super) fn unsubscribe(&mut self, address: Address, id: SubId) -> Vec<Message> {
+        let sub = self.records.borrow_mut().get_mut(&address).unwrap().subs.remove(&id);
         self.sim.input(address, |_| Input::Unsubscribe { id });
+        sub.map(|sub| sub.seen).unwrap_or_default()
+    }
+
+    /// Begins or cancels the drain of a node.
+    pub(super) fn set_draining(&mut self, address: Address, is_draining: bool) {
+        self.records.borrow_mut().get_mut(&address).unwrap().is_draining = is_draining;
+        self.sim.input(address, |_| Input::Draining { is_draining });
+    }
+
+    /// Cuts a node off, and has all others take it for crashed.
+    pub(super) fn pause(&mut self, address: Address) {
+        self.sim.partition(&[&[address]]);
+        for other in self.sim.addresses().into_iter().filter(|other| *other != address) {
+            self.sim.input(other, |_| Input::Gone { node: node(address) });
+        }
+    }
+
+    /// Ends the pause of a node.
+    pub(super) fn resume(&mut self, address: Address) {
+        self.sim.heal_partition();
+        for other in self.sim.addresses().into_iter().filter(|other| *other != address) {
+            self.reconnect(address, other);
+            self.sim.input(other, |_| Input::Returned { node: node(address) });
+        }
+    }
+
+    /// Returns the result of a function of a subscription.
+    pub(super) fn with_sub<T>(
+        &self,
+        address: Address,
+        id: SubId,
+        with: impl FnOnce(&mut Sub) -> T,
+    ) -> T {
+        with(self.records.borrow_mut().get_mut(&address).unwrap().subs.get_mut(&id).unwrap())
     }
 
     pub(super) fn open(&mut self, address: Address, topic: &str) -> TopicId {
@@ -315,10 +363,12 @@ impl World {
             self.ids += 1;
             let id = TopicId(self.ids);
             let mut records = self.records.borrow_mut();
-            records.get_mut(&address).unwrap().topics.insert(topic.to_owned(), id);
+            let record = records.get_mut(&address).unwrap();
+            record.topics.insert(topic.to_owned(), id);
+            let skipped = record.skipped.entry(id).or_default().clone();
             drop(records);
             let topic = topic.parse().unwrap();
-            self.sim.input(address, |_| Input::Open { id, topic });
+            self.sim.input(address, |_| Input::Open { id, topic, skipped });
             id
         })
     }
@@ -354,14 +404,21 @@ impl World {
     ) -> bool {
         let id = self.open(address, topic);
         let subscribers = self.records.borrow()[&address].known.get(&id).copied();
+        let vacant = self.records.borrow()[&address].vacant.get(&id).copied().unwrap_or(0);
+        let vacant = if options.qos == Qos::AtLeastOnce { vacant } else { 0 };
         let is_kept = options.keep || options.retain;
-        let weight = match subscribers {
+        let weight = match subscribers.map(|count| count + vacant) {
             Some(1..) => {
                 let cost = u32::try_from(payloads.len()).unwrap();
                 Weight { messages: cost.into(), cost }
             }
             Some(0) if is_kept => Weight::default(),
-            _ => return false,
+            Some(0) => {
+                self.records.borrow()[&address].skipped[&id].increment();
+                self.sim.input(address, |_| Input::Seek { id });
+                return false;
+            }
+            None => return false,
         };
         let mut records = self.records.borrow_mut();
         let record = records.get_mut(&address).unwrap();
@@ -381,94 +438,98 @@ impl World {
     /// Reads at most `max` events of each subscription of a node.
     pub(super) fn read(&mut self, address: Address, max: usize) {
         self.apply_outputs();
-        let mut consumed = Vec::new();
+        let (queue, mut consumed) = (ReceiptQueue::default(), Vec::new());
         let mut records = self.records.borrow_mut();
         for (id, sub) in &mut records.get_mut(&address).unwrap().subs {
-            let read: Vec<Event> = sub.unread.drain(..max.min(sub.unread.len())).collect();
+            let read: Vec<EventRun> = sub.unread.drain(..max.min(sub.unread.len())).collect();
             if read.is_empty() {
                 continue;
             }
-            consumed.push((*id, capacity_of(&read)));
-            for event in read {
-                match event {
-                    Event::Message(message) => sub.seen.push(message),
-                    Event::Gap(gap) => {
-                        sub.gaps += gap.count;
-                        *sub.missed.entry(gap.why).or_default() += gap.count;
-                    }
-                    Event::Refused { publisher } => panic!("{publisher:?} refuses it"),
+            consumed.push(Input::Consumed { id: *id, freed: capacity_of(&read) });
+            for run in read {
+                let (ticket, failure) = (run.ticket, sub.handle(run));
+                if let Some(ticket) = ticket {
+                    queue.push(ReaderReceipt { sub: *id, ticket, count: 1, failure }, || {});
                 }
             }
         }
         drop(records);
-        for (id, freed) in consumed {
-            self.sim.input(address, |_| Input::Consumed { id, freed });
+        consumed.extend((!consumed.is_empty()).then_some(Input::Receipts { queue }));
+        for input in consumed {
+            self.sim.input(address, |_| input);
         }
     }
 
     /// Carries out what the machines want done.
     pub(super) fn apply_outputs(&mut self) {
-        let (mut found, mut discarded) = (Vec::new(), Vec::new());
         for sighting in self.sim.take_seen() {
-            let mut records = self.records.borrow_mut();
-            let nodes = match &sighting.what {
-                Output::Find { prefix, .. } => subscribers_of(&records, prefix),
-                _ => BTreeSet::new(),
-            };
-            let record = records.get_mut(&sighting.address).unwrap();
-            match sighting.what {
-                Output::Send { .. } => unreachable!("it is an effect"),
-                Output::TakeMessages => unreachable!("nothing is left anywhere"),
-                Output::Deliver { to, events } => {
-                    if let Some(sub) = record.subs.get_mut(&to) {
-                        let is_again = |event: &Event| match event {
-                            Event::Message(message) => !sub.dedup.is_new(message),
-                            _ => false,
-                        };
-                        let events = events.into_iter().flat_map(EventRun::into_events);
-                        let (duplicates, new): (Vec<_>, Vec<_>) = events.partition(is_again);
-                        for event in duplicates {
-                            discarded.push((sighting.address, to, SubscriberCapacity::of(&event)));
-                            let Event::Message(message) = event else { continue };
-                            sub.duplicates.push(message);
-                        }
-                        sub.unread.extend(new);
-                        let capacity = sub.spec.capacity.messages;
-                        assert!(sub.unread.len() <= capacity, "a queue is longer than it may be");
-                    }
-                }
-                Output::Find { prefix, .. } => found.push((sighting.address, prefix, nodes)),
-                Output::Announce { .. } | Output::Tree { .. } => {}
-                Output::Subscribers { topic, count, doubt } => {
-                    record.doubts.insert(topic, doubt);
-                    record.known.insert(topic, count);
-                }
-                Output::Report { report, freed, .. } => {
-                    record.report.add(&report);
-                    record.waiting -= freed.messages;
-                }
-                Output::Replayed { to, publisher, replayed } => {
-                    if let Some(sub) = record.subs.get_mut(&to) {
-                        sub.spec.replayed.insert(publisher, replayed);
-                    }
-                }
-                Output::PendingGaps { to, gaps } => {
-                    if let Some(sub) = record.subs.get_mut(&to) {
-                        sub.spec.gaps = gaps;
-                    }
-                }
-                Output::Misbehaved { why, .. } => match &mut self.offences {
-                    Some(offences) => offences.push(why),
-                    None => panic!("somebody misbehaves: {why}"),
-                },
+            for input in self.apply(sighting.address, sighting.what) {
+                self.sim.input(sighting.address, |_| input);
             }
         }
-        for (address, id, freed) in discarded {
-            self.sim.input(address, |_| Input::Consumed { id, freed });
+    }
+
+    /// Carries out an output, and returns the inputs that follow from it.
+    fn apply(&mut self, address: Address, output: Output) -> Vec<Input> {
+        let mut records = self.records.borrow_mut();
+        let record = records.get_mut(&address).unwrap();
+        match output {
+            Output::Send { .. } => unreachable!("it is an effect"),
+            Output::TakeMessages => unreachable!("nothing is left anywhere"),
+            Output::Deliver { to, events } => {
+                let freed = record.subs.get_mut(&to).map(|sub| sub.push(events));
+                let freed = freed.filter(|freed| freed.messages > 0);
+                return freed.map(|freed| Input::Consumed { id: to, freed }).into_iter().collect();
+            }
+            Output::Recall { from, tickets } => {
+                let inputs = record.subs.get_mut(&from).map(|sub| sub.recall(from, &tickets));
+                return inputs.into_iter().flatten().collect();
+            }
+            Output::Find { prefix, .. } => {
+                let nodes = subscribers_of(&records, &prefix).into_iter();
+                let nodes = (!self.is_directory_silent).then(|| nodes.collect());
+                return vec![Input::Found { prefix, nodes }];
+            }
+            Output::Adopted { topic } => {
+                drop(records);
+                self.open(address, topic.as_str());
+            }
+            Output::Announce { .. } | Output::Tree { .. } | Output::Dormant { .. } => {}
+            Output::DeadLetter(letter) => record.dead_letters.push(*letter),
+            Output::Subscribers { topic, audience } => {
+                record.doubts.insert(topic, audience.doubt);
+                record.known.insert(topic, audience.count);
+                record.vacant.insert(topic, audience.vacant);
+            }
+            Output::Report { report, freed, .. } => {
+                record.report.add(&report);
+                record.waiting -= freed.messages;
+            }
+            Output::Replayed { to, publisher, replayed } => {
+                if let Some(sub) = record.subs.get_mut(&to) {
+                    sub.spec.replayed.remove(&publisher);
+                    sub.spec.replayed.extend(replayed.map(|replayed| (publisher, replayed)));
+                }
+            }
+            Output::PendingGaps { to, gaps } => {
+                if let Some(sub) = record.subs.get_mut(&to) {
+                    sub.spec.gaps = gaps;
+                }
+            }
+            Output::Misbehaved { why, .. } => match &mut self.offences {
+                Some(offences) => offences.push(why),
+                None => panic!("somebody misbehaves: {why}"),
+            },
         }
-        for (address, prefix, nodes) in found {
-            let nodes = (!self.is_directory_silent).then(|| nodes.into_iter().collect());
-            self.sim.input(address, |_| Input::Found { prefix, nodes });
+        Vec::new()
+    }
+
+    /// Runs for `lasts`, while no subscriber reads.
+    pub(super) fn idle(&mut self, lasts: Duration) {
+        let (end, step) = (self.sim.now() + lasts, ms(10).max(lasts / 1_000));
+        while self.sim.now() < end {
+            self.sim.run_until(self.sim.now() + step).unwrap();
+            self.apply_outputs();
         }
     }
 

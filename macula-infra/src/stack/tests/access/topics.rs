@@ -126,7 +126,7 @@ async fn forbidden_pattern_does_not_affect_other_patterns() {
     };
     let (before, last) = all.split_at_mut(1_091);
     let allowed = last.first_mut().unwrap();
-    let reading = async { (allowed.next().await, before.last_mut().unwrap().next().await) };
+    let reading = async { (allowed.next_message().await, before.last_mut().unwrap().next().await) };
     let read = async {
         tokio::select! {
             () = publishing => panic!("it goes on"),
@@ -134,9 +134,14 @@ async fn forbidden_pattern_does_not_affect_other_patterns() {
         }
     };
     let (got, refused) = tokio::time::timeout(WITHIN, read).await.expect("both are told");
-    assert!(matches!(got, Some(Event::Message(_))), "{got:?}");
+    assert!(got.is_some());
     assert_eq!(refused, Some(Event::Refused { publisher: publisher.infra.mesh.node() }));
     stop([publisher, reader]).await;
+}
+
+/// Reads all events of a subscription in the background.
+fn read_all(mut subscription: pubsub::Subscription) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(async move { while subscription.next().await.is_some() {} })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,7 +167,8 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     let subscribe = |node: &Node| {
         node.infra.mesh.pubsub().subscribe(&all, &SubscribeOptions::default()).unwrap()
     };
-    let (_one, _two, mut stolen) = (subscribe(&one), subscribe(&two), subscribe(&thief));
+    let mut stolen = subscribe(&thief);
+    let _readers = [&one, &two].map(subscribe).map(read_all);
     let pubsub = publisher.infra.mesh.pubsub();
     let known = async {
         while pubsub.subscribers(&feed).await != Ok(2) {

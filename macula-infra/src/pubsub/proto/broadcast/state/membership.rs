@@ -8,8 +8,8 @@ use macula_core::machine::Machine as _;
 use super::super::super::super::message::{GapReason, Qos};
 use super::super::super::api::Output;
 use super::super::super::ids::PublisherIncarnation;
-use super::super::super::message::{MissingMessages, SessionMessage};
-use super::super::super::subscribers::{MessageOrigin, Subscribers};
+use super::super::super::message::{DeliveryFailure, MissingMessages, SessionMessage};
+use super::super::super::subscribers::{MessageOrigin, Settlement, Subscribers};
 use super::super::message::{PlumtreeMessage, TreeDecline, TreeId, TreeInvite};
 use super::super::plumtree::{self, Plumtree};
 use super::super::receiver::BroadcastReceiver;
@@ -173,6 +173,22 @@ impl Broadcasts {
             receiver.tree.handle(now, plumtree::Input::Gone(from));
             self.drive_receiver(now, id, subscribers);
         }
+    }
+
+    /// Records that subscribers are done with a message. Returns `true` if it is of a broadcast,
+    /// which the next [`retry`](Self::retry) acknowledges.
+    pub(crate) fn settle(&mut self, settlement: Settlement) -> bool {
+        let Settlement { origin, ticket, failure, .. } = settlement;
+        let tree = |number| TreeId { publisher: origin.publisher, number };
+        for (id, receiver) in self.receivers.range_mut(tree(0)..=tree(u64::MAX)) {
+            if id.flow() == origin.flow
+                && receiver.settle(ticket, DeliveryFailure::outcome(failure))
+            {
+                self.stalled.insert(*id);
+                return true;
+            }
+        }
+        false
     }
 
     /// Delivers or expires messages that wait for local subscribers, the most urgent first.

@@ -24,12 +24,13 @@ const INVITE_EVERY: Duration = Duration::from_secs(1);
 impl Broadcasts {
     /// Returns how a topic's messages are delivered, and starts a broadcast if the topic has too
     /// many subscribers for direct delivery. A broadcast starts once all direct messages have
-    /// arrived, which preserves the order.
+    /// arrived, which preserves the order. `is_sending` tells whether some are on their way.
     pub(crate) fn mode(
         &mut self,
         now: Instant,
         (id, flow): (TopicId, FlowId),
         topic: &TopicState,
+        is_sending: impl FnOnce() -> bool,
     ) -> TopicDeliveryMode {
         let subscribers = &topic.recipients.plain;
         if self.senders.is_empty() && subscribers.len() <= self.direct_max {
@@ -41,7 +42,7 @@ impl Broadcasts {
             if (others <= self.direct_max && !is_broadcast) || self.senders.len() >= TREES_MAX {
                 return TopicDeliveryMode::Direct;
             }
-            if topic.direct > 0 {
+            if is_sending() {
                 return TopicDeliveryMode::Waiting;
             }
             self.start(now, (id, flow), topic);
@@ -141,6 +142,14 @@ impl Broadcasts {
         self.send(node, SessionMessage::TreeLeave { tree });
         self.out.push_back(BroadcastOutput::Report(of.0, report));
         self.drive_sender(of);
+    }
+
+    /// Returns the numbers of messages that a node has not acknowledged, by topic.
+    pub(crate) fn unacknowledged(&self, node: NodeId) -> impl Iterator<Item = (TopicId, u64)> {
+        self.senders.iter().filter_map(move |((topic, _), sender)| {
+            let member = sender.members.get(&node)?;
+            Some((*topic, sender.published - member.acked + member.lost))
+        })
     }
 
     /// Removes a node that is lost or has restarted from all broadcasts.

@@ -1,0 +1,97 @@
+//! Drain and orderly stop of this node.
+//!
+//! A draining node pauses its queue groups, gives back the jobs that its members have not begun,
+//! and offers its retained values to other nodes. Its subscribers finish what they have.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::super::api::Output;
+use super::super::ids::{SubId, Ticket};
+use super::super::sender::{SenderSession, SessionState};
+use super::{PubSubState, Timer};
+
+/// Time for which a drain waits until publishers have confirmed all receipts. Further messages may
+/// keep some unconfirmed.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(1);
+
+impl PubSubState {
+    /// Begins or cancels a drain.
+    pub(super) fn set_draining(&mut self, now: Instant, is_draining: bool) {
+        let is_draining = is_draining || self.is_leaving;
+        self.capacity_freed(now);
+        if is_draining == self.subscribers.is_draining() {
+            return;
+        }
+        self.subscribers.set_draining(is_draining);
+        (self.drain_ticket, self.is_drained) = (self.subscribers.next_ticket(), false);
+        self.timers.clear(Timer::Drained);
+        self.hand_over_values(now, is_draining);
+        if is_draining {
+            self.recall_jobs();
+        }
+    }
+
+    /// Begins the stop of the node. Messages that have arrived since a drain are waited for too.
+    pub(super) fn leave(&mut self, now: Instant) {
+        self.is_leaving = true;
+        self.set_draining(now, true);
+        (self.drain_ticket, self.is_drained) = (self.subscribers.next_ticket(), false);
+        self.timers.clear(Timer::Drained);
+    }
+
+    /// Gives back the queued jobs whose publishers can assign them to another member.
+    fn recall_jobs(&mut self) {
+        let mut recalled: BTreeMap<SubId, Vec<Ticket>> = BTreeMap::new();
+        for (sub, ticket, origin) in self.subscribers.awaited_jobs() {
+            let receiver = self.receivers.get_mut(&origin.publisher);
+            let flow = receiver.and_then(|receiver| receiver.flow(origin.flow));
+            if flow.is_some_and(|flow| flow.awaits(ticket)) || self.unsettled.contains_key(&ticket)
+            {
+                recalled.entry(sub).or_default().push(ticket);
+            }
+        }
+        let recall = |(from, tickets)| Output::Recall { from, tickets };
+        self.out.extend(recalled.into_iter().map(recall));
+    }
+
+    /// Returns `true` if a drain has to wait for pub/sub. Before a drain, the result tells whether
+    /// it would have to.
+    pub(crate) fn holds_drain(&self) -> bool {
+        if self.subscribers.is_draining() {
+            return !self.is_drained;
+        }
+        self.subscribers.first_awaited().is_some()
+            || self.subscribers.has_members()
+            || self.replicas.is_replica
+    }
+
+    /// Ends the wait of a drain once subscribers are done with the messages from before it, and
+    /// their publishers know. Later messages, outside of queue groups, could come for ever.
+    pub(super) fn check_drained(&mut self, now: Instant) {
+        if !self.subscribers.is_draining() || self.is_drained {
+            return;
+        }
+        let is_open = self.subscribers.first_awaited().is_some_and(|of| of < self.drain_ticket);
+        if is_open || !self.replicas.offered.is_empty() {
+            return;
+        }
+        self.is_drained = self.receivers.values().all(|of| !of.is_unconfirmed() && !of.has_more());
+        if self.timers.get(Timer::Drained).is_none() {
+            self.timers.set(Timer::Drained, now + CONFIRMED_WITHIN);
+        }
+    }
+
+    /// Returns `true` once a node that stops has nothing more to hand over.
+    pub(crate) fn has_handed_over(&self) -> bool {
+        let is_delivered =
+            |sender: &SenderSession| sender.is_delivered() || sender.state != SessionState::Open;
+        self.is_leaving
+            && self.deferred.at.is_none()
+            && self.is_drained
+            && self.unsettled.is_empty()
+            && self.jobs.count() == 0
+            && self.topics.parked.is_empty()
+            && self.senders.values().all(is_delivered)
+    }
+}

@@ -1,0 +1,202 @@
+//! Gap notices for messages that were missed while two nodes had no session.
+//!
+//! A publisher reports what it has published without a subscriber's node, once that node subscribes
+//! again. A publisher that has crashed reports nothing. So the subscriber's node notifies its
+//! subscriptions itself, for the topics that it has received from that publisher.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use macula_core::identity::NodeId;
+use macula_core::topic::Topic;
+
+use super::super::super::message::{GapReason, Priority, Qos};
+use super::super::flow::QueuedDelivery;
+use super::super::ids::{FlowId, PublisherIncarnation, TopicId};
+use super::super::message::{InterestState, InterestUpdate, MissingMessages};
+use super::super::progress::ProgressMark;
+use super::super::sender::SenderSession;
+use super::super::subscribers::MessageOrigin;
+use super::PubSubState;
+
+/// Maximum number of absent subscribers' nodes, and of publishers' nodes, that are remembered.
+const NODES_MAX: usize = 8_192;
+
+/// Maximum number of remembered topics of a publisher.
+const HEARD_TOPICS_MAX: usize = 1_024;
+
+/// Subscriber's node whose session has ended without its consent.
+#[derive(Debug, Default)]
+pub(super) struct AbsentSubscriber {
+    /// Incarnation of the node. A later one has other subscriptions.
+    incarnation: u64,
+    marks: BTreeMap<TopicId, ProgressMark>,
+}
+
+/// Publisher's node from which messages have arrived.
+#[derive(Debug, Default)]
+pub(super) struct HeardPublisher {
+    incarnation: PublisherIncarnation,
+    topics: BTreeSet<Topic>,
+}
+
+impl HeardPublisher {
+    /// Records a topic of the publisher.
+    pub(super) fn add(&mut self, topic: &Topic) {
+        if !self.topics.contains(topic) {
+            if self.topics.len() >= HEARD_TOPICS_MAX {
+                self.topics.pop_first();
+            }
+            self.topics.insert(topic.clone());
+        }
+    }
+}
+
+/// Returns the flow of notices that follow no message.
+fn usual_flow() -> FlowId {
+    FlowId::of(Priority::Normal, Qos::AtLeastOnce)
+}
+
+/// Returns a gap of which only the topic is known.
+fn unknown_gap(topic: Topic, why: GapReason) -> MissingMessages {
+    MissingMessages { topic, from: 0, to: 0, count: 0, why }
+}
+
+impl PubSubState {
+    /// Marks the topics of a node whose session ends now, before its interests are removed.
+    pub(super) fn mark_absence(&mut self, now: Instant, node: NodeId) {
+        let Some(sender) = self.senders.get(&node) else { return };
+        let is_full = self.absent.len() >= NODES_MAX && !self.absent.contains_key(&node);
+        if is_full || self.has_left(node) {
+            return;
+        }
+        let patterns = sender.plain_patterns();
+        let topics: BTreeSet<_> = patterns.flat_map(|of| self.topics.matching(of)).collect();
+        let Some(incarnation) = sender.last_incarnation.filter(|_| !topics.is_empty()) else {
+            return;
+        };
+        let absent = self.absent.entry(node).or_default();
+        if std::mem::replace(&mut absent.incarnation, incarnation) != incarnation {
+            absent.marks.clear();
+        }
+        for id in topics {
+            absent
+                .marks
+                .extend(self.topics.get_mut(id).map(|topic| (id, topic.progress.mark(now))));
+        }
+        for (id, count) in self.broadcasts.unacknowledged(node) {
+            absent.marks.entry(id).and_modify(|mark| mark.add_lost(u64::MAX, count));
+        }
+    }
+
+    /// Adds the messages and the gap notices of an ended session to the marks of its node.
+    pub(super) fn mark_lost<'a>(
+        &mut self,
+        node: NodeId,
+        sender: &mut SenderSession,
+        deliveries: impl Iterator<Item = &'a QueuedDelivery>,
+    ) {
+        let Some(absent) = self.absent.get_mut(&node) else { return };
+        let mut add = |id, from, count| {
+            absent.marks.entry(id).and_modify(|mark| mark.add_lost(from, count));
+        };
+        for QueuedDelivery { run, .. } in deliveries.filter(|delivery| delivery.target.plain) {
+            add(run.stored.topic_id, run.stored.sequence, run.deliveries());
+        }
+        for (topic, missing) in sender.flows().iter_mut().flat_map(|flow| flow.take_missing()) {
+            if let Some(id) = self.topics.id_of(&topic) {
+                add(id, missing.from, missing.count.max(1));
+            }
+        }
+    }
+
+    /// Returns the topics that get a node as a new recipient by an update, each with the age of the
+    /// oldest subscription if the node has sent it.
+    pub(super) fn new_topics(
+        &self,
+        node: NodeId,
+        update: &InterestUpdate,
+    ) -> BTreeMap<TopicId, Option<u64>> {
+        let mut topics = BTreeMap::new();
+        let entries = update.entries.iter();
+        for entry in entries.filter(|of| of.group.is_none() && of.state != InterestState::Gone) {
+            for id in self.topics.matching(&entry.pattern) {
+                if self.topics.get(id).is_some_and(|topic| !topic.recipients.has_plain(node)) {
+                    let age_ms: &mut Option<u64> = topics.entry(id).or_default();
+                    *age_ms = entry.age_ms.max(*age_ms);
+                }
+            }
+        }
+        topics
+    }
+
+    /// Notifies a new recipient of a topic of the messages that its subscriptions have missed.
+    pub(super) fn notify_absence(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        id: TopicId,
+        age_ms: Option<u64>,
+    ) {
+        let topic = self.topics.get_mut(id).filter(|topic| topic.recipients.has_plain(node));
+        let (Some(topic), Some(sender)) = (topic, self.senders.get_mut(&node)) else { return };
+        let absent = self.absent.get_mut(&node);
+        let absent = absent.filter(|absent| Some(absent.incarnation) == sender.last_incarnation);
+        let progress = &mut topic.progress;
+        let mark = absent.and_then(|absent| absent.marks.remove(&id));
+        let missed = progress.missed(now, mark, age_ms.map(Duration::from_millis));
+        let forgets = planted!(
+            self.identity.config.bug,
+            crate::pubsub::proto::bug::PubSubDefect::ForgetsAbsence
+        );
+        if let Some((from, count)) = missed.filter(|_| !forgets)
+            && let Some(flow) = sender.flow(progress.flow.unwrap_or_else(usual_flow))
+        {
+            let (topic, to) = (topic.name.clone(), progress.sequence.max(from));
+            flow.add_missing(MissingMessages {
+                topic,
+                from,
+                to,
+                count,
+                why: GapReason::OutOfReach,
+            });
+            self.send_soon(now, node);
+        }
+    }
+
+    /// Removes the marks of a closed topic.
+    pub(super) fn remove_marks(&mut self, id: TopicId) {
+        for absent in self.absent.values_mut() {
+            absent.marks.remove(&id);
+        }
+    }
+
+    /// Records the start of a session by a publisher. An earlier incarnation that has not left in
+    /// order may have lost messages.
+    pub(super) fn hear_publisher(&mut self, node: NodeId, incarnation: PublisherIncarnation) {
+        if self.heard.get(&node).is_some_and(|heard| heard.incarnation < incarnation) {
+            self.notify_unheard(node, GapReason::Restarted);
+            self.heard.remove(&node);
+        }
+        if self.heard.len() < NODES_MAX {
+            let topics = BTreeSet::new();
+            self.heard.entry(node).or_insert(HeardPublisher { incarnation, topics });
+        }
+    }
+
+    /// Notifies the subscribers of a publisher's topics that they may have missed messages.
+    pub(super) fn notify_unheard(&mut self, publisher: NodeId, why: GapReason) {
+        let Some(heard) = self.heard.get(&publisher) else { return };
+        let origin =
+            MessageOrigin { publisher, incarnation: heard.incarnation, flow: usual_flow() };
+        for topic in &heard.topics {
+            self.subscribers.missing(origin, &unknown_gap(topic.clone(), why));
+        }
+    }
+
+    /// Notifies local subscribers of a topic that the previous actor may have lost messages.
+    pub(super) fn notify_lost(&mut self, topic: Topic) {
+        let origin = self.local_origin(usual_flow());
+        self.subscribers.missing(origin, &unknown_gap(topic, GapReason::Restarted));
+    }
+}

@@ -1,0 +1,141 @@
+//! Queued at-least-once messages that their subscribers are not done with.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::super::super::message::Qos;
+use super::super::ids::{SubId, Ticket};
+use super::super::message::DeliveryFailure;
+use super::super::receipt::ReaderReceipt;
+use super::{LocalSubscription, MessageOrigin, Subscribers};
+
+/// End of the next messages of a ticket: all their subscribers are done with them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Settlement {
+    pub(crate) origin: MessageOrigin,
+    pub(crate) ticket: Ticket,
+    pub(crate) count: u64,
+    pub(crate) failure: Option<DeliveryFailure>,
+}
+
+/// Messages of one ticket.
+#[derive(Debug)]
+struct AwaitedRun {
+    origin: MessageOrigin,
+    count: u64,
+    /// Number of messages that have ended.
+    settled: u64,
+    /// Subscriptions, each with the number of messages that it is done with.
+    readers: Vec<(SubId, u64)>,
+    /// First failure of each message, by its index.
+    failures: BTreeMap<u64, DeliveryFailure>,
+}
+
+/// Messages that wait for receipts. The queues of the subscriptions limit their number.
+#[derive(Debug, Default)]
+pub(super) struct AwaitedMessages {
+    pub(super) next: Ticket,
+    runs: BTreeMap<Ticket, AwaitedRun>,
+    settlements: VecDeque<Settlement>,
+}
+
+impl LocalSubscription {
+    /// Returns the ticket for new messages, if the subscriber has to report their end.
+    pub(super) fn ticket_for(&self, origin: MessageOrigin, next: Ticket) -> Option<Ticket> {
+        let is_promised = |qos| qos == Qos::AtLeastOnce;
+        (is_promised(origin.flow.qos()) && is_promised(self.spec.qos)).then_some(next)
+    }
+}
+
+impl Subscribers {
+    /// Waits for the receipts of messages that were queued with the next ticket. Returns that
+    /// ticket, unless no subscription reports. `failure` is that of another subscription.
+    pub(super) fn await_receipts(
+        &mut self,
+        origin: MessageOrigin,
+        targets: &[SubId],
+        count: u64,
+        failure: Option<DeliveryFailure>,
+    ) -> Option<Ticket> {
+        let (ticket, mut readers) = (self.awaited.next, Vec::new());
+        for id in targets.iter().filter(|_| origin.flow.qos() == Qos::AtLeastOnce) {
+            let sub = self.subs.get_mut(id);
+            if let Some(sub) = sub.filter(|sub| sub.ticket_for(origin, ticket).is_some()) {
+                sub.awaited += count;
+                readers.push((*id, 0));
+            }
+        }
+        if readers.is_empty() {
+            return None;
+        }
+        let failures = failure.map(|failure| (0, failure)).into_iter().collect();
+        let run = AwaitedRun { origin, count, settled: 0, readers, failures };
+        self.awaited.runs.insert(ticket, run);
+        self.awaited.next.0 += 1;
+        Some(ticket)
+    }
+
+    /// Processes a receipt. Tickets of an earlier incarnation of the actor are ignored.
+    pub(crate) fn receipt(&mut self, receipt: ReaderReceipt) {
+        let ReaderReceipt { sub, ticket, count, failure } = receipt;
+        let Some(run) = self.awaited.runs.get_mut(&ticket) else { return };
+        let Some((_, done)) = run.readers.iter_mut().find(|(id, _)| *id == sub) else { return };
+        let (first, end) = (*done, done.saturating_add(count).min(run.count));
+        *done = end;
+        if let Some(failure) = failure {
+            for index in first..end {
+                run.failures.entry(index).or_insert(failure);
+            }
+        }
+        if let Some(sub) = self.subs.get_mut(&sub) {
+            sub.awaited -= end - first;
+        }
+        let done = run.readers.iter().map(|(_, done)| *done).min().unwrap_or(run.count);
+        while run.settled < done {
+            let failure = run.failures.remove(&run.settled);
+            let next_failed = run.failures.keys().next().map_or(done, |index| done.min(*index));
+            let count = if failure.is_some() { 1 } else { next_failed - run.settled };
+            run.settled += count;
+            let origin = run.origin;
+            self.awaited.settlements.push_back(Settlement { origin, ticket, count, failure });
+        }
+        if run.settled == run.count {
+            self.awaited.runs.remove(&ticket);
+        }
+    }
+
+    /// Ends all messages that a subscription is not done with.
+    pub(crate) fn give_back(&mut self, sub: SubId, failure: Option<DeliveryFailure>) {
+        if self.subs.get(&sub).is_none_or(|sub| sub.awaited == 0) {
+            return;
+        }
+        let has_sub = |run: &AwaitedRun| run.readers.iter().any(|(id, _)| *id == sub);
+        let runs = self.awaited.runs.iter().filter(|(_, run)| has_sub(run));
+        for ticket in runs.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
+            self.receipt(ReaderReceipt { sub, ticket, count: u64::MAX, failure });
+        }
+    }
+
+    /// Takes the next settlement.
+    pub(crate) fn poll_settlement(&mut self) -> Option<Settlement> {
+        self.awaited.settlements.pop_front()
+    }
+
+    /// Returns the ticket of the next queued messages.
+    pub(crate) const fn next_ticket(&self) -> Ticket {
+        self.awaited.next
+    }
+
+    /// Returns the oldest ticket that a subscriber is not done with.
+    pub(crate) fn first_awaited(&self) -> Option<Ticket> {
+        self.awaited.runs.keys().next().copied()
+    }
+
+    /// Returns the messages that members of queue groups are not done with, in ascending order.
+    pub(crate) fn awaited_jobs(&self) -> impl Iterator<Item = (SubId, Ticket, MessageOrigin)> {
+        self.awaited.runs.iter().filter_map(|(ticket, run)| {
+            let (id, _) = run.readers.first()?;
+            self.subs.get(id)?.spec.interest.group.as_ref()?;
+            Some((*id, *ticket, run.origin))
+        })
+    }
+}

@@ -1,0 +1,164 @@
+//! Gap notices after lost contact, and tables after nodes have gone.
+
+use std::time::Duration;
+
+use macula_core::sim::{Address, Faults};
+
+use super::super::api::Input;
+use super::super::ids::SubId;
+use super::directed::known;
+use super::world::{World, ms, node};
+use crate::pubsub::message::{GapReason, PublishOptions, Replay};
+
+const ONE: Address = Address(0);
+const TWO: Address = Address(1);
+
+/// Returns a world in which the second node has received a message of the first.
+fn subscribed() -> (World, SubId) {
+    let mut world = World::new(1, 2, Faults::NONE);
+    let id = world.subscribe(TWO, "door.*", None, 100);
+    known(&mut world, ONE, "door.bell", 1);
+    publish(&mut world, "door.bell", 1);
+    (world, id)
+}
+
+/// Publishes messages, with or without known subscribers.
+fn publish(world: &mut World, topic: &str, count: usize) {
+    for _ in 0..count {
+        world.publish(ONE, topic, PublishOptions::at_least_once());
+    }
+    world.run(ms(100));
+}
+
+fn notices(world: &World, id: SubId) -> Vec<(String, u64, GapReason)> {
+    let notices = world.with_sub(TWO, id, |sub| sub.notices.clone()).into_iter();
+    notices.map(|gap| (gap.topic.to_string(), gap.count, gap.why)).collect()
+}
+
+#[test]
+fn subscription_is_notified_of_messages_while_its_node_counted_as_crashed() {
+    for has_other_subscriber in [false, true] {
+        let (mut world, id) = subscribed();
+        if has_other_subscriber {
+            world.subscribe(ONE, "door.*", None, 100);
+        }
+        world.sim.partition(&[&[TWO]]);
+        publish(&mut world, "door.bell", 2);
+        world.pause(TWO);
+        world.run(ms(100));
+        publish(&mut world, "door.bell", 3);
+        world.resume(TWO);
+        world.run(ms(2_000));
+        assert_eq!(notices(&world, id), [("door.bell".to_owned(), 5, GapReason::OutOfReach)]);
+    }
+}
+
+#[test]
+fn subscription_gets_no_notice_after_pause_without_messages() {
+    let (mut world, id) = subscribed();
+    world.pause(TWO);
+    world.run(ms(10_000));
+    world.resume(TWO);
+    world.run(ms(2_000));
+    publish(&mut world, "door.bell", 1);
+    assert_eq!((notices(&world, id), world.seen(TWO, id).len()), (Vec::new(), 2));
+}
+
+#[test]
+fn subscription_is_notified_of_topic_that_began_during_partition() {
+    let (mut world, id) = subscribed();
+    world.pause(TWO);
+    known(&mut world, ONE, "door.knock", 0);
+    world.run(ms(5_000));
+    publish(&mut world, "door.knock", 3);
+    world.run(ms(1_000));
+    world.resume(TWO);
+    world.run(ms(6_000));
+    assert_eq!(notices(&world, id), [("door.knock".to_owned(), 3, GapReason::OutOfReach)]);
+}
+
+#[test]
+fn new_subscription_gets_no_notice_of_earlier_messages() {
+    let mut world = World::new(1, 2, Faults::NONE);
+    known(&mut world, ONE, "door.bell", 0);
+    world.run(ms(10_000));
+    publish(&mut world, "door.bell", 3);
+    let id = world.subscribe(TWO, "door.*", None, 100);
+    publish(&mut world, "door.bell", 1);
+    world.run(ms(10_000));
+    assert_eq!(notices(&world, id), []);
+}
+
+#[test]
+fn subscription_is_notified_when_publisher_restarts_without_leaving() {
+    for (has_left, count) in [(false, 1), (true, 0)] {
+        let (mut world, id) = subscribed();
+        if has_left {
+            world.sim.input(TWO, |_| Input::Left { node: node(ONE) });
+        }
+        world.restart(ONE, true);
+        known(&mut world, ONE, "door.bell", 1);
+        world.idle(ms(100_000));
+        world.run(ms(100));
+        let notice = ("door.bell".to_owned(), 0, GapReason::Restarted);
+        assert_eq!(notices(&world, id), vec![notice; count]);
+    }
+}
+
+#[test]
+fn subscription_is_notified_when_crashed_publisher_stays_away() {
+    let (mut world, id) = subscribed();
+    world.sim.crash(ONE);
+    world.sim.input(TWO, |_| Input::Gone { node: node(ONE) });
+    world.idle(ms(61_000));
+    world.run(ms(100));
+    assert_eq!(notices(&world, id), [("door.bell".to_owned(), 0, GapReason::OutOfReach)]);
+}
+
+#[test]
+fn full_subscription_counts_gaps_of_any_number_of_topics() {
+    let mut world = World::new(1, 1, Faults::NONE);
+    let id = world.subscribe(ONE, "t.*", None, 1);
+    world.subscribe(ONE, "t.**", None, 1_000);
+    for topic in (0..100).map(|number| format!("t.{number}")) {
+        world.open(ONE, &topic);
+        world.idle(ms(20));
+        assert!(world.publish(ONE, &topic, PublishOptions::default()));
+    }
+    world.run(ms(2_000));
+    assert_eq!(world.with_sub(ONE, id, |sub| (sub.seen.len(), sub.gaps)), (1, 99));
+}
+
+#[test]
+fn tables_are_empty_after_all_other_nodes_have_gone() {
+    let mut world = World::with_connections(1, 31, Faults::NONE, |_, _| false);
+    let replay = Replay { retained: true, ..Replay::default() };
+    let id = world.subscribe_with(ONE, "news", None, (100, replay));
+    for (number, at) in (1..31).map(|number| (number, Address(number))) {
+        let group = format!("group {number}");
+        let subs =
+            [Some(group.as_str()), None].map(|group| world.subscribe(at, "jobs", group, 100));
+        world.sim.input(at, |_| Input::Connected { node: node(ONE) });
+        known(&mut world, ONE, "jobs", 2);
+        known(&mut world, at, "news", 1);
+        assert!(world.publish(at, "news", PublishOptions::at_least_once()));
+        publish(&mut world, "jobs", 1);
+        world.sim.crash(at);
+        subs.into_iter().for_each(|sub| drop(world.unsubscribe(at, sub)));
+        // Nodes leave, crash, or vanish without being members.
+        if number % 3 == 0 {
+            world.sim.input(ONE, |_| Input::Left { node: node(at) });
+        }
+        if number % 3 < 2 {
+            world.sim.input(ONE, |_| Input::Gone { node: node(at) });
+        } else {
+            world.sim.input(ONE, |_| Input::Disconnected { node: node(at) });
+            world.idle(ms(70_000));
+        }
+    }
+    assert_eq!(world.seen(ONE, id).len(), 30);
+    world.idle(Duration::from_secs(2 * 3_600));
+    let machine = world.sim.machine(ONE).unwrap();
+    assert_eq!((machine.peer_entries(), machine.held()), (0, (0, 0)));
+    assert_eq!(world.with_sub(ONE, id, |sub| sub.spec.replayed.len()), 1, "only its own is left");
+}

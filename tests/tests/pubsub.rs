@@ -68,8 +68,8 @@ const DIRECT: Load = Load {
 /// All are one queue group.
 const TEAM: Load = Load { cast: Cast { relays: 0, is_team: true }, ..DIRECT };
 
-/// The members of the group also drain and stop in order.
-const STOPS: Load = Load { crashes: false, stops: true, ..TEAM };
+/// The members of the group drain and stop in order. No actor is killed, so no job may be lost.
+const STOPS: Load = Load { crashes: false, stops: true, kills: &[Part::Connection], ..TEAM };
 
 /// Whatever has more than one subscriber goes over a broadcast tree.
 const TREES: Load = Load { direct_max: Some(1), ..DIRECT };
@@ -122,6 +122,9 @@ fn world(seed: u64, load: &Load) -> World {
         .storm(load.storm)
         .healing_max(HEALING_MAX)
         .config(world::meet_quickly);
+    if load.stops {
+        return world.nodes(PATTERNS.len()).kills(load.kills).faults(NO_CRASHES);
+    }
     if load.cast.relays == 0 {
         let world = world.nodes(PATTERNS.len()).kills(&[
             Part::PubSub,

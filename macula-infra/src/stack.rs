@@ -305,7 +305,10 @@ fn build(
     let own = own_contact(node, &discovery, &sockets, reservations > 0);
     let dht = dht_handle(&credentials, &own, &discovery, &book, &access);
     let subscriptions = Arc::new(dht.in_space(space::SUB));
-    let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub);
+    let (handlers, tasks) = TaskSupervisor::new("handlers", rpc::TASKS_MAX)?.split();
+    let host =
+        pubsub::SubscriberHost { tasks: tasks.clone(), drain: served.drain_signal().clone() };
+    let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub, host);
     let overlay = Overlay::new(node);
     if discovery.relay.is_on() {
         // A node that can be dialled in other ways only dials over relays.
@@ -345,7 +348,6 @@ fn build(
     let (metrics, members) = (Arc::new(metrics), membership.clone());
     let calling = CallContext { pool, served, policy: handle, membership: members, metrics };
     let names = Resolver::new(calling.clone(), Arc::new(dht.clone()), membership.clone());
-    let (handlers, tasks) = TaskSupervisor::new("handlers", rpc::TASKS_MAX)?.split();
     let rpc = Rpc::new(names.clone(), tasks, entropy());
     let mesh = Mesh { calling, credentials, sockets, membership, dht, names, relay, rpc, pubsub };
     let is_relaying = reservations > 0 || discovery.relay.gives.serve;

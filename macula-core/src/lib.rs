@@ -11,7 +11,6 @@ pub mod backoff;
 pub mod clock;
 pub mod counters;
 pub mod deadlines;
-pub mod drain;
 pub mod driver;
 pub mod escape;
 pub mod fair_shares;
@@ -28,6 +27,7 @@ pub mod replica;
 pub mod settings;
 #[cfg(any(test, feature = "test-util"))]
 pub mod sim;
+pub mod stopping;
 pub mod supervision;
 pub mod topic;
 pub mod wire;

@@ -5,9 +5,9 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use macula_core::network::NameStore;
+use macula_core::stopping::DrainSignal;
 use macula_core::supervision::Handle;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

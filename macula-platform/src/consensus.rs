@@ -26,10 +26,10 @@ use std::time::Duration;
 
 use macula_core::audit::ChangeRecorder;
 use macula_core::counters::Counters;
-use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
 use macula_core::network::{NameStore, RequestClient, RequestHandler};
 use macula_core::path::InvalidId;
+use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Handle, Strategy, Supervisor};
 
 use crate::election::{self, Elections};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::drain::DrainSignal;
 use macula_core::path::{ChildId, Path};
+use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Observer, SupervisorHandle};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::Consensus;

@@ -66,7 +66,7 @@ pub use builder::Builder;
 use builder::Simulation;
 use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
-pub use macula_core::drain::{DrainHold, DrainSignal};
+pub use macula_core::stopping::{DrainHold, DrainSignal};
 use operation::AdminInterfaces;
 use reload::{CertificateFiles, Reloader};
 use runtime::{NodeRuntime, RuntimeLease};

@@ -9,9 +9,9 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::broadcast;
 
 use crate::clock::{Clock, TokioClock};
-use crate::drain::{DrainHold, DrainSignal};
 use crate::path::Path;
 use crate::random::SeededRng;
+use crate::stopping::{DrainHold, DrainSignal};
 
 use super::event::{CrashReport, DeadLetterReason, Event, TreeEventKind};
 use super::exit::ExitReason;

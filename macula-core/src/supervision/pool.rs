@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::drain::DrainHold;
 use crate::path::{ChildId, InvalidId};
+use crate::stopping::DrainHold;
 
 use super::child::ChildSpec;
 use super::exit::ExitReason;

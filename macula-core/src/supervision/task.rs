@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
 
-use crate::drain::DrainHold;
 use crate::path::InvalidId;
+use crate::stopping::DrainHold;
 
 use super::child::ChildSpec;
 use super::error::AdminError;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::drain::DrainSignal;
 use macula_core::identity::NodeId;
+use macula_core::stopping::DrainSignal;
 use tracing::Instrument as _;
 
 use super::headers::{Headers, TRACEPARENT};

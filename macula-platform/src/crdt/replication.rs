@@ -43,7 +43,6 @@ pub use api::{
     BucketWriteBatch, Checkpoint, Event, Input, KeyMutation, MemberEviction, Output,
     RememberedMembers, ReplicaParts, ReplicaStartError, SavedBucket, Skew, Stats,
 };
-pub(crate) use consistency::deadline;
 pub use consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
 pub use replica::Replica;
 #[cfg(test)]

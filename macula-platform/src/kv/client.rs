@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use macula_core::drain::DrainSignal;
+use macula_core::clock::deadline_after;
 use macula_core::identity::NodeId;
+use macula_core::stopping::DrainSignal;
 use parking_lot::Mutex;
 
 use super::command::{
@@ -27,9 +28,6 @@ use crate::raft::types::MemberId;
 /// Time that a request leaves to the call within which it is made, so that the caller gets the reason of a failure.
 /// Short calls leave a quarter of their time.
 const REPORT_WITHIN: Duration = Duration::from_millis(500);
-
-/// Longest time limit, which stands for all longer ones. An `Instant` cannot hold every sum.
-const WITHIN_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// Client of the key-value store. Clones are cheap and share their state.
 ///
@@ -138,7 +136,7 @@ impl Kv {
     /// Returns the same client with another total timeout of a request, instead of [`Config::within_ms`].
     #[must_use]
     pub fn with_timeout(&self, within: Duration) -> Self {
-        Self { within: within.min(WITHIN_MAX), ..self.clone() }
+        Self { within, ..self.clone() }
     }
 
     #[doc(hidden)]
@@ -369,7 +367,7 @@ impl Kv {
     pub(super) fn until(&self) -> Instant {
         let left = self.inner.router.voters.parts.call.time_left();
         let within = left.map_or(self.within, |left| left - REPORT_WITHIN.min(left / 4));
-        timer::now() + within.min(self.within)
+        deadline_after(timer::now(), within.min(self.within))
     }
 
     /// Sends a request that concerns a cluster's data.

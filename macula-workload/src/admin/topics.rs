@@ -151,14 +151,14 @@ fn since(now: DeliveryReport, before: &DeliveryReport) -> DeliveryReport {
 
 /// Returns the outcome of an at-least-once message. The report includes all that the node has
 /// published to the topic meanwhile. The outcome is a success if all remaining subscribers have
-/// received the message.
+/// handled the message, unless none has remained.
 fn outcome(subscribers: usize, report: &DeliveryReport) -> Result<Value, RequestFailure> {
     let (accepted, delivered, pending) = (report.accepted, report.delivered, report.pending());
     let ends = [("pending", pending), ("expired", report.expired)].into_iter();
     let ends = ends.chain(report.dropped.iter().map(|(reason, count)| (reason.word(), *count)));
     let ends = ends.filter(|(_, count)| *count > 0);
     let words: Vec<String> = ends.clone().map(|(word, count)| format!("{count} {word}")).collect();
-    let is_unwanted = |word: &str| word == DropReason::Unsubscribed.word();
+    let is_unwanted = |word: &str| delivered > 0 && word == DropReason::Unsubscribed.word();
     if ends.clone().all(|(word, _)| is_unwanted(word)) {
         return Ok(json!({ "subscribers": subscribers, "delivered": delivered }));
     }

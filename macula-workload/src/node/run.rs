@@ -229,19 +229,21 @@ impl Node {
         let root = &self.0.root;
         // Each actor logs the messages that are left at its end.
         drop(tokio::time::timeout(bound / MAILBOX_PART, root.flush_mailboxes()).await);
-        if !self.crdt().buckets().is_empty() {
-            // Actors may write until they have ended. The stop of the tree reports those that take longer.
-            if let Ok(workload) = ChildId::new("workload") {
-                drop(
-                    tokio::time::timeout(
-                        bound / WORKLOAD_PART,
-                        root.handle().terminate_child(workload),
-                    )
-                    .await,
-                );
-            }
-            drop(self.crdt().leave_all(bound / BUCKETS_PART).await);
+        // Actors may write replicated data until they have ended. The stop of the tree reports those that take longer.
+        if !self.crdt().buckets().is_empty()
+            && let Ok(workload) = ChildId::new("workload")
+        {
+            drop(
+                tokio::time::timeout(
+                    bound / WORKLOAD_PART,
+                    root.handle().terminate_child(workload),
+                )
+                .await,
+            );
         }
+        self.pubsub().leave().await;
+        // The buckets that reach no other node are logged.
+        drop(self.crdt().leave_all(bound / BUCKETS_PART).await);
         self.consensus().depart().await;
     }
 

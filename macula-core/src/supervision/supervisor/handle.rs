@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use ractor::ActorCell;
 
-use crate::drain::DrainHold;
 use crate::path::{ChildId, Path};
+use crate::stopping::DrainHold;
 use crate::supervision::child::{ChildSpec, Launcher};
 use crate::supervision::error::AdminError;
 use crate::supervision::exit::ExitReason;

@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 
 use super::{BucketStore, OpenBucket};
 use crate::crdt::error::Error;
-use crate::crdt::replication::{ConsistencyLevel, Event, Replica, UpdateFailure, deadline};
+use crate::crdt::replication::{ConsistencyLevel, Event, Replica, UpdateFailure};
 
 /// Time for which a handover waits for all reachable members. After it, one is enough.
 const ALL_WITHIN: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ const RESERVED_PART: usize = 8;
 impl BucketStore {
     /// Waits until other nodes have the data of all buckets. Returns the buckets for which that has failed.
     pub(in crate::crdt) async fn hand_over(&self, within: Duration) -> Vec<Arc<str>> {
-        let until = deadline(TokioClock.now(), within);
+        let until = deadline_after(TokioClock.now(), within);
         let buckets = self.open_buckets();
         let reached = join_all(buckets.iter().map(|bucket| copy(bucket, 0, until))).await;
         self.stranded(&buckets, reached)
@@ -35,7 +35,7 @@ impl BucketStore {
 
     /// Refuses further writes, hands all buckets over, and leaves them. Returns as `hand_over` does.
     pub(in crate::crdt) async fn leave_all(&self, within: Duration) -> Vec<Arc<str>> {
-        let until = deadline(TokioClock.now(), within);
+        let until = deadline_after(TokioClock.now(), within);
         // Members that leave at the same time may return too, and then count again.
         let mut members = self.members_to_remember();
         let is_alone = self.outputs().reachable().iter().all(|node| *node == self.0.node);

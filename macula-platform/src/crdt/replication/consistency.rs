@@ -147,14 +147,6 @@ pub enum UpdateFailure {
     NotLoaded,
 }
 
-/// Longest wait, which stands for all longer ones. An `Instant` cannot hold every sum.
-const WAIT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
-
-/// Returns the end of a wait of any duration.
-pub(crate) fn deadline(now: Instant, within: Duration) -> Instant {
-    now + within.min(WAIT_MAX)
-}
-
 /// Condition under which a waiting operation is complete.
 #[derive(Debug)]
 pub(super) enum QuorumGoal {

@@ -9,8 +9,10 @@
 
 use std::time::{Duration, Instant};
 
+use macula_core::clock::deadline_after;
+
 use super::buffer::SeqSet;
-use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome, deadline};
+use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
 use super::members::known_of_member;
 use super::message::Message;
 use super::replica::{LeaveStep, Leaving, Replica, Timer};
@@ -30,7 +32,7 @@ impl Replica {
             return self.end(ticket, Err(failed));
         }
         let step = LeaveStep::HandingOver;
-        self.leaving = Some(Leaving { ticket, level, until: deadline(now, within), step });
+        self.leaving = Some(Leaving { ticket, level, until: deadline_after(now, within), step });
         if level != ConsistencyLevel::Local {
             self.sync_with_all(now);
         }

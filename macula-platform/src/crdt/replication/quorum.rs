@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macula_core::clock::deadline_after;
+
 use macula_core::replica::ReplicaId;
 
 use super::api::Output;
 use super::consistency::{
     CausalToken, ConsistencyLevel, PendingOperation, QuorumGoal, UpdateFailure, UpdateOutcome,
-    deadline,
 };
 use super::gc::epoch::GcGeneration;
 use super::message::{KeyStates, Message};
@@ -28,7 +29,7 @@ impl Replica {
         (level, within): (ConsistencyLevel, Duration),
     ) {
         let waits_max = self.config.waits_max;
-        let operation = PendingOperation { goal, level, until: deadline(now, within) };
+        let operation = PendingOperation { goal, level, until: deadline_after(now, within) };
         let members = self.members_at(level);
         if let Some(result) = self.outcome(&operation, members, now) {
             self.end(ticket, result);

@@ -197,6 +197,7 @@ fn typed_line(told: &Value) -> EventDisposition {
 fn line(told: &Value) -> String {
     let topic = text(told, "topic");
     match told.get("missed") {
+        Some(missed) if missed == 0 => format!("{topic} may have missed messages"),
         Some(missed) => format!("{topic} missed {missed}"),
         None => match text(told, "value") {
             digit if matches!(digit.as_bytes(), [b'0'..=b'9', b' ']) => {

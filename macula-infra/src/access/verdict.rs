@@ -1,7 +1,7 @@
 //! Decisions about nodes that need not be connected, such as the author of a stored entry.
 //!
 //! Node ids are always known, but roles are proved by a certificate when a node connects. A node's
-//! roles are remembered from then on. Without them, some rules leave the decision open.
+//! roles are remembered while it is known. Without them, some rules leave the decision open.
 //!
 //! These decisions are about actions that earlier releases did not check. So that a node with older
 //! rules keeps working, the default does not apply to them, nor does a rule for all nodes and names.
@@ -57,6 +57,13 @@ impl Authorizer {
             known.pop_first();
         }
         known.insert(peer.node, roles.into());
+    }
+
+    /// Forgets the roles of unknown nodes, and returns the number of the remaining nodes.
+    pub(crate) fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
+        let mut roles = self.0.memory.roles.lock();
+        roles.retain(|node, _| is_known(*node));
+        roles.len()
     }
 
     /// Decides on an action of any node of this realm. Denials are not audited.

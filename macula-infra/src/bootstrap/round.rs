@@ -101,6 +101,7 @@ impl BootstrapParts {
             return 0;
         }
         seeds.lock().dialled_at = Some(now);
+        seeds.lock().nodes.retain(|_, node| self.membership.is_member(*node));
         let mut lookups = std::mem::take(&mut seeds.lock().lookups);
         lookups.begin(&self.config.seeds, self.config.nameserver);
         let mut round = Attempt {
@@ -241,14 +242,20 @@ async fn dial_in_order(pool: Pool, tiers: Vec<Vec<SocketAddr>>) -> Vec<Dialled> 
     done
 }
 
-/// Dials an address, and returns the id of the node there. If `node` is given, only that node is
-/// accepted.
+/// Dials an address, and returns the id of the node there. If `node` is given, that node is tried
+/// first. Another one is accepted in its place if the trust of this node needs no id to verify it.
 async fn dial(pool: &Pool, address: SocketAddr, node: Option<NodeId>) -> Dialled {
     let dialled = match node {
         None => pool.dial_address(address).await.map_err(Into::into),
         Some(node) => {
             pool.book().add_seed(node, &[address]);
-            pool.link(node).await.map(|_link| node).map_err(Into::into)
+            match pool.link(node).await {
+                Ok(_link) => Ok(node),
+                Err(_) if pool.successor_of(node).is_some() => {
+                    pool.dial_address(address).await.map_err(Into::into)
+                }
+                Err(error) => Err(error.into()),
+            }
         }
     };
     (address, dialled)

@@ -1,5 +1,6 @@
 //! Supervised actor of the DHT: runs the state machine, and executes its outputs.
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
@@ -19,6 +21,7 @@ use super::metrics;
 use super::proto::limits::DhtPenaltyReason;
 use super::proto::node::{Config, DhtMode, Input, Kademlia, Output, RecordRole};
 use super::proto::requests::RequestId;
+use super::proto::table::RoutingSnapshot;
 use super::proto::time::ClockReading;
 use super::session::{REPLY, REQUEST, undelivered};
 use super::wire::{DhtRejectReason, Request};
@@ -65,13 +68,16 @@ pub(crate) fn worker(
     parts: DhtParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<DhtActor>, InvalidId> {
+    parts.dht.publications().lock().count_max = parts.config.published.count_max;
+    let parts = Arc::new(parts);
     Worker::with("dht", move |_: &_| {
-        let DhtParts { dht, post, own, mode, config, members } = &parts;
+        let DhtParts { dht, post, own, mode, config, members } = &*parts;
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let at = ClockReading { now: TokioClock.now(), since_epoch: dht.since_epoch() };
         let rules = Arc::clone(dht.rules());
         let mut node = Kademlia::new(at, own.clone(), *mode, rules, config.clone(), entropy());
-        node.restore(at.now, &dht.saved());
+        let saved = dht.saved();
+        node.restore(at.now, &saved);
         if !planted!(config.bug, super::proto::bug::DhtDefect::NumbersAnew) {
             node.resume(dht.next_request());
         }
@@ -83,16 +89,35 @@ pub(crate) fn worker(
         if !planted!(config.bug, super::proto::bug::DhtDefect::ForgetsWhatItHasPut) {
             dht.published().into_iter().for_each(|input| inbox.push_unbounded(input));
         }
+        let mut tasks = JoinSet::from_iter([follow_clock(dht.clone())]);
+        tasks.spawn(forget_former_members(Arc::clone(&parts), saved));
         let effects = DhtEffects {
             dht: dht.clone(),
             frames: post.clone(),
             saved_at: at.now,
             entries: 0,
-            _clock: JoinSet::from_iter([follow_clock(dht.clone())]),
+            _tasks: tasks,
             _attached: attached,
         };
         Ok(Start::Run(MachineActor::default(), MachineParts::new(node, effects, TokioClock, inbox)))
     })
+}
+
+/// Removes the saved peers that are no members, once this node knows its mesh. They have left while this node
+/// did not run, and each lookup would wait for them.
+async fn forget_former_members(parts: Arc<DhtParts>, saved: RoutingSnapshot) {
+    let Some(mut knows_mesh) = parts.dht.knows_mesh() else { return };
+    let is_known = knows_mesh.wait_for(|knows| *knows).await.is_ok();
+    let members: BTreeSet<NodeId> = (parts.members)().iter().map(|member| member.node).collect();
+    // A node that is alone has nothing better to try.
+    if !is_known || members.is_empty() {
+        return;
+    }
+    for node in saved.entries.iter().map(|entry| entry.contact.node) {
+        if !members.contains(&node) && !parts.dht.peers().lock().is_connected(node) {
+            parts.dht.gone(node);
+        }
+    }
 }
 
 /// Notifies the DHT when this node's wall clock has jumped, for as long as the future is polled.
@@ -123,8 +148,8 @@ pub(crate) struct DhtEffects {
     saved_at: Instant,
     /// Number of entries at the last save.
     entries: usize,
-    /// Task that follows the node's wall clock, and ends with the actor.
-    _clock: JoinSet<()>,
+    /// Tasks that end with the actor.
+    _tasks: JoinSet<()>,
     _attached: AttachGuard<Input>,
 }
 

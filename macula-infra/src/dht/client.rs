@@ -1,6 +1,6 @@
 //! Handle to the DHT of a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,15 +15,17 @@ use tokio::sync::{oneshot, watch};
 use super::error::{Error, MembersUnknown};
 use super::key::KademliaId;
 use super::metrics;
+use super::peers::DhtPeers;
 use super::proto::lookup;
 use super::proto::node::{
     Command, CommandId, DhtQueryError, DhtQueryResult, DhtStoreStatus, GetProvidersOk, GetRecordOk,
-    Input, PutRecordOk, Quorum, RecordRole, Stats,
+    Input, ProviderList, PutRecordOk, Quorum, RecordRole, Stats,
 };
 use super::proto::records::RecordCondition;
 use super::proto::requests::RequestId;
 use super::proto::table::RoutingSnapshot;
 use super::provider::{self, DhtProviderRecord};
+use super::publications::Publications;
 use super::record::{self, Record};
 use super::skew::SkewWatch;
 use super::validation::{Oversized, Part, RecordPolicy, SignError, space};
@@ -34,7 +36,7 @@ use crate::pool::AddressBook;
 use crate::transport::tls::Credentials;
 
 /// Maximum number of records, and of providers, that are remembered for the actor's next
-/// incarnation.
+/// incarnation, unless the configuration has another one.
 const PUBLISHED_MAX: usize = 4_096;
 
 /// Maximum number of attempts of an unconditional put that conflicts with concurrent ones.
@@ -43,8 +45,11 @@ const PUT_ATTEMPTS_MAX: usize = 4;
 /// Error message while the actor's queue is full. No part of the command was executed.
 const FULL: &str = "the queue of the DHT is full";
 
-/// Maximum number of peers whose incarnation or realm is remembered.
-const PEERS_MAX: usize = 65_536;
+/// Maximum time limit of a command. A longer one counts as this.
+const WITHIN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+/// Maximum time for which a node that stops hands over its entries.
+const LEAVE_MAX: Duration = Duration::from_secs(5);
 
 /// Handle to the DHT, and key space of its names as a name store. Clones share the DHT.
 ///
@@ -83,25 +88,8 @@ struct Shared {
     next_request: AtomicU64,
     stats: Mutex<Stats>,
     saved: Mutex<RoutingSnapshot>,
-    /// Latest incarnation of each peer that was connected.
-    incarnations: Mutex<BTreeMap<NodeId, u64>>,
-    /// Peers that use the names of another realm, and so are not in this routing table.
-    foreign: Mutex<BTreeSet<NodeId>>,
-    /// Number of connections to each peer.
-    connections: Mutex<BTreeMap<NodeId, usize>>,
-    /// Providers published by this node, with their time to live. The actor's next incarnation
-    /// publishes them again.
-    providers: Mutex<BTreeMap<KademliaId, (DhtProviderRecord, Duration)>>,
-    /// Records put by this node, likewise.
-    records: Mutex<BTreeMap<KademliaId, RememberedPut>>,
-}
-
-/// A record that this node has put.
-#[derive(Debug, Clone)]
-struct RememberedPut {
-    record: record::SignedRecordEnvelope,
-    sequence: u64,
-    expires_at: Duration,
+    peers: Mutex<DhtPeers>,
+    published: Mutex<Publications>,
 }
 
 impl Debug for Dht {
@@ -134,11 +122,8 @@ impl Dht {
             next_request: AtomicU64::new(0),
             stats: Mutex::default(),
             saved: Mutex::new(saved),
-            incarnations: Mutex::default(),
-            foreign: Mutex::default(),
-            connections: Mutex::default(),
-            providers: Mutex::default(),
-            records: Mutex::default(),
+            peers: Mutex::default(),
+            published: Mutex::new(Publications::new(PUBLISHED_MAX)),
         });
         Self(shared, space::NAME)
     }
@@ -161,6 +146,19 @@ impl Dht {
         drop(self.0.knows_mesh.set(knows_mesh));
     }
 
+    /// Returns a receiver that becomes true once this node knows its mesh, if the node has a membership.
+    pub(super) fn knows_mesh(&self) -> Option<watch::Receiver<bool>> {
+        self.0.knows_mesh.get().cloned()
+    }
+
+    pub(super) fn peers(&self) -> &Mutex<DhtPeers> {
+        &self.0.peers
+    }
+
+    pub(super) fn publications(&self) -> &Mutex<Publications> {
+        &self.0.published
+    }
+
     pub(super) fn actor(&self) -> &ActorSender<Input> {
         &self.0.actor
     }
@@ -180,41 +178,21 @@ impl Dht {
 
     /// Reports a connection to a peer that can be dialled.
     pub(super) fn connected(&self, contact: Contact, incarnation: u64) {
-        let mut incarnations = self.0.incarnations.lock();
-        if incarnations.len() >= PEERS_MAX {
-            incarnations.clear();
-        }
-        let last = incarnations.insert(contact.node, incarnation);
-        drop(incarnations);
-        let is_new = last != Some(incarnation);
+        let is_new = self.0.peers.lock().set_incarnation(contact.node, incarnation);
         self.0.actor.send(if is_new { Input::Begun(contact) } else { Input::Met(contact) });
     }
 
     /// Reports a new connection to a peer, which may use the names of another realm.
     pub(super) fn opened(&self, node: NodeId, is_foreign: bool) {
-        let mut foreign = self.0.foreign.lock();
+        self.0.peers.lock().opened(node, is_foreign);
         if is_foreign {
-            if foreign.len() >= PEERS_MAX {
-                foreign.pop_first();
-            }
-            foreign.insert(node);
             self.0.actor.send(Input::Gone(node));
-        } else {
-            foreign.remove(&node);
         }
-        drop(foreign);
-        *self.0.connections.lock().entry(node).or_default() += 1;
     }
 
     /// Reports that a connection has ended.
     pub(super) fn closed(&self, node: NodeId) {
-        let mut connections = self.0.connections.lock();
-        let left = connections.remove(&node).map_or(0, |count| count.saturating_sub(1));
-        let is_connected = left > 0;
-        if is_connected {
-            connections.insert(node, left);
-        }
-        drop(connections);
+        let is_connected = self.0.peers.lock().closed(node);
         self.0.actor.send(Input::Lost { node, is_connected });
     }
 
@@ -226,11 +204,12 @@ impl Dht {
 
     /// Returns true if a peer is known to use the names of another realm.
     pub(super) fn is_foreign(&self, node: NodeId) -> bool {
-        self.0.foreign.lock().contains(&node)
+        self.0.peers.lock().is_foreign(node)
     }
 
     /// Reports that a peer has left the mesh.
     pub(crate) fn gone(&self, node: NodeId) {
+        self.0.skew.retain(&|other| other != node);
         self.0.actor.send(Input::Gone(node));
     }
 
@@ -246,9 +225,8 @@ impl Dht {
             let command = Command::Provide { provider, ttl, quorum: Quorum::One };
             Input::Command { id: self.next(), command, deadline }
         };
-        let providers = self.0.providers.lock().clone().into_values().map(provide);
-        let records = self.0.records.lock().clone().into_values();
-        providers.chain(records.map(|put| Input::Renew(put.record))).collect()
+        let published = self.0.published.lock();
+        published.providers().map(provide).chain(published.records().map(Input::Renew)).collect()
     }
 
     /// Writes to the audit log that a peer sent or requested data that does not belong here.
@@ -356,7 +334,7 @@ impl Dht {
         within: Duration,
         command: Command,
     ) -> Result<DhtQueryResult, Error> {
-        let (id, deadline) = (self.next(), began + within);
+        let (id, deadline) = (self.next(), began + within.min(WITHIN_MAX));
         let (sender, answer) = oneshot::channel();
         self.0.waiting.lock().insert(id, sender);
         let mut guard = DhtCommandGuard { dht: self, id, is_answered: false };
@@ -502,31 +480,19 @@ impl Dht {
         if let Some(stored) = conflict(&stored) {
             return Err(Error::Conflict { stored });
         }
-        self.remember(record);
+        // The actor has verified the record.
+        if let Ok(verified) = record.revalidate(self.since_epoch(), None, &self.0.rules) {
+            self.0.published.lock().add_record(self.since_epoch(), &verified);
+        }
         Ok(stored)
-    }
-
-    /// Remembers a record that the actor has verified, for the actor's next incarnation.
-    fn remember(&self, record: record::SignedRecordEnvelope) {
-        let verified = record.revalidate(self.since_epoch(), None, &self.0.rules);
-        let Ok(verified) = verified else { return };
-        let (now, sequence) = (self.since_epoch(), verified.record().sequence);
-        let mut records = self.0.records.lock();
-        if records.len() >= PUBLISHED_MAX {
-            records.retain(|_, put| put.expires_at > now);
-        }
-        let is_newer = records.get(&verified.key()).map(|put| put.sequence < sequence);
-        if is_newer.unwrap_or(records.len() < PUBLISHED_MAX) {
-            let expires_at = verified.record().expires_at;
-            records.insert(verified.key(), RememberedPut { record, sequence, expires_at });
-        }
     }
 
     /// Publishes this node as a provider of a name, until [`stop_providing`](Self::stop_providing).
     ///
     /// # Errors
     ///
-    /// [`Error`]. The node still publishes the provider as soon as possible.
+    /// [`Error`]. The node still publishes the provider as soon as possible, unless the provider is
+    /// invalid or the node publishes its maximum (`dht.published.count_max`).
     pub async fn start_providing(
         &self,
         (space, name): (&str, &[u8]),
@@ -535,7 +501,7 @@ impl Dht {
         quorum: Quorum,
     ) -> Result<PutRecordOk, Error> {
         check_ttl(ttl, self.0.rules.limits.provider_ttl_max)?;
-        self.checked_key(space, name)?;
+        let key = self.checked_key(space, name)?;
         let provider = DhtProviderRecord {
             realm: self.0.rules.realm,
             space: space.to_owned(),
@@ -545,16 +511,13 @@ impl Dht {
             issued_at: Duration::ZERO,
             expires_at: Duration::ZERO,
         };
-        self.remember_provider(&provider, ttl);
-        self.stored(Command::Provide { provider, ttl, quorum }).await
-    }
-
-    /// Remembers a provider for the actor's next incarnation.
-    fn remember_provider(&self, provider: &DhtProviderRecord, ttl: Duration) {
-        let mut providers = self.0.providers.lock();
-        if providers.len() < PUBLISHED_MAX || providers.contains_key(&provider.key()) {
-            providers.insert(provider.key(), (provider.clone(), ttl));
+        self.0.published.lock().add_provider(&provider, ttl);
+        let stored = self.stored(Command::Provide { provider, ttl, quorum }).await;
+        if matches!(&stored, Err(Error::Failed(DhtQueryError::Refused(why))) if !why.is_of_rules())
+        {
+            self.0.published.lock().remove_provider(&key);
         }
+        stored
     }
 
     /// Withdraws this node as a provider of a name.
@@ -578,7 +541,7 @@ impl Dht {
                 | Error::Failed(DhtQueryError::Busy(FULL)))
         );
         if !may_be_undone {
-            self.0.providers.lock().remove(&key);
+            self.0.published.lock().remove_provider(&key);
         }
         withdrawn
     }
@@ -591,6 +554,7 @@ impl Dht {
     }
 
     /// Returns providers of a name. The search ends early once it has found `max`.
+    /// [`list_providers`](Self::list_providers) also tells whether these are all.
     ///
     /// # Errors
     ///
@@ -601,6 +565,22 @@ impl Dht {
         name: &[u8],
         max: usize,
     ) -> Result<GetProvidersOk, Error> {
+        let ProviderList { providers, answered, .. } =
+            self.list_providers(space, name, max).await?;
+        Ok(GetProvidersOk { providers, answered })
+    }
+
+    /// Returns up to `max` providers of a name, and whether these are all.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn list_providers(
+        &self,
+        space: &str,
+        name: &[u8],
+        max: usize,
+    ) -> Result<ProviderList, Error> {
         let key = self.checked_key(space, name)?;
         match self.ask(self.0.within, Command::Find { key, max }).await? {
             DhtQueryResult::Providers(found) => {
@@ -611,6 +591,26 @@ impl Dht {
                 Ok(found)
             }
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Withdraws all providers of this node, and hands the stored entries to other nodes, for at most five
+    /// seconds. The node provides nothing afterwards. Its orderly stop calls this.
+    #[doc(hidden)]
+    pub async fn leave(&self) {
+        self.0.published.lock().close();
+        match self.ask(LEAVE_MAX, Command::Leave).await {
+            Ok(DhtQueryResult::Left { unconfirmed: records @ 1.. }) => {
+                tracing::warn!(
+                    records,
+                    "no other node confirmed some DHT records of this node: they may be lost"
+                );
+            }
+            Err(error @ Error::TimedOut { .. }) => {
+                tracing::warn!(%error, "the handover of DHT entries is incomplete: stop the next node later");
+            }
+            // An actor that does not run stores nothing.
+            Ok(_) | Err(_) => {}
         }
     }
 }
@@ -651,6 +651,7 @@ const fn label(command: &Command) -> &'static str {
         Command::Find { .. } => "find",
         Command::Provide { .. } => "provide",
         Command::Withdraw { .. } => "withdraw",
+        Command::Leave => "leave",
     }
 }
 
@@ -705,6 +706,17 @@ mod tests {
         assert_eq!(put(Quorum::One).await, Err(Error::Restarting), "nobody is there");
         tell.send_replace(true);
         assert_eq!(put(Quorum::All).await, Err(Error::Restarting), "nobody is there");
+    }
+
+    #[tokio::test]
+    async fn dht_takes_any_duration() {
+        let dht = dht(Duration::MAX);
+        let name = (space::ANY, &b"name"[..]);
+        assert_eq!(dht.lookup(dht.key(name.0, name.1)).await, Err(Error::Restarting));
+        let put = dht.put(name, Bytes::new(), Duration::MAX, RecordCondition::Any, Quorum::One);
+        assert!(matches!(put.await, Err(Error::TooLasting { .. })));
+        let provided = dht.start_providing(name, Bytes::new(), Duration::MAX, Quorum::One);
+        assert!(matches!(provided.await, Err(Error::TooLasting { .. })));
     }
 
     #[tokio::test]

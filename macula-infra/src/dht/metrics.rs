@@ -26,6 +26,10 @@ macula_core::metrics! {
     pub(super) Gauge RECORD_BYTES = "macula_dht_record_bytes";
     /// Provider records that are stored for other nodes.
     pub(super) Gauge PROVIDERS = "macula_dht_providers";
+    /// Records and providers that this node publishes.
+    pub(super) Gauge PUBLISHED = "macula_dht_published";
+    /// Records and providers that the stores of this node refused or evicted at a limit.
+    pub(super) Counter CROWDED_OUT = "macula_dht_crowded_out_total";
     /// Lookups in progress.
     pub(super) Gauge SEARCHES = "macula_dht_lookups_active";
     /// Estimated number of nodes of the mesh; 0 if unknown.
@@ -54,6 +58,7 @@ pub(crate) fn record(stats: &Stats) {
         (BUCKETS, stats.table.buckets),
         (RECORD_BYTES, stats.record_bytes),
         (PROVIDERS, stats.providers),
+        (PUBLISHED, stats.published),
         (SEARCHES, stats.searches),
     ];
     for (name, value) in gauges {
@@ -65,6 +70,7 @@ pub(crate) fn record(stats: &Stats) {
         (SERVED, stats.served),
         (LIMITED, stats.limited),
         (REPAIRED, stats.repaired),
+        (CROWDED_OUT, stats.crowded_out),
     ];
     for (name, value) in counters {
         ::metrics::counter!(name).absolute(value);

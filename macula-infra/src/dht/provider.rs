@@ -3,6 +3,10 @@
 //! A node reissues its entry before it expires, and withdraws it when it stops. The newest issue of
 //! a node counts, so its clock is its sequence number. A withdrawal is an issue that has expired
 //! from the beginning. It is stored for as long as the withdrawn issue could be replayed.
+//!
+//! Nodes of release 0.1.0 store such an issue for over an hour, and count it against the quota of
+//! its node. So a withdrawal is signed as an issue that expires within seconds, with a mark that these
+//! nodes ignore.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -28,6 +32,10 @@ pub type VerifiedProviderEntry = signed::Verified<DhtProviderRecord>;
 
 /// Maximum size of an address in MessagePack, in bytes.
 const ADDRESS_LEN_MAX: usize = 64;
+
+/// Time for which a node that ignores the mark of a withdrawal still lists the provider. A node whose
+/// clock is further ahead refuses the withdrawal, and lists the provider until its last issue expires.
+const UNMARKED_TTL: Duration = Duration::from_secs(5);
 
 /// Node that serves a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +68,9 @@ struct SignedProviderBody<'a> {
     metadata: &'a serde_bytes::Bytes,
     issued_ms: u64,
     expires_ms: u64,
+    /// True for a withdrawal, whatever its expiry.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    withdrawn: bool,
 }
 
 impl DhtProviderRecord {
@@ -119,6 +130,9 @@ impl SignableContent for DhtProviderRecord {
     }
 
     fn encode(&self) -> Result<Bytes, EncodeError> {
+        let withdrawn = self.is_withdrawal();
+        let expires_at =
+            if withdrawn { self.issued_at.saturating_add(UNMARKED_TTL) } else { self.expires_at };
         let body = SignedProviderBody {
             realm: self.realm,
             space: Cow::Borrowed(&self.space),
@@ -126,7 +140,8 @@ impl SignableContent for DhtProviderRecord {
             addresses: self.contact.addresses.clone(),
             metadata: serde_bytes::Bytes::new(&self.metadata),
             issued_ms: millis(self.issued_at),
-            expires_ms: millis(self.expires_at),
+            expires_ms: millis(expires_at),
+            withdrawn,
         };
         to_body(&body, SIGNED_LEN_MAX)
     }
@@ -147,12 +162,12 @@ impl SignableContent for DhtProviderRecord {
             contact: Contact::new(author, body.addresses),
             metadata: bytes.slice_ref(body.metadata),
             issued_at: Duration::from_millis(body.issued_ms),
-            expires_at: Duration::from_millis(body.expires_ms),
+            expires_at: Duration::from_millis(if body.withdrawn { 0 } else { body.expires_ms }),
         })
     }
 
-    /// Returns the end of storage. A withdrawal is stored for as long as the withdrawn provider
-    /// could be valid.
+    /// Returns the latest end of storage. A withdrawal is valid for as long as the withdrawn provider
+    /// could be.
     fn kept_until(
         &self,
         since_epoch: Duration,

@@ -20,6 +20,7 @@ use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupporte
 use crate::memory::MemoryPurpose;
 use crate::outbound::BulkHeader;
 use crate::pool::AddressBook;
+use crate::pool::metrics::remembered;
 use crate::transport::Closed;
 use crate::transport::lane::{BodyReader, Lane};
 use crate::transport::overlay::is_overlay;
@@ -70,6 +71,16 @@ impl ProtocolHandler for DhtService {
             self.dht.connected(contact, link.peer().incarnation);
         }
         Arc::new(session)
+    }
+
+    fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
+        let stats = self.dht.stats();
+        self.dht.skew().retain(is_known);
+        self.dht.publications().lock().remove_expired(self.dht.since_epoch());
+        remembered("dht_peers", self.dht.peers().lock().retain(is_known));
+        remembered("dht_rates", stats.rated_peers);
+        remembered("dht_round_trips", stats.requests.peers);
+        remembered("roles", self.access.retain_roles(is_known));
     }
 }
 

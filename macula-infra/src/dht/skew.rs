@@ -54,7 +54,7 @@ impl SkewWatch {
             skew_max.as_secs()
         );
         let mut differing = differing.lock();
-        if differing.len() < DIFFERING_MAX {
+        if differing.len() < DIFFERING_MAX || differing.contains_key(&peer) {
             differing.insert(peer, warning.clone());
         }
         drop(differing);
@@ -65,6 +65,11 @@ impl SkewWatch {
         }
         warned.insert(peer, now);
         Some(warning)
+    }
+
+    /// Ends the warnings about unknown nodes.
+    pub(super) fn retain(&self, is_known: &dyn Fn(NodeId) -> bool) {
+        self.differing.lock().retain(|node, _| is_known(*node));
     }
 
     /// Returns a warning for each node whose clock differs by too much.
@@ -101,6 +106,15 @@ mod tests {
         assert!(told.starts_with(&expected), "{told}");
         assert!(compare(NOON, NOON + 600 * second).contains("600 s behind this node's"));
         assert_eq!(compare(NOON + 300 * second, NOON), "");
+    }
+
+    #[test]
+    fn skew_watch_ends_warning_about_departed_node() {
+        let watch = SkewWatch::new(Duration::ZERO);
+        watch.compare(TokioClock.now(), node(1), NOON, Duration::ZERO).unwrap();
+        watch.compare(TokioClock.now(), node(2), NOON, Duration::ZERO).unwrap();
+        watch.retain(&|other| other != node(1));
+        assert!(matches!(&watch.warnings()[..], [left] if left.contains(&node(2).short())));
     }
 
     #[test]

@@ -26,8 +26,12 @@ pub use result::{OpKind, OpResult};
 /// Maximum number of operations in a request.
 pub const OPS_MAX: usize = 64;
 
-/// Maximum number of contacts, or providers, in a result.
+/// Maximum number of contacts in a result, and usual number of providers.
 pub const CONTACTS_MAX: usize = 20;
+
+/// Maximum number of providers in a result. Nodes of release 0.1.0 request and return no more than
+/// [`CONTACTS_MAX`].
+pub const PROVIDERS_MAX: usize = 256;
 
 /// Maximum size of the body of a request or reply, in bytes.
 pub const BODY_LEN_MAX: usize = SIGNED_LEN_MAX;

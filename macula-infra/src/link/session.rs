@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
+use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind};
 
 use super::connection::PeerConnection;
@@ -22,6 +23,10 @@ pub trait ProtocolHandler: Send + Sync {
 
     /// Creates the handler of a new connection.
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler>;
+
+    /// Forgets the nodes that are not known: neither connected, nor members, nor remembered as departed. Called
+    /// every few minutes, and must not block.
+    fn retain_nodes(&self, _is_known: &dyn Fn(NodeId) -> bool) {}
 }
 
 /// Handler of a service's frames on one connection.
@@ -79,6 +84,11 @@ impl ProtocolHandlers {
     pub fn with(mut self, service: Arc<dyn ProtocolHandler>) -> Self {
         self.services.push(service);
         self
+    }
+
+    /// Makes all services forget the nodes that are not known.
+    pub(crate) fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
+        self.services.iter().for_each(|service| service.retain_nodes(is_known));
     }
 
     /// Sets the memory budget.

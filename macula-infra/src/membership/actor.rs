@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
@@ -22,11 +22,15 @@ use super::wire::{MESSAGE, MESSAGE_LEN_MAX, NodeRecordSigner, encode};
 use crate::actor_inbox::AttachGuard;
 use crate::contact::Contact;
 use crate::outbound::{FrameSender, OutgoingFrame};
+use crate::pool::metrics::remembered;
 use crate::transport::TWIN_HINT;
 use crate::transport::lane::Lane;
 
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
 const INBOX_LEN_MAX: usize = 16_384;
+
+/// Interval at which all services forget the nodes that the membership no longer remembers.
+const FORGET_EVERY: Duration = Duration::from_secs(300);
 
 /// Actor that runs the state machine of the membership.
 pub(crate) type MembershipActor = MachineActor<Swim, MembershipEffects, TokioClock>;
@@ -95,6 +99,7 @@ pub(crate) fn worker(
             frames: parts.frames.clone(),
             events: Vec::new(),
             departed: 0,
+            forget_at: TokioClock.now() + FORGET_EVERY,
             exceeded: Arc::clone(&parts.exceeded),
             listener: Arc::clone(&parts.listener),
             _attached: shared.actor.attach(&inbox),
@@ -112,6 +117,8 @@ pub(crate) struct MembershipEffects {
     events: Vec<Event>,
     /// Number of departed members at that time.
     departed: usize,
+    /// Time at which unknown nodes are forgotten next.
+    forget_at: Instant,
     exceeded: Exceeded,
     listener: Listener,
     _attached: AttachGuard<Input>,
@@ -174,6 +181,12 @@ impl Effects<Swim> for MembershipEffects {
         *self.membership.0.version.lock() = swim.me().stamp();
         for event in std::mem::take(&mut self.events) {
             self.publish(swim, event);
+        }
+        let now = TokioClock.now();
+        if now >= self.forget_at {
+            self.forget_at = now + FORGET_EVERY;
+            remembered("departed", departed);
+            self.frames.pool().retain_nodes(|node| swim.seen(node).is_some());
         }
         let shared = &self.membership.0;
         let is_known = swim.knows_members();

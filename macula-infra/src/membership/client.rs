@@ -24,10 +24,8 @@ use super::update::{MemberRole, MemberStatus, RecordVersion, SignedNodeRecord};
 use super::wire::{MESSAGE_LEN_MAX, RELEASE, decode_for};
 use crate::actor_inbox::ActorSender;
 use crate::contact::Contact;
+use crate::pool::metrics::remembered;
 use crate::transport::tls::Credentials;
-
-/// Maximum number of stored names of departed nodes.
-const DEPARTED_NAMES_MAX: usize = 1_024;
 
 /// Maximum number of queued events for one subscriber.
 const EVENTS_MAX: usize = 1_024;
@@ -73,6 +71,7 @@ pub(super) struct Shared {
     pub(super) events: broadcast::Sender<Event>,
     /// Record and status of each member: for readers, and so that no record is verified twice.
     pub(super) members: DashMap<NodeId, (Arc<SignedNodeRecord>, MemberStatus)>,
+    members_max: usize,
     /// Names of this node, of members, and of some departed ones.
     pub(super) names: DashMap<NodeId, Arc<str>>,
     /// Members that run workloads.
@@ -103,6 +102,7 @@ impl Membership {
             credentials,
             events: broadcast::Sender::new(EVENTS_MAX),
             members: DashMap::new(),
+            members_max: config.members_max,
             names: DashMap::new(),
             peers: watch::Sender::default(),
             version: Mutex::default(),
@@ -159,17 +159,26 @@ impl Membership {
         self.0.members.get(&node).and_then(|entry| entry.value().0.release().cloned())
     }
 
-    /// Stores the current name of a node. Names of departed nodes are removed when there are too
-    /// many.
+    /// Stores the current name of a node.
     pub(super) fn set_name(&self, node: NodeId, name: Option<&Arc<str>>) {
-        let Shared { names, members, .. } = &*self.0;
         match name {
-            Some(name) => drop(names.insert(node, Arc::clone(name))),
-            None => drop(names.remove(&node)),
+            Some(name) => drop(self.0.names.insert(node, Arc::clone(name))),
+            None => drop(self.0.names.remove(&node)),
         }
-        if names.len() > members.len() + DEPARTED_NAMES_MAX {
-            names.retain(|other, _| *other == node || members.contains_key(other));
-        }
+    }
+
+    /// Forgets the names and the rates of unknown nodes.
+    pub(super) fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
+        self.0.names.retain(|node, _| is_known(*node));
+        remembered("names", self.0.names.len());
+        remembered("membership_rates", self.0.limits.lock().retain(is_known));
+    }
+
+    /// Returns true if this node has `membership.members_max` members, and takes no further ones.
+    /// [`members`](Self::members) may then lack nodes of the mesh.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.0.members.len() >= self.0.members_max
     }
 
     /// Subscribes to the set of members that run workloads, without this node.
@@ -203,7 +212,10 @@ impl Membership {
     /// Joins the mesh of these members. Attempts are repeated until one succeeds.
     pub fn join(&self, seeds: Vec<Contact>) {
         let mut known = self.0.seeds.lock();
-        known.retain(|old| seeds.iter().all(|seed| seed.node != old.node));
+        let replaces = |seed: &Contact, old: &Contact| {
+            seed.node == old.node || (!old.addresses.is_empty() && seed.addresses == old.addresses)
+        };
+        known.retain(|old| !seeds.iter().any(|seed| replaces(seed, old)));
         known.splice(0..0, seeds);
         known.truncate(SEEDS_MAX);
         let seeds = known.clone();

@@ -86,6 +86,12 @@ impl Limits {
         }
     }
 
+    /// Removes the buckets of unknown nodes, and returns the number of the remaining ones.
+    pub(super) fn retain(&mut self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
+        self.peers.retain(|node, _| is_known(*node));
+        self.peers.len()
+    }
+
     /// Counts a rejection, and returns its metric label.
     pub(super) const fn count(&mut self, rejection: &GossipRejection) -> &'static str {
         match rejection {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind};
 
 use super::client::Membership;
@@ -29,6 +30,10 @@ impl ProtocolHandler for MembershipService {
         self.0.0.actor.send(Input::Met { node: link.node() });
         let is_trusted = link.peer().trusted;
         Arc::new(MembershipConnection { membership: self.0.clone(), is_trusted })
+    }
+
+    fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
+        self.0.retain_nodes(is_known);
     }
 }
 

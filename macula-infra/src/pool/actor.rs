@@ -12,9 +12,11 @@ use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
 use tokio_util::sync::CancellationToken;
 
-use super::client::Pool;
+use super::client::{FailedDial, Pool};
 use super::config::Config;
+use super::metrics::remembered;
 use super::proto::{AttemptId, CloseReason, ConnId, DialFailure, Input, Output, Policy};
+use crate::transport::tls::PeerVerifyError;
 use crate::transport::{CloseCode, DialError};
 
 /// Maximum number of queued inputs to the policy. Further requests are refused.
@@ -37,7 +39,7 @@ pub(crate) fn worker(
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         pool.0.registry.attach(&inbox);
         let policy = Policy::new(pool.node(), config.clone(), entropy());
-        let effects = PoolEffects { pool: pool.clone(), dials: BTreeMap::new() };
+        let effects = PoolEffects { pool: pool.clone(), dials: BTreeMap::new(), peers: 0 };
         let parts = MachineParts::new(policy, effects, TokioClock, inbox);
         Ok(Start::Run(MachineActor::default(), parts))
     })
@@ -47,6 +49,8 @@ pub(crate) fn worker(
 pub(crate) struct PoolEffects {
     pool: Pool,
     dials: BTreeMap<AttemptId, CancellationToken>,
+    /// Number of peers at the last look.
+    peers: usize,
 }
 
 impl Drop for PoolEffects {
@@ -110,6 +114,9 @@ impl Effects<Policy> for PoolEffects {
 
     fn observe(&mut self, policy: &Policy) {
         *self.pool.0.stats.lock() = policy.stats();
+        if std::mem::replace(&mut self.peers, policy.peers_len()) != self.peers {
+            remembered("pool", self.peers);
+        }
     }
 }
 
@@ -139,14 +146,21 @@ impl PoolEffects {
             match dialled {
                 Ok((connection, endpoint_gone)) => {
                     let node = connection.opener.node;
-                    let other = || format!("node {} responded at {address}", node.short());
-                    pool.set_dial_error(peer, (node != peer).then(other));
+                    let text = || format!("node {} responded at {address}", node.short());
+                    pool.set_dial_error(
+                        peer,
+                        (node != peer).then(|| FailedDial { text: text(), other: None }),
+                    );
                     pool.add(connection, endpoint_gone, attempt);
                 }
                 Err(error) => {
                     tracing::debug!(peer = peer.short(), "dial failed: {error}");
-                    pool.set_dial_error(peer, Some(error.to_string()));
+                    let (before, other) = (pool.successor_of(peer), other_node(&error));
+                    pool.set_dial_error(peer, Some(FailedDial { text: error.to_string(), other }));
                     inbox.push_unbounded(Input::DialFailed { attempt, fault: failure(&error) });
+                    if let Some(other) = other.filter(|other| before != Some(*other)) {
+                        meet_successor(&pool, peer, address, other).await;
+                    }
                 }
             }
         }));
@@ -168,6 +182,34 @@ impl PoolEffects {
                 | CloseReason::Lifetime
                 | CloseReason::Slow => CloseCode::Done,
             });
+        }
+    }
+}
+
+/// Returns the trusted node that has responded in place of the dialled one.
+const fn other_node(error: &DialError) -> Option<NodeId> {
+    match error {
+        DialError::Refused { refusal: PeerVerifyError::WrongNode { found, .. }, .. } => {
+            Some(*found)
+        }
+        _ => None,
+    }
+}
+
+/// Connects to the node that has taken over a configured address, so that the address still leads to the mesh.
+///
+/// Other addresses are left alone: a node of another mesh with the same authority may have got them.
+async fn meet_successor(pool: &Pool, peer: NodeId, address: SocketAddr, other: NodeId) {
+    let is_met = other == pool.node() || pool.0.used.contains_key(&other);
+    if is_met || !pool.0.book.is_configured(peer, address) {
+        return;
+    }
+    match pool.dial_address(address).await {
+        Ok(node) => {
+            tracing::info!(%peer, %address, %node, "connected to another node at a configured address");
+        }
+        Err(error) => {
+            tracing::debug!(%peer, %error, "failed to connect to the node at a configured address");
         }
     }
 }

@@ -4,6 +4,8 @@
 //! book therefore stores only a few reported addresses of a peer. It ignores addresses of one
 //! machine or one link, unless this node has such an address itself, or a peer there. If the book is
 //! full, peers that are known only from reports are removed first, and of these the oldest.
+//!
+//! A peer that is no longer known is removed once its entry has not been used for some minutes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -40,6 +42,8 @@ struct PeerAddresses {
     origin: Origin,
     /// Position in the order in which peers became known.
     number: u64,
+    /// True if the entry was read or written since unknown peers were last removed.
+    is_used: bool,
     /// Addresses from the configuration or the program. Never removed.
     configured: Vec<SocketAddr>,
     /// Addresses that the peer has announced, the newest first.
@@ -85,6 +89,7 @@ impl AddressEntries {
     /// of a higher origin.
     fn entry(&mut self, peer: NodeId, origin: Origin) -> Option<&mut PeerAddresses> {
         if let Some(entry) = self.peers.get_mut(&peer) {
+            entry.is_used = true;
             if entry.origin < origin {
                 self.removable.remove(&(entry.origin, entry.number, peer));
                 entry.origin = origin;
@@ -104,7 +109,8 @@ impl AddressEntries {
                 self.removable.insert((origin, number, peer));
             }
             let (configured, announced, reported) = (Vec::new(), VecDeque::new(), Vec::new());
-            let entry = PeerAddresses { origin, number, configured, announced, reported };
+            let entry =
+                PeerAddresses { origin, number, is_used: true, configured, announced, reported };
             self.peers.insert(peer, entry);
         }
         self.peers.get_mut(&peer)
@@ -229,7 +235,10 @@ impl AddressBook {
     /// Returns the addresses of a peer, in the order in which to dial them.
     #[must_use]
     pub fn addresses(&self, peer: NodeId) -> Vec<SocketAddr> {
-        let entry = self.0.lock().peers.get(&peer).cloned();
+        let entry = self.0.lock().peers.get_mut(&peer).map(|entry| {
+            entry.is_used = true;
+            entry.clone()
+        });
         let Some(PeerAddresses { configured, announced, reported, .. }) = entry else {
             return Vec::new();
         };
@@ -243,6 +252,28 @@ impl AddressBook {
         addresses.sort_by_key(|address| is_overlay(*address));
         addresses.truncate(ADDRESSES_MAX);
         addresses
+    }
+
+    /// Removes the unknown peers whose entries were not used since the last call, except configured ones.
+    /// Returns the number of the remaining peers.
+    pub(super) fn retain(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
+        let mut entries = self.0.lock();
+        let AddressEntries { peers, removable, .. } = &mut *entries;
+        removable.retain(|(_, _, peer)| {
+            let is_used =
+                peers.get_mut(peer).is_some_and(|entry| std::mem::take(&mut entry.is_used));
+            let stays = is_used || is_known(*peer);
+            if !stays {
+                peers.remove(peer);
+            }
+            stays
+        });
+        peers.len()
+    }
+
+    /// Returns true if the configuration or the program has named this address of a peer.
+    pub(super) fn is_configured(&self, peer: NodeId, address: SocketAddr) -> bool {
+        self.0.lock().peers.get(&peer).is_some_and(|entry| entry.configured.contains(&address))
     }
 
     /// Returns true if a peer is known only from reports of third nodes, or not at all.
@@ -333,6 +364,19 @@ mod tests {
         let configured = AddressBook::default();
         configured.add_seed(peer, &[local]);
         assert_eq!(configured.addresses(peer), [local]);
+    }
+
+    #[test]
+    fn address_book_removes_unknown_peers_that_are_neither_used_nor_configured() {
+        let (book, address) = (AddressBook::default(), [at("10.0.0.1:7400")]);
+        book.add(node(1), address);
+        (2..=4).for_each(|seed| book.add_member(node(seed), &address));
+        let is_known = |peer| peer == node(2);
+        assert_eq!(book.retain(&is_known), 4, "a new entry was removed");
+        assert_eq!(book.addresses(node(3)), address);
+        assert_eq!(book.retain(&is_known), 3);
+        assert_eq!((book.retain(&is_known), book.0.lock().removable.len()), (2, 1));
+        assert!(!book.addresses(node(1)).is_empty() && !book.addresses(node(2)).is_empty());
     }
 
     #[test]

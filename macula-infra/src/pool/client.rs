@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::address_book::AddressBook;
 use super::dead_nodes::DeadNodes;
 use super::error::ConnectError;
+use super::metrics::remembered;
 use super::proto::{ADOPTED, AcquireError, AcquireId, AttemptId, Input, ProtectReason, Stats};
 use super::registry::ConnectionRegistry;
 use crate::link::{ConnectionGuard, ConnectionLimits, PeerConnection, ProtocolHandlers};
@@ -45,10 +46,17 @@ pub(super) struct Shared {
     pub(super) used: DashMap<NodeId, Arc<PeerConnection>>,
     pub(super) registry: ConnectionRegistry,
     next_request: AtomicU64,
-    /// Last dial error of each peer, as text.
-    dial_errors: DashMap<NodeId, String>,
+    /// Last dial error of each peer.
+    dial_errors: DashMap<NodeId, FailedDial>,
     dead: DeadNodes,
     pub(super) stats: Mutex<Stats>,
+}
+
+/// Reason why the last dial of a peer has failed.
+pub(super) struct FailedDial {
+    pub(super) text: String,
+    /// Trusted node that responded in place of the peer.
+    pub(super) other: Option<NodeId>,
 }
 
 impl Debug for Pool {
@@ -150,6 +158,17 @@ impl Pool {
         self.0.dead.set(nodes);
     }
 
+    /// Makes the pool and all services forget the nodes that are not connected, and that the membership
+    /// does not remember.
+    pub(crate) fn retain_nodes(&self, is_remembered: impl Fn(NodeId) -> bool) {
+        let connected: BTreeSet<NodeId> = self.links().iter().map(|link| link.node()).collect();
+        let is_known = |node| connected.contains(&node) || is_remembered(node);
+        self.0.dial_errors.retain(|node, _| is_known(*node));
+        remembered("dial_errors", self.0.dial_errors.len());
+        remembered("addresses", self.0.book.retain(&is_known));
+        self.0.services.retain_nodes(&is_known);
+    }
+
     /// Returns true if the membership has declared a node dead, and there is no connection to it.
     pub(crate) fn is_gone(&self, node: NodeId) -> bool {
         self.0.dead.contains(node) && !self.0.used.contains_key(&node)
@@ -202,15 +221,20 @@ impl Pool {
                 "too many nodes that are known only from reports are dialled",
             ),
             AcquireError::Failed(failure) => {
-                let error = self.0.dial_errors.get(&peer).map(|entry| entry.value().clone());
+                let error = self.0.dial_errors.get(&peer).map(|entry| entry.text.clone());
                 ConnectError::Failed { why: error.unwrap_or_else(|| format!("{failure:?}")) }
             }
             AcquireError::Stopping => ConnectError::NotReady("the node is stopping"),
         }
     }
 
-    /// Stores the last dial error of a peer as text, or removes it.
-    pub(super) fn set_dial_error(&self, peer: NodeId, error: Option<String>) {
+    /// Returns the trusted node that responded in place of a peer at its last dial.
+    pub(crate) fn successor_of(&self, peer: NodeId) -> Option<NodeId> {
+        self.0.dial_errors.get(&peer)?.other
+    }
+
+    /// Stores the last dial error of a peer, or removes it.
+    pub(super) fn set_dial_error(&self, peer: NodeId, error: Option<FailedDial>) {
         let errors = &self.0.dial_errors;
         match error {
             None => drop(errors.remove(&peer)),

@@ -11,6 +11,8 @@ macula_core::metrics! {
     pub(super) Gauge WAITING = "macula_pool_waiting_callers";
     /// Peers whose connections have failed more often than not lately.
     pub(super) Gauge UNHEALTHY = "macula_pool_unhealthy_peers";
+    /// Nodes that are remembered, by table.
+    Gauge REMEMBERED = "macula_remembered_nodes";
     /// Addresses that were dialled, by outcome.
     pub(super) Counter DIALS = "macula_pool_dials_total";
     /// Connections that peers dialled.
@@ -19,6 +21,11 @@ macula_core::metrics! {
     pub(super) Counter REQUESTS = "macula_pool_requests_total";
     /// Connections that the pool closed or lost, by reason.
     pub(super) Counter CLOSED = "macula_pool_closed_total";
+}
+
+/// Records the size of a table that has an entry for each node.
+pub(crate) fn remembered(table: &'static str, nodes: usize) {
+    ::metrics::gauge!(REMEMBERED, "table" => table).set(macula_core::metrics::gauge_value(nodes));
 }
 
 /// Records what the pool has counted.

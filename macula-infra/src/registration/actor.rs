@@ -91,6 +91,12 @@ impl Effects<RegistrationSync> for RegistrationEffects {
     }
 
     fn observe(&mut self, sync: &RegistrationSync) {
+        let mut listed = self.announced.0.listed.lock();
+        if listed.len() > sync.len() {
+            // The withdrawal of these names was given up, and their announcements expire.
+            listed.retain(|name| sync.contains(name));
+        }
+        drop(listed);
         let progress = Progress { changes: sync.changes, unannounced: sync.unannounced() };
         self.announced.0.progress.send_replace(progress);
         ::metrics::gauge!(self.announced.0.gauge).set(gauge_value(progress.unannounced));

@@ -107,6 +107,16 @@ impl RegistrationSync {
         sync
     }
 
+    /// Returns the number of names that are served, or not yet withdrawn.
+    pub(super) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Returns true if a name is served, or not yet withdrawn.
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.names.contains_key(name)
+    }
+
     /// Returns the number of served names not yet published.
     pub(super) fn unannounced(&self) -> usize {
         let is_unannounced = |(name, entry): &(&Arc<str>, &NameSyncState)| {

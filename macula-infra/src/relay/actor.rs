@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
@@ -19,6 +20,7 @@ use super::metrics;
 use super::wire::{RESERVE, Reserve};
 use crate::access::{Action, Verdict};
 use crate::actor_inbox::AttachGuard;
+use crate::dht::Dht;
 use crate::dht::proto::node::Quorum;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
@@ -35,8 +37,11 @@ const FOUND_MAX: usize = 64;
 /// Lifetime of the relay's advertisement in the DHT after the node has ended.
 const TTL: Duration = Duration::from_secs(300);
 
-/// Lifetime of a node's record. This node renews it until then.
+/// Lifetime of a node's record.
 const RECORD_TTL: Duration = Duration::from_secs(3_600);
+
+/// Interval at which the record is put again, with a new lifetime.
+const RECORD_EVERY: Duration = Duration::from_secs(1_200);
 
 /// Initial delay before a failed publication of the record is repeated.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
@@ -99,7 +104,7 @@ impl RelayEffects {
         }
         self.tasks.spawn(async move {
             let key = (space::RELAY, KEY);
-            let provided = dht.start_providing(key, bytes::Bytes::new(), TTL, Quorum::One).await;
+            let provided = dht.start_providing(key, Bytes::new(), TTL, Quorum::One).await;
             if let Err(error) = provided {
                 tracing::info!(%error, "failed to announce this node as a relay");
             }
@@ -136,22 +141,32 @@ impl RelayEffects {
         self.relay.broadcast_record(&record);
         let (dht, own) = (self.relay.0.dht.clone(), self.relay.0.access.node());
         self.publishing.spawn(async move {
-            for failures in 1.. {
-                let key = (space::NODE, own.as_bytes().as_slice());
-                let put =
-                    dht.put(key, record.clone(), RECORD_TTL, RecordCondition::Any, Quorum::Majority);
-                match put.await {
-                    Ok((_, stored)) if stored.is_reached() => return,
-                    Ok((_, stored)) => {
-                        tracing::info!(?stored, "too few nodes stored the relay record of this node, will retry");
-                    }
-                    Err(error) => {
-                        tracing::info!(%error, "failed to publish the relay record of this node, will retry");
-                    }
-                }
-                tokio::time::sleep(exponential_delay(RETRY_INITIAL, RETRY_MAX, failures)).await;
+            loop {
+                put_record(&dht, own, &record).await;
+                tokio::time::sleep(RECORD_EVERY).await;
             }
         });
+    }
+}
+
+/// Puts the record of this node's relays, again and again until enough nodes store it.
+async fn put_record(dht: &Dht, own: NodeId, record: &Bytes) {
+    for failures in 1.. {
+        let key = (space::NODE, own.as_bytes().as_slice());
+        let put = dht.put(key, record.clone(), RECORD_TTL, RecordCondition::Any, Quorum::Majority);
+        match put.await {
+            Ok((_, stored)) if stored.is_reached() => return,
+            Ok((_, stored)) => {
+                tracing::info!(
+                    ?stored,
+                    "too few nodes stored the relay record of this node, will retry"
+                );
+            }
+            Err(error) => {
+                tracing::info!(%error, "failed to publish the relay record of this node, will retry");
+            }
+        }
+        tokio::time::sleep(exponential_delay(RETRY_INITIAL, RETRY_MAX, failures)).await;
     }
 }
 

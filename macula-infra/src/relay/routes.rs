@@ -221,6 +221,20 @@ impl RouteTable {
         known.is_some_and(|known| known.relays.iter().any(|other| other.node == relay))
     }
 
+    /// Removes the routes to nodes that are unknown and idle. Returns the number of the remaining nodes.
+    pub fn retain(&mut self, now: Instant, is_known: &dyn Fn(NodeId) -> bool) -> usize {
+        self.nodes.retain(|node, known| {
+            is_known(*node) || now.saturating_duration_since(known.used) < IDLE_MAX
+        });
+        self.nodes.len()
+    }
+
+    /// Returns true if routes to a node are stored.
+    #[must_use]
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.nodes.contains_key(&node)
+    }
+
     /// Returns true if a relay is in use for any node.
     #[must_use]
     pub fn uses(&self, relay: NodeId) -> bool {

@@ -23,6 +23,7 @@ use super::wire::{
     Uncarried, decode, encode,
 };
 use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use crate::pool::metrics::remembered;
 use crate::transport::Closed;
 use crate::transport::lane::{BodyReader, Lane};
 use crate::transport::overlay::is_overlay;
@@ -56,6 +57,16 @@ impl ProtocolHandler for RelayService {
             is_trusted: link.peer().trusted,
             notices,
         })
+    }
+
+    fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
+        let shared = &self.0.0;
+        let mut routes = shared.routes.lock();
+        remembered("relay_routes", routes.retain(TokioClock.now(), is_known));
+        remembered(
+            "overlay",
+            shared.overlay.retain(|node| is_known(node) || routes.contains(node)),
+        );
     }
 }
 

@@ -17,7 +17,9 @@
 //! ```
 
 #[doc(inline)]
-pub use macula_infra::dht::proto::node::{GetProvidersOk, GetRecordOk, PutRecordOk, Quorum};
+pub use macula_infra::dht::proto::node::{
+    GetProvidersOk, GetRecordOk, ProviderList, PutRecordOk, Quorum,
+};
 #[doc(inline)]
 pub use macula_infra::dht::proto::records::RecordCondition;
 #[doc(inline)]

@@ -16,6 +16,9 @@ use macula_core::settings::{DAY, HOUR, InvalidValue, Settings as _, check_range,
 use super::requests::Misbehaviour;
 use crate::dht::signed::ContentRejected;
 
+/// Time without requests after which a peer is forgotten, unless it was ever ignored.
+const IDLE_MAX: Duration = HOUR;
+
 macula_core::settings! {
     /// Limits for requests of other nodes.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +43,7 @@ macula_core::settings! {
 }
 
 impl Config {
-    const fn rate(&self) -> TokenRate {
+    pub(super) const fn rate(&self) -> TokenRate {
         TokenRate { per_s: self.rate_per_s, burst: self.burst }
     }
 
@@ -264,8 +267,23 @@ impl Limits {
         peer
     }
 
+    /// Removes idle peers. One that was ignored is remembered for twice the longest time of that.
+    fn forget_idle(&mut self, now: Instant) {
+        let idle = |seen_at: &Instant| now.saturating_duration_since(*seen_at);
+        let is_over = |(seen_at, id): &&(Instant, NodeId)| {
+            let was_ignored = self.peers.get(id).is_some_and(|peer| peer.times_ignored > 0);
+            !was_ignored || idle(seen_at) >= self.config.ignored_max * 2
+        };
+        let over = self.order.iter().take_while(|(seen_at, _)| idle(seen_at) >= IDLE_MAX);
+        for entry in over.filter(is_over).copied().collect::<Vec<_>>() {
+            self.order.remove(&entry);
+            self.peers.remove(&entry.1);
+        }
+    }
+
     /// Removes the least recently seen peer, if possible one that is not ignored.
     fn make_room(&mut self, now: Instant) {
+        self.forget_idle(now);
         if self.peers.len() < self.config.peers_max.max(1) {
             return;
         }

@@ -16,10 +16,16 @@
 //!
 //! A record goes to the k closest nodes, which may include this one. More nodes receive it where an
 //! attacker seems to have [created nodes](super::density) near the key.
+//!
+//! # Joining and leaving
+//!
+//! A new node receives the entries that it is responsible for from its neighbours. A node that stops in
+//! order sends its entries to the closest other nodes, and withdraws its own providers.
 
 mod api;
 mod config;
 mod handoff;
+mod leaving;
 mod machine;
 mod members;
 mod queries;
@@ -27,6 +33,7 @@ mod query;
 mod quorum;
 mod serving;
 mod storing;
+mod transfers;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -53,14 +60,16 @@ use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::validation::RecordPolicy;
 use crate::dht::wire::{DhtRejectReason, KademliaRpc};
+use leaving::Departure;
 use members::KnownMembers;
 use query::{DhtQuery, DhtQueryId};
+use transfers::{TransferItem, Transfers};
 
 #[cfg(any(test, feature = "turmoil"))]
 pub use super::bug::DhtDefect;
 pub use api::{
     Command, CommandId, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, GetProvidersOk,
-    GetRecordOk, Input, Output, PutRecordOk, Quorum, RecordRole, Stats,
+    GetRecordOk, Input, Output, ProviderList, PutRecordOk, Quorum, RecordRole, Stats,
 };
 pub use config::Config;
 
@@ -85,7 +94,7 @@ const JUMPED_WITHIN: Duration = Duration::from_secs(2);
 /// Delay until a provider is reissued when another node stores a newer issue.
 const EXCEED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Delay until a record or provider is republished when too few nodes have stored it.
+/// Maximum delay until a record or provider is republished when too few nodes have stored it.
 const REISSUE_AFTER: Duration = Duration::from_secs(15);
 
 /// Purpose of a pending operation.
@@ -99,6 +108,8 @@ enum Purpose {
     Ping,
     /// Storage with a node that lacks a record or provider.
     Repair,
+    /// Part of a handoff.
+    Transfer(TransferItem),
 }
 
 #[derive(Debug)]
@@ -135,6 +146,9 @@ pub struct Kademlia {
     commands: BTreeMap<CommandId, DhtQueryId>,
     /// Commands that wait for the first issue of a provider, by its key.
     issues: BTreeMap<KademliaId, PendingProvider>,
+    transfers: Transfers,
+    /// Present once the node leaves.
+    departure: Option<Departure>,
     next_query: u64,
     /// True once the own key has been looked up through another node.
     joined: bool,
@@ -171,7 +185,7 @@ impl Kademlia {
             mode,
             clocks: at,
             table: KBuckets::new(at.now, key, config.table.clone(), entropy.split()),
-            requests: RequestTracker::new(config.requests),
+            requests: RequestTracker::new(config.requests).below(config.limits.rate()),
             records: Records::new(key, config.records, entropy.split()),
             providers: Providers::new(key, config.providers, entropy.split()),
             published: Republisher::new(config.published, rules.limits.skew_max, entropy.split()),
@@ -185,6 +199,8 @@ impl Kademlia {
             operations: BTreeMap::new(),
             commands: BTreeMap::new(),
             issues: BTreeMap::new(),
+            transfers: Transfers::default(),
+            departure: None,
             next_query: 0,
             joined: false,
             out: VecDeque::new(),
@@ -223,6 +239,10 @@ impl Kademlia {
             searches: self.queries.len(),
             cached: self.cache.len(),
             population: self.estimator.population(),
+            published: self.published.len(),
+            is_publishing_full: self.published.is_full(),
+            crowded_out: self.records.crowded_out() + self.providers.crowded_out(),
+            rated_peers: self.limits.len(),
             ..self.stats
         }
     }

@@ -1,7 +1,8 @@
 //! Store of providers: many for a key, each for a short time.
 //!
 //! The newest issue of a node counts. A withdrawal replaces the issue that it withdraws, and
-//! remains until no older issue can be replayed.
+//! remains until that issue would have expired, so that no node hands it over again. A withdrawal
+//! never keeps a provider out: at each limit, withdrawals are removed first.
 //!
 //! When a key has its maximum number of providers, a new one displaces one that is no member of the
 //! mesh. Without such a provider, new ones are refused; stored ones can still be reissued. When the
@@ -104,7 +105,11 @@ pub struct Providers {
     /// Nodes by key. Those that are not vouched for come first.
     by_key: BTreeMap<KademliaId, BTreeSet<(bool, NodeId)>>,
     by_node: BTreeMap<NodeId, BTreeSet<KademliaId>>,
+    /// Withdrawals by node, the earliest expiry first.
+    withdrawals: BTreeMap<NodeId, BTreeSet<(Instant, KademliaId)>>,
     timers: TimerQueue<ProviderId>,
+    /// Number of providers that were refused or evicted at a limit.
+    crowded_out: u64,
 }
 
 impl Providers {
@@ -119,7 +124,9 @@ impl Providers {
             usage: SharedUsage::new((config.count_max, config.bytes_max)),
             by_key: BTreeMap::new(),
             by_node: BTreeMap::new(),
+            withdrawals: BTreeMap::new(),
             timers: TimerQueue::default(),
+            crowded_out: 0,
         }
     }
 
@@ -141,6 +148,12 @@ impl Providers {
         self.usage.bytes()
     }
 
+    /// Returns the number of providers that were refused or evicted at a limit so far.
+    #[must_use]
+    pub const fn crowded_out(&self) -> u64 {
+        self.crowded_out
+    }
+
     /// Stores a provider that its node has handed over, or returns why not. A withdrawal removes the
     /// node's provider.
     pub fn put(&mut self, at: ClockReading, provider: &VerifiedProviderEntry) -> ProvideOutcome {
@@ -155,13 +168,14 @@ impl Providers {
         origin: EntryOrigin,
     ) -> ProvideOutcome {
         let id = (provider.key(), provider.provider().node());
-        let Some(expires_at) = at.deadline(provider.kept_until()) else {
+        let Some(mut expires_at) = at.deadline(provider.kept_until()) else {
             return ProvideOutcome::Expired;
         };
         if self.providers.get(&id).is_some_and(|stored| stored.rank.expires_at <= at.now) {
             self.remove(id);
         }
-        let issued_at = provider.provider().issued_at;
+        let (issued_at, withdraws) =
+            (provider.provider().issued_at, provider.provider().is_withdrawal());
         if let Some(stored) = self.providers.get(&id) {
             if stored.digest == *provider.digest() {
                 if origin.relayed_by.is_none() {
@@ -172,23 +186,28 @@ impl Providers {
             if issued_at <= stored.issued_at {
                 return ProvideOutcome::Older { stored: stored.issued_at };
             }
+            if withdraws {
+                expires_at = expires_at.min(stored.rank.expires_at);
+            }
         }
         let common_prefix = self.own.common_prefix(&id.0);
-        let rank = EvictionRank { is_vouched: origin.is_vouched(), common_prefix, expires_at, id };
+        let is_vouched = origin.is_vouched() && !withdraws;
+        let rank = EvictionRank { is_vouched, common_prefix, expires_at, id };
         let evicted = match self.make_room((rank, provider.stored_len()), origin.relayed_by) {
             Ok(evicted) => evicted,
-            Err(bound) => return ProvideOutcome::Full(bound),
+            Err(bound) => {
+                self.crowded_out += u64::from(!withdraws);
+                return ProvideOutcome::Full(bound);
+            }
         };
         for gone in evicted {
+            let is_provider = self.providers.get(&gone.id).is_some_and(|stored| !stored.withdrawn);
+            self.crowded_out += u64::from(is_provider);
             self.remove(gone.id);
         }
         self.remove(id);
         self.insert(rank, provider, origin.relayed_by);
-        if provider.provider().is_withdrawal() {
-            ProvideOutcome::Withdrawn
-        } else {
-            ProvideOutcome::Stored
-        }
+        if withdraws { ProvideOutcome::Withdrawn } else { ProvideOutcome::Stored }
     }
 
     /// Removes all issues after `latest`. This node accepted them while its clock was ahead, and
@@ -217,6 +236,9 @@ impl Providers {
         self.usage.add(rank, provider.stored_len(), relayed_by);
         self.by_key.entry(id.0).or_default().insert((rank.is_vouched, id.1));
         self.by_node.entry(id.1).or_default().insert(id.0);
+        if stored.withdrawn {
+            self.withdrawals.entry(id.1).or_default().insert((rank.expires_at, id.0));
+        }
         self.timers.set(id, rank.expires_at);
         self.providers.insert(id, stored);
     }
@@ -233,12 +255,17 @@ impl Providers {
         let mut evicted = Vec::new();
         if replaced.is_none() {
             if self.by_node.get(&id.1).map_or(0, BTreeSet::len) >= node_count_max {
-                return Err(Bound::Author);
+                let oldest = self.withdrawals.get(&id.1).and_then(BTreeSet::first);
+                let stored = oldest.and_then(|(_, key)| self.providers.get(&(*key, id.1)));
+                evicted.push(stored.ok_or(Bound::Author)?.rank);
             }
             let of_key = self.by_key.get(&id.0).filter(|nodes| nodes.len() >= key_count_max);
             if let Some(nodes) = of_key {
-                let unvouched = nodes.first().filter(|(other, _)| is_vouched && !other);
-                let stored = unvouched.and_then(|(_, node)| self.providers.get(&(id.0, *node)));
+                let unvouched = nodes.iter().take_while(|(other, _)| !other);
+                let mut unvouched =
+                    unvouched.filter_map(|(_, node)| self.providers.get(&(id.0, *node)));
+                let first = unvouched.clone().next().filter(|_| is_vouched);
+                let stored = unvouched.find(|stored| stored.withdrawn).or(first);
                 evicted.push(stored.ok_or(Bound::Key)?.rank);
             }
         }
@@ -259,6 +286,7 @@ impl Providers {
     fn account(&mut self, id: ProviderId, relayed_by: Option<NodeId>, is_vouched: bool) {
         let Some(stored) = self.providers.get_mut(&id) else { return };
         let (rank, sender) = (stored.rank, stored.relayed_by);
+        let is_vouched = is_vouched && !stored.withdrawn;
         (stored.rank.is_vouched, stored.relayed_by) = (is_vouched, relayed_by);
         let len = self.usage.remove(&rank, sender);
         self.usage.add(stored.rank, len, relayed_by);
@@ -282,6 +310,12 @@ impl Providers {
             keys.get_mut().remove(&id.0);
             if keys.get().is_empty() {
                 keys.remove();
+            }
+        }
+        if let Entry::Occupied(mut withdrawals) = self.withdrawals.entry(id.1) {
+            withdrawals.get_mut().remove(&(stored.rank.expires_at, id.0));
+            if withdrawals.get().is_empty() {
+                withdrawals.remove();
             }
         }
     }
@@ -315,6 +349,21 @@ impl Providers {
         key: &KademliaId,
     ) -> impl Iterator<Item = &SignedProviderEnvelope> + use<'_> {
         self.stored(now, key).map(|stored| &stored.signed)
+    }
+
+    /// Returns the entry of a node under a key, which may be a withdrawal.
+    pub(super) fn get(&self, now: Instant, id: ProviderId) -> Option<&SignedProviderEnvelope> {
+        let stored = self.providers.get(&id).filter(|stored| stored.rank.expires_at > now);
+        stored.map(|stored| &stored.signed)
+    }
+
+    /// Returns the nodes that provide a key.
+    pub(super) fn nodes(
+        &self,
+        now: Instant,
+        key: &KademliaId,
+    ) -> impl Iterator<Item = NodeId> + use<'_> {
+        self.of(now, key).map(|stored| stored.rank.id.1)
     }
 
     /// Returns the number of providers of a key.

@@ -12,6 +12,7 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::random::SeededRng;
 use macula_core::settings::{DAY, HOUR, InvalidValue, Settings as _, secs};
 
+use super::peer::KeyedContact;
 use super::time::{ClockReading, jittered};
 use crate::dht::key::KademliaId;
 use crate::dht::provider::{self, DhtProviderRecord};
@@ -74,9 +75,11 @@ enum RepublishItem {
         until: Instant,
     },
     Provider {
-        provider: DhtProviderRecord,
+        provider: Box<DhtProviderRecord>,
         ttl: Duration,
         signed: Option<provider::SignedProviderEnvelope>,
+        /// Nodes to which the last issue was sent.
+        keepers: Vec<KeyedContact>,
     },
 }
 
@@ -139,6 +142,12 @@ impl Republisher {
         self.items.is_empty()
     }
 
+    /// Returns true if no further record or provider can be published.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.items.len() >= self.config.count_max
+    }
+
     /// Republishes a record that was just put until it expires, in place of an older one.
     ///
     /// # Errors
@@ -173,7 +182,9 @@ impl Republisher {
         if let Some(RepublishItem::Provider { provider: last, .. }) = self.items.get(&item_key) {
             provider.issued_at = last.issued_at;
         }
-        self.insert(item_key, RepublishItem::Provider { provider, ttl, signed: None })?;
+        let provider = Box::new(provider);
+        let item = RepublishItem::Provider { provider, ttl, signed: None, keepers: Vec::new() };
+        self.insert(item_key, item)?;
         self.republish(at, item_key);
         Ok(())
     }
@@ -183,9 +194,8 @@ impl Republisher {
         item_key: RepublishKey,
         item: RepublishItem,
     ) -> Result<(), RepublisherFull> {
-        let max = self.config.count_max;
-        if self.items.len() >= max && !self.items.contains_key(&item_key) {
-            return Err(RepublisherFull { max });
+        if self.is_full() && !self.items.contains_key(&item_key) {
+            return Err(RepublisherFull { max: self.config.count_max });
         }
         self.items.insert(item_key, item);
         Ok(())
@@ -200,20 +210,54 @@ impl Republisher {
         }
     }
 
-    /// Returns the keys and the store requests of all valid records and providers, as they were
-    /// signed last.
-    pub fn issued(&self, now: Instant) -> impl Iterator<Item = (KademliaId, KademliaRpc)> {
-        self.items.iter().filter_map(move |(item_key, item)| match (item_key, item) {
-            (RepublishKey::Record(key), RepublishItem::Record { signed, until })
-                if *until > now =>
-            {
-                Some((*key, KademliaRpc::store(signed.clone())))
+    /// Records the nodes to which the last issue of a provider is sent.
+    pub fn sent_to(&mut self, item_key: RepublishKey, nodes: &[KeyedContact]) {
+        if let Some(RepublishItem::Provider { keepers, .. }) = self.items.get_mut(&item_key) {
+            nodes.clone_into(keepers);
+        }
+    }
+
+    /// Returns the keys of all records and providers.
+    pub fn keys(&self) -> impl Iterator<Item = RepublishKey> + '_ {
+        self.items.keys().copied()
+    }
+
+    /// Returns the store request of a valid record or provider, as it was signed last.
+    #[must_use]
+    pub fn request(&self, now: Instant, item_key: RepublishKey) -> Option<KademliaRpc> {
+        match self.items.get(&item_key)? {
+            RepublishItem::Record { signed, until } => {
+                (*until > now).then(|| KademliaRpc::store(signed.clone()))
             }
-            (RepublishKey::Provider(key), RepublishItem::Provider { signed, .. }) => {
-                Some((*key, KademliaRpc::Provide { provider: signed.clone()? }))
+            RepublishItem::Provider { signed, .. } => {
+                Some(KademliaRpc::Provide { provider: signed.clone()? })
             }
-            (RepublishKey::Record(_) | RepublishKey::Provider(_), _) => None,
-        })
+        }
+    }
+
+    /// Stops providing all keys. Returns each withdrawal, with the nodes that got the last issue.
+    pub fn withdraw_all(
+        &mut self,
+        at: ClockReading,
+    ) -> Vec<(DhtProviderRecord, Vec<KeyedContact>)> {
+        self.timers.clear_all();
+        let withdrawal = |item| match item {
+            RepublishItem::Provider { provider, keepers, .. } => {
+                Some((provider.withdrawal(whole(at.since_epoch)), keepers))
+            }
+            RepublishItem::Record { .. } => None,
+        };
+        std::mem::take(&mut self.items).into_values().filter_map(withdrawal).collect()
+    }
+
+    /// Stops republishing a record that the mesh has replaced, unless a later one is published here.
+    pub fn superseded(&mut self, record: &VerifiedRecordEntry) {
+        let item_key = RepublishKey::Record(record.key());
+        if matches!(self.items.get(&item_key), Some(RepublishItem::Record { signed, .. }) if signed == record.signed())
+        {
+            self.items.remove(&item_key);
+            self.timers.clear(item_key);
+        }
     }
 
     /// Stops providing. Returns the withdrawal, which the caller signs and issues.
@@ -256,9 +300,15 @@ impl Republisher {
     pub fn hurry_all(&mut self, now: Instant, wait: Duration) {
         let keys: Vec<RepublishKey> = self.items.keys().copied().collect();
         for item_key in keys {
-            let share = 0.5 + 0.5 * self.entropy.gen_f64();
-            self.reschedule(now, item_key, wait.mul_f64(share));
+            self.hurry(now, item_key, wait);
         }
+    }
+
+    /// Republishes an entry within `wait`, at a random time: entries that have failed together are
+    /// not tried together again.
+    pub fn hurry(&mut self, now: Instant, item_key: RepublishKey, wait: Duration) {
+        let share = 0.5 + 0.5 * self.entropy.gen_f64();
+        self.reschedule(now, item_key, wait.mul_f64(share));
     }
 
     fn republish(&mut self, at: ClockReading, item_key: RepublishKey) {
@@ -275,7 +325,7 @@ impl Republisher {
                 let is_refused = newer > now + self.skew_max;
                 provider.issued_at = if is_refused { now } else { now.max(newer) };
                 provider.expires_at = provider.issued_at + *ttl;
-                Output::Issue { key, provider: provider.clone() }
+                Output::Issue { key, provider: (**provider).clone() }
             }
             _ => {
                 self.items.remove(&item_key);
@@ -295,7 +345,12 @@ impl Republisher {
             None => return,
         };
         let wait = jittered(wait, self.config.jitter, &mut self.entropy);
-        self.timers.set(item_key, now + wait.max(Duration::from_millis(1)));
+        let mut due = now + wait.max(Duration::from_millis(1));
+        if let Some(RepublishItem::Record { until, .. }) = self.items.get(&item_key) {
+            // The record is removed when it expires.
+            due = due.min(*until);
+        }
+        self.timers.set(item_key, due);
     }
 
     /// Handles the timers that are due.

@@ -9,7 +9,7 @@
 //! When the store is full, records of authors that are no members of the mesh are evicted first,
 //! then those of nodes that have handed over more than an eighth of the store, and then those far
 //! from this node. Among records that share as many bits with it, the earliest expiry goes first.
-//! The records of one author never exceed the author's quota.
+//! A record beyond the quota of its author is refused, and displaces none of the author's others.
 //!
 //! A replaced record may still be signed and valid for a while. The sequence number of its
 //! successor is remembered for as long, so that the old record cannot be replayed. That holds even
@@ -178,6 +178,8 @@ pub struct Records {
     remembered: BTreeMap<KademliaId, Remembered>,
     timers: TimerQueue<Timer>,
     out: VecDeque<Output>,
+    /// Number of records that were refused or evicted at a limit.
+    crowded_out: u64,
 }
 
 impl Records {
@@ -194,6 +196,7 @@ impl Records {
             remembered: BTreeMap::new(),
             timers: TimerQueue::default(),
             out: VecDeque::new(),
+            crowded_out: 0,
         }
     }
 
@@ -213,6 +216,12 @@ impl Records {
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.all.bytes()
+    }
+
+    /// Returns the number of records that were refused or evicted at a limit so far.
+    #[must_use]
+    pub const fn crowded_out(&self) -> u64 {
+        self.crowded_out
     }
 
     /// Returns the keys of all valid records, in order.
@@ -319,9 +328,13 @@ impl Records {
         let rank = EvictionRank { is_vouched, common_prefix, expires_at, id: key };
         let evicted = match self.make_room((rank, len), author, relayed_by) {
             Ok(evicted) => evicted,
-            Err(bound) => return PutOutcome::Full(bound),
+            Err(bound) => {
+                self.crowded_out += 1;
+                return PutOutcome::Full(bound);
+            }
         };
         for gone in evicted {
+            self.crowded_out += 1;
             self.evict(now, gone.id);
         }
         let old = self.remove(key).map(|old| old.replayable_until.max(old.rank.expires_at));
@@ -358,9 +371,9 @@ impl Records {
         let replaced = self.records.get(&new.0.id).map(|stored| stored.rank);
         let (none, mut evicted) = (StoreUsage::new(), Vec::new());
         let of_author = self.authors.get(&author).unwrap_or(&none);
-        of_author
-            .make_room((author_count_max, author_bytes_max), new, replaced, &mut evicted)
-            .ok_or(Bound::Author)?;
+        if !of_author.has_room((author_count_max, author_bytes_max), new.1, replaced) {
+            return Err(Bound::Author);
+        }
         self.all.make_room(new, relayed_by, replaced, &mut evicted).ok_or(Bound::All)?;
         Ok(evicted)
     }

@@ -253,11 +253,8 @@ impl KBuckets {
         if known || full || self.is_crowded(index, peer) {
             return;
         }
-        if self.candidates.len() >= self.config.candidates_max {
-            self.candidates.retain(|_, until| *until > now);
-        }
-        let asked = self.candidates.get(&peer.node()).is_some_and(|until| *until > now);
-        if !asked
+        self.candidates.retain(|_, until| *until > now);
+        if !self.candidates.contains_key(&peer.node())
             && self.candidates.len() < self.config.candidates_max
             && self.question(peer.clone())
         {

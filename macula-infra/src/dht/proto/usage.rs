@@ -88,17 +88,15 @@ impl<I: Copy + Ord> StoreUsage<I> {
         self.entries.range(..rank)
     }
 
-    /// Adds the entries to `evicted` that a new one displaces, given the maximum count and size.
-    /// The new entry may replace an old one. Returns `None` if only entries that rank higher are
-    /// left.
-    pub(super) fn make_room(
+    /// Returns true if a new entry of `len` bytes stays within the maximum count and size. The new
+    /// entry may replace an old one.
+    pub(super) fn has_room(
         &self,
         limits: (usize, usize),
-        (rank, len): (EvictionRank<I>, usize),
+        len: usize,
         replaced: Option<EvictionRank<I>>,
-        evicted: &mut Vec<EvictionRank<I>>,
-    ) -> Option<()> {
-        self.displace(limits, len, replaced, self.below(rank), evicted)
+    ) -> bool {
+        self.displace(limits, len, replaced, std::iter::empty(), &mut Vec::new()).is_some()
     }
 
     /// Adds `candidates` to `evicted` until a new entry of `len` bytes fits. Returns `None` if there

@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use macula_core::identity::Envelope;
-use macula_core::wire::to_body;
+use macula_core::wire::{Limits, from_body, to_body};
+use serde::{Deserialize, Serialize};
 
 use super::{ContentRejected, DhtProviderRecord, SignableContent as _, SignedProviderEnvelope};
 use crate::contact::Contact;
@@ -66,6 +67,32 @@ fn withdrawal_is_newer_than_provider_and_expires_later() {
     assert_eq!(verified.kept_until(), last);
     let refused = signed(&withdrawal).verify(last, None, &rules()).unwrap_err();
     assert_eq!(refused, ContentRejected::Expired { ago: Duration::ZERO });
+}
+
+/// Signed content, as releases 546fc10 and 0f40337 write and read it.
+#[derive(Serialize, Deserialize)]
+struct ReleasedBody {
+    realm: RealmId,
+    space: String,
+    name: Bytes,
+    addresses: Vec<SocketAddr>,
+    metadata: Bytes,
+    issued_ms: u64,
+    expires_ms: u64,
+}
+
+#[test]
+fn withdrawal_is_short_issue_for_released_nodes_and_theirs_is_understood() {
+    let withdrawal = provider(1, "name").withdrawal(NOW + MS);
+    let body = withdrawal.encode().unwrap();
+    let read: ReleasedBody = from_body(&body, &Limits::for_body(4096)).unwrap();
+    assert_eq!(read.expires_ms - read.issued_ms, 5_000, "a released node stores it for so long");
+    let theirs = to_body(&ReleasedBody { expires_ms: 0, ..read }, 4096).unwrap();
+    for body in [body, theirs] {
+        let envelope = Envelope::sign(&keypair(1), DhtProviderRecord::CONTEXT, body);
+        let verified = SignedProviderEnvelope::from(envelope).verify(NOW, None, &rules()).unwrap();
+        assert_eq!(verified.provider(), &withdrawal);
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::result::OpKind;
-use super::{CONTACTS_MAX, encoded_len};
+use super::{CONTACTS_MAX, PROVIDERS_MAX, encoded_len};
 use crate::dht::key::KademliaId;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::{provider, record};
@@ -43,7 +43,7 @@ pub enum KademliaRpc {
     FindProviders {
         /// The key.
         key: KademliaId,
-        /// Maximum number of providers: 1 to 20.
+        /// Maximum number of providers: 1 to [`PROVIDERS_MAX`].
         max: usize,
     },
     /// Store or withdraw a provider.
@@ -92,7 +92,11 @@ impl KademliaRpc {
             |op: &Self| u32::try_from(op.encoded_len() / BYTES_PER_COST).unwrap_or(u32::MAX);
         match self {
             Self::Ping | Self::Unknown { .. } => 1,
-            Self::FindNode { .. } | Self::FindValue { .. } | Self::FindProviders { .. } => 2,
+            Self::FindNode { .. } | Self::FindValue { .. } => 2,
+            Self::FindProviders { max, .. } => {
+                let pages = (*max).clamp(1, PROVIDERS_MAX).div_ceil(CONTACTS_MAX);
+                u32::try_from(2 * pages).unwrap_or(u32::MAX)
+            }
             // A signature is checked.
             Self::Store { .. } | Self::Provide { .. } => bytes(self).saturating_add(4),
         }
@@ -199,7 +203,7 @@ impl TryFrom<WireOp<'_>> for KademliaRpc {
             word::FIND_PROVIDERS => {
                 let max =
                     wire.max.and_then(|max| usize::try_from(max).ok()).unwrap_or(CONTACTS_MAX);
-                Self::FindProviders { key: key()?, max: max.clamp(1, CONTACTS_MAX) }
+                Self::FindProviders { key: key()?, max: max.clamp(1, PROVIDERS_MAX) }
             }
             word::PROVIDE => {
                 let provider = wire.provider.ok_or("provide without a provider")?;

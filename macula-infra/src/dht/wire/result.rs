@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::op::WORD_CHARS_MAX;
 use super::refusal::{DhtRejectReason, WireRefusal};
-use super::{CONTACTS_MAX, encoded_len};
+use super::{CONTACTS_MAX, PROVIDERS_MAX, encoded_len};
 use crate::contact::{ADDRESSES_MAX, Contact};
 use crate::dht::proto::providers::ProvideOutcome;
 use crate::dht::proto::records::PutOutcome;
@@ -49,7 +49,7 @@ pub enum OpResult {
     },
     /// Providers, and the closest nodes.
     Providers {
-        /// At most [`CONTACTS_MAX`], by chance if there are more.
+        /// At most as many as were requested, by chance if there are more.
         providers: Vec<provider::SignedProviderEnvelope>,
         /// Number of providers that the node stores.
         total: u64,
@@ -206,7 +206,7 @@ impl TryFrom<WireResult<'_>> for OpResult {
         if wire.contacts.iter().any(|contact| contact.addresses.len() > ADDRESSES_MAX) {
             return Err("contact with too many addresses");
         }
-        if wire.providers.len() > CONTACTS_MAX {
+        if wire.providers.len() > PROVIDERS_MAX {
             return Err("too many providers");
         }
         let contacts = wire.contacts.into_owned();

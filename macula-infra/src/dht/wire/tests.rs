@@ -203,7 +203,7 @@ fn decoding_rejects_messages_above_limits() {
         OpResult::Nodes { contacts: vec![contact(1); CONTACTS_MAX + 1] },
         OpResult::Nodes { contacts: vec![crowded] },
         OpResult::Providers {
-            providers: vec![provider; CONTACTS_MAX + 1],
+            providers: vec![provider; super::PROVIDERS_MAX + 1],
             total: 0,
             contacts: Vec::new(),
         },

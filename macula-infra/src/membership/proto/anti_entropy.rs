@@ -36,6 +36,10 @@ const RECORDS_MAX: usize = 256;
 /// rest of a message.
 const CERTIFICATES_LEN_MAX: usize = 32 * 1_024;
 
+/// Number of down members from which a node takes no further ones from other views. Views have no times, so nodes
+/// would pass each down member on for ever.
+const REPORTED_DOWN_MAX: usize = 64;
+
 /// Delay of the next comparison after one that brought updates to either side.
 const SYNC_SOON: Duration = Duration::from_secs(1);
 
@@ -173,11 +177,17 @@ impl Swim {
             stamp < known || (stamp == known && !gone)
         } else {
             // Also request a node that is down: this node may be the only one left to find it again.
-            if !gone || self.departed.len() < self.config.departed_max {
+            if !gone || self.takes_down_members() {
                 self.wanted.push(node);
             }
             false
         }
+    }
+
+    /// Returns true if this node remembers a further down member that it has never known.
+    fn takes_down_members(&self) -> bool {
+        self.departed.len() < self.config.departed_max
+            && self.departed.down_len() < REPORTED_DOWN_MAX
     }
 
     /// Sends all that is known of some nodes.
@@ -233,11 +243,17 @@ impl Swim {
         let is_unknown = self.seen(record.node()).is_none();
         if let (true, Some(Update::Claim(accusation))) = (is_unknown, &accusation) {
             // The node was down before this one could know it, so no event is needed.
-            if self.departed.len() < self.config.departed_max && self.is_proven(from, &record) {
+            if self.takes_down_members() && self.is_proven(from, &record) {
                 self.unverified.remove(record.node());
                 let state = MemberState { seen: record, status: MemberStatus::Down };
                 let accuser = accusation.by;
-                let gone = DepartedMember { state, accuser, was_member: false, notified_at: None };
+                let gone = DepartedMember {
+                    state,
+                    accuser,
+                    was_member: false,
+                    notified_at: None,
+                    since: now,
+                };
                 self.store_departed(gone);
             }
             return;

@@ -273,6 +273,7 @@ impl Swim {
     /// Pings a down member, or a seed that is not a member, to detect its return.
     pub(super) fn reconnect(&mut self, now: Instant) {
         self.set_jittered(Timer::Reconnect, now, self.config.reconnect_interval);
+        self.forget_departed(now);
         if planted!(self.config.bug, super::bug::MembershipDefect::NeverProbesTheDead) {
             return;
         }
@@ -284,10 +285,32 @@ impl Swim {
         let position = below(&mut self.entropy, down + seeds.len());
         let nonce = self.entropy.next_u64();
         if let Some(node) = self.departed.nth_down(position) {
-            self.send_with_record(node, GossipBody::Ping { nonce });
-        } else if let Some(seed) = seeds.into_iter().nth(position - down) {
+            if !self.seen(node).is_some_and(|record| self.is_replaced(&record.presence().contact)) {
+                self.send_with_record(node, GossipBody::Ping { nonce });
+            }
+        } else if let Some(seed) = seeds.into_iter().nth(position - down)
+            && !self.is_replaced(&seed)
+        {
             self.send_to(seed, true, GossipBody::Ping { nonce });
         }
+    }
+
+    /// Returns true if members have all addresses of a former one. A dial would only be refused, and audited.
+    fn is_replaced(&self, former: &Contact) -> bool {
+        let is_taken = |address: &SocketAddr| {
+            let mut records =
+                self.members().map(|(record, _)| record).chain([self.local.presence()]);
+            records.any(|record| record.contact.addresses.contains(address))
+        };
+        !former.addresses.is_empty() && former.addresses.iter().all(is_taken)
+    }
+
+    /// Forgets the members that departed long ago.
+    fn forget_departed(&mut self, now: Instant) {
+        for node in self.departed.remove_old(now) {
+            self.broadcasts.remove(node);
+        }
+        self.unverified.retain_reporters(|node| self.members.contains_key(&node));
     }
 
     pub(super) const fn is_leaving(&self) -> bool {

@@ -92,7 +92,8 @@ impl Swim {
         if how == DepartureKind::Crashed {
             state.status = MemberStatus::Down;
         }
-        let gone = DepartedMember { state, accuser, was_member: true, notified_at: None };
+        let gone =
+            DepartedMember { state, accuser, was_member: true, notified_at: None, since: now };
         let record = || Update::Presence(Arc::clone(&gone.state.seen));
         let update = gone.accusation().map_or_else(record, Update::Claim);
         self.store_departed(gone);

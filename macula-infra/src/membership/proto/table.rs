@@ -1,7 +1,7 @@
 //! Members, departed members, and checksums of the view.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
@@ -10,6 +10,13 @@ use super::super::update::{Accusation, AccusedStatus, MemberState, MemberStatus,
 use super::api::BUCKETS;
 use super::probe_list::below;
 use super::suspicion_timeout::Suspicion;
+
+/// Time for which all departed members are remembered.
+const DEPARTED_FOR: Duration = Duration::from_secs(3_600);
+
+/// Number of the latest down members that are remembered beyond that, and of those that have left. The down ones heal
+/// a partition of any length, also without seeds.
+const LASTING_MAX: usize = 8;
 
 /// A member.
 #[derive(Debug)]
@@ -29,6 +36,8 @@ pub(super) struct DepartedMember {
     pub(super) was_member: bool,
     /// Time of the last unsolicited notice to the node that it is considered down.
     pub(super) notified_at: Option<Instant>,
+    /// Time at which this node learned of the departure.
+    pub(super) since: Instant,
 }
 
 impl MemberEntry {
@@ -110,6 +119,22 @@ impl Departed {
         let has_left = gone.state.status == MemberStatus::Left;
         let into = if has_left { &mut self.left } else { &mut self.down };
         into.insert(node, gone);
+        removed
+    }
+
+    /// Removes the members that departed long ago, except the latest ones. Returns them.
+    pub(super) fn remove_old(&mut self, now: Instant) -> Vec<NodeId> {
+        let mut removed = Vec::new();
+        for nodes in [&mut self.down, &mut self.left] {
+            let ages =
+                nodes.iter().map(|(node, gone)| (now.saturating_duration_since(gone.since), *node));
+            let mut old: Vec<_> = ages.filter(|(age, _)| *age >= DEPARTED_FOR).collect();
+            old.sort_unstable();
+            for (_, node) in old.into_iter().skip(LASTING_MAX) {
+                nodes.remove(&node);
+                removed.push(node);
+            }
+        }
         removed
     }
 

@@ -103,6 +103,11 @@ impl Unverified {
         removed.is_some_and(|(_, contact)| self.waiting.remove(&contact.node).is_some())
     }
 
+    /// Forgets the failures of reporters that are no members, unless their nodes still wait.
+    pub(super) fn retain_reporters(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.reporters.retain(|node, reporter| is_member(*node) || !reporter.nodes.is_empty());
+    }
+
     /// Returns the next node to ask.
     fn next(&mut self, now: Instant) -> Option<Contact> {
         let is_paused = self.paused_until.is_some_and(|until| now < until);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
@@ -15,6 +15,12 @@ use super::api::{
 };
 use super::peer::{Conn, Dial, PooledNode, State};
 use crate::link::ConnId;
+
+/// Time after which a peer without connections and requests is forgotten, with its failures.
+const UNUSED_MAX: Duration = Duration::from_secs(3_600);
+
+/// Minimum interval at which such peers are looked for.
+const FORGET_EVERY: Duration = Duration::from_secs(60);
 
 /// Action that is due at a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,6 +90,8 @@ pub struct Policy {
     pub(super) out: VecDeque<Output>,
     pub(super) stats: Stats,
     pub(super) is_stopping: bool,
+    /// Earliest time at which unused peers are looked for again.
+    forget_at: Option<Instant>,
 }
 
 impl Policy {
@@ -105,6 +113,7 @@ impl Policy {
             out: VecDeque::new(),
             stats: Stats::default(),
             is_stopping: false,
+            forget_at: None,
         }
     }
 
@@ -117,6 +126,25 @@ impl Policy {
             waiting: self.waiting.len(),
             unhealthy: self.peers.values().filter(|peer| !peer.is_healthy()).count(),
             ..self.stats
+        }
+    }
+
+    /// Returns the number of remembered peers.
+    #[must_use]
+    pub fn peers_len(&self) -> usize {
+        self.peers.len()
+    }
+
+    /// Forgets the peers that have been unused for long.
+    fn forget_unused(&mut self, now: Instant) {
+        if self.forget_at.is_none_or(|at| at <= now) {
+            self.forget_at = Some(now + FORGET_EVERY);
+            self.peers.retain(|_, peer| {
+                if !peer.is_idle() {
+                    peer.touched_at = now;
+                }
+                now.saturating_duration_since(peer.touched_at) < UNUSED_MAX
+            });
         }
     }
 
@@ -320,6 +348,7 @@ impl Machine for Policy {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
+        self.forget_unused(now);
         match input {
             Input::Want { ticket, peer, addresses, is_hearsay } => {
                 self.acquire(now, ticket, peer, (addresses, is_hearsay));

@@ -108,6 +108,8 @@ pub enum Command {
         /// Number of nodes that must store the withdrawal.
         quorum: Quorum,
     },
+    /// Withdraw all providers of this node, hand the stored entries over, and publish nothing more.
+    Leave,
 }
 
 /// Input of a node.
@@ -259,7 +261,12 @@ pub enum DhtQueryResult {
     /// Result of a put, an issue or a withdrawal at each node.
     Stored(PutRecordOk),
     /// Providers.
-    Providers(GetProvidersOk),
+    Providers(ProviderList),
+    /// The node has handed over as much as other nodes take.
+    Left {
+        /// Number of stored records that no other node has confirmed, although one was asked.
+        unconfirmed: usize,
+    },
 }
 
 /// Record found under a key.
@@ -343,6 +350,19 @@ pub struct GetProvidersOk {
     pub answered: usize,
 }
 
+/// Providers found under a key, and whether these are all.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ProviderList {
+    /// The newest issue of each.
+    pub providers: Vec<provider::VerifiedProviderEntry>,
+    /// Number of nodes that responded.
+    pub answered: usize,
+    /// True if the list has all providers that the responding nodes store. False if the search ended at the
+    /// requested number or at its time limit, or if a node stores more providers than it returns.
+    pub is_complete: bool,
+}
+
 /// Reason why a command has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -398,4 +418,12 @@ pub struct Stats {
     pub blamed: u64,
     /// Number of records sent to nodes that lacked them.
     pub repaired: u64,
+    /// Number of records and providers that this node publishes.
+    pub published: usize,
+    /// True if this node can publish no further record or provider.
+    pub is_publishing_full: bool,
+    /// Number of records and providers that the stores of this node refused or evicted at a limit.
+    pub crowded_out: u64,
+    /// Number of peers whose rates and penalties are remembered.
+    pub rated_peers: usize,
 }

@@ -4,47 +4,91 @@
 
 use std::time::Instant;
 
+use macula_core::identity::NodeId;
+
+use super::transfers::{QUEUED_MAX, TransferItem};
 use super::{Kademlia, OUTPUTS_MAX, Purpose, UPKEEP_WITHIN};
 use crate::dht::key::KademliaId;
 use crate::dht::proto::peer::KeyedContact;
-use crate::dht::wire::KademliaRpc;
-
-/// Maximum number of keys examined for one new node, of records and of providers each. The rest
-/// follow with the next replication or issue.
-const KEYS_MAX: usize = 16_384;
+use crate::dht::proto::published::RepublishKey;
+use crate::dht::proto::requests::DhtOperationOutcome;
+use crate::dht::signed::Signed;
+use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
 
 impl Kademlia {
-    /// Sends a new node the records and providers that it is responsible for, if this node is the
-    /// closest of those that have them.
+    /// Sends a new node the records and providers that it is responsible for: those that this node
+    /// publishes, and stored ones if this node is the closest of those that have them.
     pub(super) fn hand_off(&mut self, now: Instant, newcomer: &KeyedContact) {
         let belongs = |key: &KademliaId| self.belongs(key, newcomer);
-        let records: Vec<_> = self.records.keys(now).take(KEYS_MAX).filter(belongs).collect();
-        let providers: Vec<_> = self.providers.keys().take(KEYS_MAX).filter(belongs).collect();
-        for key in records {
-            self.repair(now, newcomer, key);
-        }
-        for key in providers {
-            let kept: Vec<_> = self.providers.kept(now, &key).cloned().collect();
-            for provider in kept {
-                self.give(now, newcomer, KademliaRpc::Provide { provider });
-            }
-        }
-        self.give_published(now, newcomer);
+        let records = self.records.keys(now).take(QUEUED_MAX).filter(belongs);
+        let providers = self.providers.keys().take(QUEUED_MAX).filter(belongs).flat_map(|key| {
+            let nodes = self.providers.kept(now, &key).map(Signed::author);
+            nodes.map(move |node| TransferItem::Provider(key, node))
+        });
+        let published = self.published.keys().filter(|item_key| {
+            let (RepublishKey::Record(key) | RepublishKey::Provider(key)) = item_key;
+            self.is_close(key, newcomer)
+        });
+        let published = published.map(TransferItem::Published);
+        let items: Vec<_> =
+            published.chain(records.map(TransferItem::Record)).chain(providers).collect();
+        items.into_iter().for_each(|item| self.transfers.push(newcomer, item));
+        self.transfer(now, newcomer.node());
     }
 
-    /// Sends a new node what was published by this node but is not stored here.
-    fn give_published(&mut self, now: Instant, newcomer: &KeyedContact) {
-        let is_missing = |(key, op): &(KademliaId, KademliaRpc)| match op {
-            KademliaRpc::Provide { provider } => {
-                !self.providers.kept(now, key).any(|kept| kept == provider)
-            }
-            _ => self.records.get(now, key).is_none(),
-        };
-        let issued = self.published.issued(now).filter(|(key, _)| self.is_close(key, newcomer));
-        let missing: Vec<_> = issued.filter(is_missing).collect();
-        for (_, op) in missing {
-            self.give(now, newcomer, op);
+    /// Sends a node its queued entries, as far as its window is open.
+    pub(super) fn transfer(&mut self, now: Instant, node: NodeId) {
+        let within =
+            self.departure.as_ref().map_or(UPKEEP_WITHIN, |_| super::leaving::RESPONSE_WITHIN);
+        while let Some((peer, item)) = self.transfers.next(node) {
+            let Some(op) = self.transfer_request(now, item) else {
+                self.transfers.sent(node);
+                continue;
+            };
+            self.stats.repaired += 1;
+            self.submit(now, peer, op, now + within, Purpose::Transfer(item));
         }
+    }
+
+    /// Returns the request that stores an entry, unless the entry has ended.
+    fn transfer_request(&self, now: Instant, item: TransferItem) -> Option<KademliaRpc> {
+        let provider = match item {
+            TransferItem::Record(key) => {
+                return self.records.get(now, &key).cloned().map(KademliaRpc::store);
+            }
+            TransferItem::Published(item_key) => return self.published.request(now, item_key),
+            TransferItem::Provider(key, node) => self.providers.get(now, (key, node)),
+            TransferItem::Withdrawal(key) => self.departure.as_ref()?.withdrawal(&key),
+        };
+        Some(KademliaRpc::Provide { provider: provider?.clone() })
+    }
+
+    /// Handles the outcome of an entry that was sent to a node.
+    pub(super) fn transferred(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        item: TransferItem,
+        outcome: &DhtOperationOutcome,
+    ) {
+        match outcome {
+            DhtOperationOutcome::Busy(_)
+            | DhtOperationOutcome::Undelivered(_)
+            | DhtOperationOutcome::Answered(OpResult::Refused(DhtRejectReason::Busy { .. })) => {
+                self.transfers.retry(now, node, item);
+            }
+            DhtOperationOutcome::TimedOut | DhtOperationOutcome::Misbehaved(_) => {
+                self.transfers.cancel(node);
+            }
+            DhtOperationOutcome::TooLong { .. } => self.transfers.sent(node),
+            DhtOperationOutcome::Answered(result) => {
+                if let (Some(departure), TransferItem::Record(key)) = (&mut self.departure, item) {
+                    departure.answered(key, result);
+                }
+                self.transfers.sent(node);
+            }
+        }
+        self.transfer(now, node);
     }
 
     /// Returns true if a peer is one of the k closest to a key.
@@ -68,13 +112,6 @@ impl Kademlia {
         // With this node they are k.
         let kth = others.nth(k.saturating_sub(2));
         kth.is_none_or(|kth| key.distance(&newcomer.key()) < kth)
-    }
-
-    /// Sends a peer the record stored here under a key.
-    pub(super) fn repair(&mut self, now: Instant, peer: &KeyedContact, key: KademliaId) {
-        if let Some(record) = self.records.get(now, &key).cloned() {
-            self.give(now, peer, KademliaRpc::store(record));
-        }
     }
 
     /// Sends a store request that no command waits for.

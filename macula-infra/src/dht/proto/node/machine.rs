@@ -40,7 +40,7 @@ impl Kademlia {
                     }
                 }
             } else {
-                return;
+                return self.end_departure();
             }
         }
     }
@@ -77,7 +77,12 @@ impl Kademlia {
         match &outcome {
             DhtOperationOutcome::Answered(_) => self.on_contact(now, &peer, false),
             DhtOperationOutcome::TimedOut | DhtOperationOutcome::Undelivered(_) => {
-                self.table.failed(now, &peer);
+                // The membership reports a node that returns.
+                if self.is_preferred(peer.node()) {
+                    self.table.failed(now, &peer);
+                } else {
+                    self.table.forget(&peer);
+                }
             }
             // Such outcomes do not concern the peer, or were reported before.
             DhtOperationOutcome::Misbehaved(_)
@@ -87,6 +92,7 @@ impl Kademlia {
         match purpose {
             Purpose::Step(query) => self.stepped(now, query, &peer, outcome),
             Purpose::Store(query) => self.stored(now, query, peer.node(), outcome),
+            Purpose::Transfer(item) => self.transferred(now, peer.node(), item, &outcome),
             Purpose::Ping | Purpose::Repair => {}
         }
     }
@@ -122,6 +128,7 @@ impl Machine for Kademlia {
             Input::Gone(node) => {
                 self.set_member(node, false);
                 self.table.forget(&Contact::new(node, []).into());
+                self.transfers.cancel(node);
                 // Pending requests to the peer will get no response.
                 self.requests.lost(now, node, false);
             }
@@ -138,6 +145,9 @@ impl Machine for Kademlia {
         self.providers.handle_timeout(now);
         self.published.handle_timeout(self.read_clocks(now));
         self.cache.handle_timeout(now);
+        while let Some(node) = self.transfers.resumed(now) {
+            self.transfer(now, node);
+        }
         while let Some(id) = self.deadlines.due(now) {
             if let Some(query) = self.queries.get_mut(&id) {
                 query.lookup.handle_timeout(now);
@@ -160,6 +170,7 @@ impl Machine for Kademlia {
             self.providers.poll_timeout(),
             self.published.poll_timeout(),
             self.cache.poll_timeout(),
+            self.transfers.poll_timeout(),
             deadline,
         ];
         parts.into_iter().flatten().min_by_key(|(at, _reason)| *at)

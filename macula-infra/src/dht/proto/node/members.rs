@@ -34,8 +34,10 @@ impl Kademlia {
         }
     }
 
-    /// Returns true if a search returns a provider before others: if the provider is a member.
-    /// Without known members, all providers are equal.
+    /// Returns true for a member. Without known members, all nodes are equal.
+    ///
+    /// A search returns such providers before others. The routing table keeps such a node although it
+    /// has failed.
     pub(super) fn is_preferred(&self, node: NodeId) -> bool {
         let KnownMembers(members) = &self.members;
         members.is_empty() || members.contains(&node) || node == self.own.node()

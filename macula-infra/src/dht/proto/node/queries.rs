@@ -4,16 +4,17 @@ use std::time::Instant;
 
 use macula_core::machine::Machine as _;
 
+use super::leaving::LEAVING;
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
 use super::quorum::{FoundProviders, QuorumTally};
 use super::{
     Command, CommandId, DhtQueryError, DhtQueryResult, GetRecordOk, Kademlia, Output,
-    PendingProvider, Purpose, QUERIES_MAX, RecordRole, UPKEEP_WITHIN,
+    PendingProvider, Purpose, QUERIES_MAX, REISSUE_AFTER, RecordRole, UPKEEP_WITHIN,
 };
 use crate::dht::key::KademliaId;
 use crate::dht::proto::cache::{CachedAnswer, SearchOutcome};
 use crate::dht::proto::limits::DhtPenaltyReason;
-use crate::dht::proto::lookup::{self, DhtLookupOutcome, Lookup};
+use crate::dht::proto::lookup::{self, DhtLookupOutcome, DhtStopReason, Lookup};
 use crate::dht::proto::peer::KeyedContact;
 use crate::dht::proto::requests::DhtOperationOutcome;
 use crate::dht::wire::{CONTACTS_MAX, DhtRejectReason, KademliaRpc, OpResult};
@@ -39,7 +40,7 @@ impl Kademlia {
                 self.start_query(now, key, DhtQueryKind::Value(tally, Some(id)), deadline);
             }
             Command::Find { key, max } => {
-                let found = self.own_providers(now, &key);
+                let found = self.own_providers(now, &key, max);
                 let kind = DhtQueryKind::Providers { command: id, max, found };
                 self.start_query(now, key, kind, deadline);
             }
@@ -54,12 +55,14 @@ impl Kademlia {
                     }
                 }
             }
+            Command::Leave => self.leave(now, id),
+            Command::Provide { .. } if self.departure.is_some() => self.fail(id, LEAVING),
             Command::Provide { provider, ttl, quorum } => {
                 let (at, key) = (self.read_clocks(now), provider.key());
                 if self.published.provide(at, provider, ttl).is_ok() {
                     self.expect_issue(key, PendingProvider { command: id, quorum, deadline });
                 } else {
-                    let full = "the maximum number of published records is reached";
+                    let full = "this node publishes dht.published.count_max names, subscriptions and records";
                     self.fail(id, DhtQueryError::Busy(full));
                 }
             }
@@ -153,10 +156,12 @@ impl Kademlia {
         tally
     }
 
-    fn own_providers(&mut self, now: Instant, key: &KademliaId) -> FoundProviders {
+    fn own_providers(&mut self, now: Instant, key: &KademliaId, max: usize) -> FoundProviders {
         let since_epoch = self.read_clocks(now).since_epoch;
         let mut found = FoundProviders::default();
-        for own in self.providers.find(now, key, CONTACTS_MAX) {
+        let stored = self.providers.find(now, key, max.max(CONTACTS_MAX));
+        found.expect(stored.len(), self.providers.count(now, key));
+        for own in stored {
             if let Ok(own) = own.revalidate(since_epoch, Some(*key), &self.rules) {
                 found.add(own);
             }
@@ -188,6 +193,9 @@ impl Kademlia {
                     self.answer_value(now, key, command, &Err(busy));
                 }
                 (_, Some(id)) => self.fail(id, busy),
+                (DhtQueryKind::Store(store), None) => {
+                    self.published.hurry(now, store.item.republish_key(), REISSUE_AFTER);
+                }
                 (_, None) => {}
             };
         }
@@ -297,7 +305,7 @@ impl Kademlia {
         let is_enough = self.queries.get(&id).is_some_and(|query| match &query.kind {
             DhtQueryKind::Value(tally, _) => tally.is_enough(agree),
             DhtQueryKind::Providers { found, max, .. } => {
-                found.count(|node| self.is_preferred(node)) >= *max
+                found.is_filled() || found.count(|node| self.is_preferred(node)) >= *max
             }
             DhtQueryKind::Nodes(_) | DhtQueryKind::Store(_) => false,
         });
@@ -316,6 +324,11 @@ impl Kademlia {
         if is_store {
             return self.store(now, id, &outcome);
         }
+        let has_asked_all =
+            matches!(outcome.end, DhtStopReason::Converged | DhtStopReason::Exhausted);
+        if has_asked_all && self.repeat_search(now, id) {
+            return self.drive(now, id);
+        }
         let Some(query) = self.close(id) else { return };
         let overload = query.is_overloaded.then_some(OVERLOADED);
         match query.kind {
@@ -327,7 +340,10 @@ impl Kademlia {
                 self.report_value(now, key, (&tally, command), &outcome, overload);
             }
             DhtQueryKind::Providers { command, max, found } => {
-                let found = found.take(max, |node| self.is_preferred(node));
+                let has_asked_all = has_asked_all
+                    && overload.is_none()
+                    && !matches!(silence(&outcome), Some(DhtQueryError::Unanswered { .. }));
+                let found = found.take(max, has_asked_all, |node| self.is_preferred(node));
                 let silent = silence(&outcome).filter(|_| found.answered == 0);
                 match overload.or(silent).filter(|_| found.providers.is_empty()) {
                     Some(failure) => self.fail(command, failure),
@@ -335,6 +351,18 @@ impl Kademlia {
                 }
             }
         }
+    }
+
+    /// Gives a search for providers a new lookup if the responses have left some out. Returns true if so.
+    fn repeat_search(&mut self, now: Instant, id: DhtQueryId) -> bool {
+        let Some(query) = self.queries.get_mut(&id) else { return false };
+        let (key, deadline) = (query.lookup.target(), query.deadline);
+        let DhtQueryKind::Providers { found, max, .. } = &mut query.kind else { return false };
+        if found.count(|_node| true) >= *max || !found.repeat() {
+            return false;
+        }
+        let lookup = self.lookup(now, key, deadline, self.config.lookup.k);
+        self.queries.get_mut(&id).map(|query| query.lookup = lookup).is_some()
     }
 
     /// Reports the record that counts, and sends it to the closest nodes that lack it.

@@ -16,7 +16,7 @@ use crate::dht::provider::VerifiedProviderEntry;
 use crate::dht::record::VerifiedRecordEntry;
 use crate::dht::signed::ContentRejected;
 use crate::dht::validation::RecordPolicy;
-use crate::dht::wire::{CONTACTS_MAX, DhtRejectReason, KademliaRpc, OpResult};
+use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
 
 /// Identifier of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,12 +57,23 @@ impl DhtQueryKind {
         }
     }
 
+    /// Returns true if the query stores a withdrawal.
+    pub(super) fn is_withdrawal(&self) -> bool {
+        let Self::Store(DhtStoreQuery { item: DhtStoreItem::Provider { provider }, .. }) = self
+        else {
+            return false;
+        };
+        provider.provider().is_withdrawal()
+    }
+
     /// Returns the operation for the nodes on the way.
     pub(super) const fn request(&self, key: KademliaId) -> KademliaRpc {
         match self {
             Self::Nodes(_) | Self::Store(_) => KademliaRpc::FindNode { target: key },
             Self::Value(..) => KademliaRpc::FindValue { key },
-            Self::Providers { .. } => KademliaRpc::FindProviders { key, max: CONTACTS_MAX },
+            Self::Providers { found, .. } => {
+                KademliaRpc::FindProviders { key, max: found.page_len() }
+            }
         }
     }
 
@@ -102,7 +113,7 @@ impl DhtQueryKind {
                 tally.lacks();
                 Ok((contacts, false))
             }
-            (Self::Providers { found, .. }, OpResult::Providers { providers, contacts, .. }) => {
+            (Self::Providers { found, .. }, OpResult::Providers { providers, total, contacts }) => {
                 let verified = providers
                     .iter()
                     // Nodes return the same providers. One verification of each is enough.
@@ -115,6 +126,7 @@ impl DhtQueryKind {
                     .collect::<Result<Vec<_>, _>>()?;
                 let has_any = !verified.is_empty();
                 found.add_response(verified);
+                found.expect(providers.len(), usize::try_from(total).unwrap_or(usize::MAX));
                 Ok((contacts, has_any))
             }
             (Self::Nodes(_) | Self::Store(_), OpResult::Nodes { contacts }) => {
@@ -189,6 +201,16 @@ impl DhtStoreQuery {
         let mut newer: Vec<u64> = self.nodes.iter().filter_map(newer).collect();
         newer.sort_unstable();
         newer.get(newer.len() / 2).copied().map(Duration::from_millis)
+    }
+
+    /// Returns true if most nodes store a newer record, and none stores this one.
+    pub(super) fn is_superseded(&self) -> bool {
+        let statuses = || self.nodes.iter().filter_map(|(_, status)| status.as_ref());
+        let is_older = |status: &&DhtStoreStatus| {
+            matches!(status, DhtStoreStatus::Refused(DhtRejectReason::Older { .. }))
+        };
+        statuses().filter(is_older).count() > self.nodes.len() / 2
+            && !statuses().any(DhtStoreStatus::is_kept)
     }
 
     /// Adds the result of a node. Returns true if all nodes have one.

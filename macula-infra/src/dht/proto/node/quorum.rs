@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use macula_core::identity::NodeId;
 
-use super::api::{GetProvidersOk, GetRecordOk};
+use super::api::{GetRecordOk, ProviderList};
 use crate::dht::proto::peer::KeyedContact;
 use crate::dht::provider::{SignedProviderEnvelope, VerifiedProviderEntry};
 use crate::dht::record::{SignedRecordEnvelope, VerifiedRecordEntry};
+use crate::dht::wire::{self, CONTACTS_MAX};
 
 /// Maximum number of different records considered for one key. Further ones are not counted.
 const RECORDS_MAX: usize = 16;
@@ -117,16 +118,47 @@ impl QuorumTally {
 }
 
 /// Found providers: the newest issue of each.
+///
+/// Each node returns a few of its providers, by chance. If these samples miss some, the search is repeated once, with
+/// longer responses.
 #[derive(Debug, Default)]
 pub(super) struct FoundProviders {
     providers: BTreeMap<NodeId, VerifiedProviderEntry>,
     answered: usize,
+    /// Greatest number of providers at a node that has returned only some of them.
+    expected: usize,
+    is_repeated: bool,
 }
 
 impl FoundProviders {
+    /// Returns the number of providers to request from a node.
+    pub(super) const fn page_len(&self) -> usize {
+        if self.is_repeated { wire::PROVIDERS_MAX } else { CONTACTS_MAX }
+    }
+
+    /// Records that a node has returned `returned` of its `stored` providers.
+    pub(super) fn expect(&mut self, returned: usize, stored: usize) {
+        if stored > returned {
+            self.expected = self.expected.max(stored);
+        }
+    }
+
+    /// Returns true if the search is to be repeated, because longer responses have further providers.
+    pub(super) fn repeat(&mut self) -> bool {
+        let repeats =
+            !self.is_repeated && self.providers.len() < self.expected.min(wire::PROVIDERS_MAX);
+        self.is_repeated |= repeats;
+        repeats
+    }
+
+    /// Returns true if a repeated search has found the missing providers.
+    pub(super) fn is_filled(&self) -> bool {
+        self.is_repeated && self.providers.len() >= self.expected
+    }
+
     /// Adds the providers in the response of a node.
     pub(super) fn add_response(&mut self, providers: Vec<VerifiedProviderEntry>) {
-        self.answered += 1;
+        self.answered += usize::from(!self.is_repeated);
         providers.into_iter().for_each(|provider| self.add(provider));
     }
 
@@ -153,12 +185,22 @@ impl FoundProviders {
         valid.filter(|found| is_preferred(found.provider().node())).count()
     }
 
-    /// Returns at most `max` providers, preferred ones first.
-    pub(super) fn take(self, max: usize, is_preferred: impl Fn(NodeId) -> bool) -> GetProvidersOk {
+    /// Returns at most `max` providers, preferred ones first. `has_asked_all` is true if the search did not end
+    /// before all closest nodes were asked.
+    pub(super) fn take(
+        self,
+        max: usize,
+        has_asked_all: bool,
+        is_preferred: impl Fn(NodeId) -> bool,
+    ) -> ProviderList {
+        let found = self.providers.len();
+        let has_all =
+            (has_asked_all || self.is_repeated) && (self.expected..PROVIDERS_MAX).contains(&found);
         let valid = self.providers.into_values().filter(|found| !found.provider().is_withdrawal());
         let (first, others): (Vec<_>, Vec<_>) =
             valid.partition(|found| is_preferred(found.provider().node()));
+        let is_complete = has_all && first.len() + others.len() <= max;
         let providers = first.into_iter().chain(others).take(max).collect();
-        GetProvidersOk { providers, answered: self.answered }
+        ProviderList { providers, answered: self.answered, is_complete }
     }
 }

@@ -10,7 +10,9 @@ use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::{DhtAdmission, DhtPenaltyReason};
 use crate::dht::proto::peer::KeyedContact;
 use crate::dht::signed::ContentRejected;
-use crate::dht::wire::{CONTACTS_MAX, DhtRejectReason, DhtReply, KademliaRpc, OpResult};
+use crate::dht::wire::{
+    CONTACTS_MAX, DhtRejectReason, DhtReply, KademliaRpc, OpResult, PROVIDERS_MAX,
+};
 
 /// Sender of a request.
 #[derive(Debug, Clone, Copy)]
@@ -88,7 +90,7 @@ impl Kademlia {
             KademliaRpc::FindProviders { key, max } => {
                 let contacts = self.contacts(&key, from);
                 let total = u64::try_from(self.providers.count(now, &key)).unwrap_or(u64::MAX);
-                let providers = self.providers.find(now, &key, max.min(CONTACTS_MAX));
+                let providers = self.providers.find(now, &key, max.min(PROVIDERS_MAX));
                 OpResult::Providers { providers, total, contacts }
             }
             KademliaRpc::Store { .. } | KademliaRpc::Provide { .. } if is_foreign => {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 
+use super::leaving::LEAVING;
 use super::queries::{OVERLOADED, silence};
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
 use super::{
@@ -43,7 +44,7 @@ impl Kademlia {
             }
             return self.drive(now, id);
         }
-        let width = store.widened.unwrap_or(k);
+        let (width, item_key) = (store.widened.unwrap_or(k), store.item.republish_key());
         let peers = self.store_targets(&key, &outcome.closest, width);
         // A node that gets no response to its queries stores nothing for the mesh.
         let is_alone = peers.iter().all(|peer| peer.node() == self.own.node());
@@ -54,11 +55,13 @@ impl Kademlia {
         }
         if is_overloaded && outcome.closest.len() < k {
             // The closest nodes are uncertain.
+            self.published.hurry(now, item_key, REISSUE_AFTER);
             if let Some(command) = self.close(id).and_then(|query| query.kind.command()) {
                 self.fail(command, OVERLOADED);
             }
             return;
         }
+        self.published.sent_to(item_key, &peers);
         let Some(store) = self.store_query(id) else { return };
         store.nodes = peers.iter().map(|peer| (peer.node(), None)).collect();
         let (item, left) = (store.item.clone(), deadline.saturating_duration_since(now));
@@ -145,8 +148,13 @@ impl Kademlia {
                 DhtStoreItem::Record { .. } => {}
             }
         }
+        if let DhtStoreItem::Record { record, .. } = &store.item
+            && store.is_superseded()
+        {
+            self.published.superseded(record);
+        }
         if !stored.is_reached() {
-            self.published.reschedule(now, key, REISSUE_AFTER);
+            self.published.hurry(now, key, REISSUE_AFTER);
         }
         match (store.command, failure) {
             (None, _) => {}
@@ -162,12 +170,21 @@ impl Kademlia {
         let provider = match signed.verify(since_epoch, Some(key), &self.rules) {
             Ok(provider) => Box::new(provider),
             Err(refusal) => {
+                self.skip_last_withdrawal(key);
                 if let Some(issue) = issue {
+                    if !refusal.is_of_rules() {
+                        // No later issue would be valid either.
+                        drop(self.published.withdraw(self.read_clocks(now), key));
+                    }
                     self.fail(issue.command, refusal.into());
                 }
                 return;
             }
         };
+        let withdraws = provider.provider().is_withdrawal();
+        if (self.departure.is_some() && !withdraws) || self.send_last_withdrawal(now, &provider) {
+            return issue.into_iter().for_each(|issue| self.fail(issue.command, LEAVING));
+        }
         self.published.signed(key, signed);
         let (command, quorum, deadline) = match issue {
             Some(issue) => (Some(issue.command), issue.quorum, issue.deadline),

@@ -1,6 +1,7 @@
 //! Tests of whole nodes: records survive departures, invalid ones are refused, and all commands
 //! end.
 
+mod handover;
 mod liars;
 pub(crate) mod mesh;
 

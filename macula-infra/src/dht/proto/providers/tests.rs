@@ -186,3 +186,51 @@ fn provider_query_returns_members_before_others() {
     let first: BTreeSet<_> = found.iter().take(2).map(SignedProviderEnvelope::author).collect();
     assert_eq!((found.len(), first), (16, BTreeSet::from([joined, keypair(1).node_id()])));
 }
+
+/// Stores the withdrawal of a provider.
+fn withdraw(store: &mut Providers, seed: u8, name: &str) -> ProvideOutcome {
+    let at = begin();
+    store.put(at, &verified_at(seed, at, &provider(seed, name).withdrawal(NOW)))
+}
+
+#[test]
+fn withdrawals_keep_no_provider_out_at_any_limit() {
+    let usual = Config::default();
+    let limits = [
+        Config { node_count_max: 4, ..usual },
+        Config { key_count_max: 4, ..usual },
+        Config { count_max: 4, ..usual },
+    ];
+    for config in limits {
+        let mut store = store(config);
+        assert_eq!(put(&mut store, 1, "name"), ProvideOutcome::Stored);
+        for number in 2..40 {
+            let (seed, name) = if config.key_count_max == 4 {
+                (number, "name".to_owned())
+            } else {
+                (1, number.to_string())
+            };
+            assert_eq!(put(&mut store, seed, &name), ProvideOutcome::Stored, "{config:?}");
+            assert_eq!(withdraw(&mut store, seed, &name), ProvideOutcome::Withdrawn);
+        }
+        assert_eq!(store.count(begin().now, &provider(1, "name").key()), 1, "{config:?}");
+        assert_eq!((store.len(), store.crowded_out()), (4, 0), "{config:?}");
+    }
+}
+
+#[test]
+fn withdrawal_ends_with_issue_that_it_withdraws() {
+    let mut store = store(Config::default());
+    assert_eq!(put(&mut store, 1, "name"), ProvideOutcome::Stored);
+    assert_eq!(withdraw(&mut store, 1, "name"), ProvideOutcome::Withdrawn);
+    store.handle_timeout(later(begin(), TTL + SECOND).now);
+    assert_eq!((store.len(), store.bytes(), store.withdrawals.len()), (0, 0, 0));
+}
+
+#[test]
+fn provider_store_counts_refusals_at_its_limits() {
+    let mut store = store(Config { node_count_max: 1, ..Config::default() });
+    assert_eq!(put(&mut store, 1, "a"), ProvideOutcome::Stored);
+    assert_eq!(put(&mut store, 1, "b"), ProvideOutcome::Full(Bound::Author));
+    assert_eq!(store.crowded_out(), 1);
+}

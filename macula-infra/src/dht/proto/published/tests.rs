@@ -147,3 +147,21 @@ fn republisher_limits_number_of_entries() {
     let refused = published.provide(at, provider(1, "c"), TTL);
     assert_eq!((refused, published.poll_output()), (Err(RepublisherFull { max: 1 }), None));
 }
+
+#[test]
+fn republisher_frees_place_of_record_when_it_expires_or_is_superseded() {
+    let config = Config { count_max: 1, ..Config::default() };
+    let mut published = Republisher::new(config, SKEW_MAX, SeededRng::from_seed(1));
+    let (mut at, minute) = (begin(), Duration::from_secs(60));
+    published
+        .record(at, &verified(&Record { expires_at: NOW + minute, ..record(1, "a", 1) }))
+        .unwrap();
+    assert!(published.is_full());
+    assert_eq!((next(&mut published, &mut at), at.since_epoch), (None, NOW + minute));
+    let (old, new) = (verified(&record(1, "b", 1)), verified(&record(1, "b", 2)));
+    published.record(at, &new).unwrap();
+    published.superseded(&old);
+    assert!(published.is_full(), "the later record is not republished");
+    published.superseded(&new);
+    assert_eq!((published.is_full(), published.poll_timeout()), (false, None));
+}

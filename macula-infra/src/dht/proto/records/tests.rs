@@ -238,7 +238,9 @@ fn record_store_limits_share_of_each_author() {
     assert_eq!(put(&mut store, at, &record(2, "theirs", 1)), PutOutcome::Stored);
     let outcomes: Vec<PutOutcome> =
         (0..20).map(|n| put(&mut store, at, &record(1, &n.to_string(), 1))).collect();
-    assert!(outcomes.contains(&PutOutcome::Full(Bound::Author)));
+    let refused = outcomes.iter().filter(|outcome| **outcome == PutOutcome::Full(Bound::Author));
+    assert_eq!((refused.count(), store.crowded_out()), (18, 18), "a record displaced another one");
+    assert_eq!(put(&mut store, at, &record(1, "0", 2)), PutOutcome::Stored);
     assert_eq!(store.len(), 3);
     assert!(store.get(at.now, &record(2, "theirs", 1).key()).is_some());
     let none = Config { author_bytes_max: 10, ..Config::default() };

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
+use macula_core::rate_limit::TokenRate;
 
 use super::config::Config;
 use super::peer::{DhtRequestQueue, Rto};
@@ -35,6 +36,7 @@ pub(super) struct PendingDhtOperation {
     pub(super) peer: NodeId,
     pub(super) op: KademliaRpc,
     pub(super) len: usize,
+    pub(super) cost: u32,
     pub(super) begun: Instant,
     pub(super) deadline: Instant,
     pub(super) attempts: u32,
@@ -55,6 +57,8 @@ pub(super) struct Request {
 #[derive(Debug)]
 pub struct RequestTracker {
     pub(super) config: Config,
+    /// Maximum rate of operations to one peer, by their cost.
+    pub(super) pace: Option<TokenRate>,
     pub(super) next_ticket: u64,
     pub(super) next_request: u64,
     /// First request id of this incarnation. Smaller ones belong to an earlier incarnation.
@@ -83,6 +87,7 @@ impl RequestTracker {
         Self {
             budget: RetryThrottle::new(config.retry_per_mille, config.retry_burst),
             config: config.bounded(),
+            pace: None,
             next_ticket: 0,
             next_request: 0,
             first_request: 0,
@@ -97,6 +102,13 @@ impl RequestTracker {
             out: VecDeque::new(),
             stats: Stats::default(),
         }
+    }
+
+    /// Makes operations wait as long as they would exceed this rate limit of a peer, which ignores
+    /// a sender that does so. Half of the burst is left for requests that the network delays.
+    #[must_use]
+    pub fn below(self, limit: TokenRate) -> Self {
+        Self { pace: Some(TokenRate { burst: limit.burst.div_ceil(2), ..limit }), ..self }
     }
 
     /// Continues after the request ids of an earlier incarnation. Late responses to those are
@@ -130,9 +142,17 @@ impl RequestTracker {
         let peer = self.use_peer(now, to);
         peer.queue.push_back(ticket);
         self.pending_bytes += len;
-        let (begun, peer) = (now, to.node);
-        let pending =
-            PendingDhtOperation { peer, op, len, begun, deadline, attempts: 0, sent_in: None };
+        let (begun, peer, cost) = (now, to.node, op.cost());
+        let pending = PendingDhtOperation {
+            peer,
+            op,
+            len,
+            cost,
+            begun,
+            deadline,
+            attempts: 0,
+            sent_in: None,
+        };
         self.pending.insert(ticket, Box::new(pending));
         self.timers.set(Timer::Deadline(ticket), deadline);
         self.timers.set(Timer::Slow(ticket), now + slow_after);

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
+use macula_core::rate_limit::TokenBucket;
 
 use super::{Config, DhtOperationId};
 use crate::contact::Contact;
@@ -23,12 +24,22 @@ pub(super) struct DhtRequestQueue {
     pub(super) rtt: Rto,
     pub(super) last_used: Option<Instant>,
     pub(super) idle_since: Option<Instant>,
+    /// Cost of the operations that may be sent now. `None` before the first one.
+    pub(super) allowance: Option<TokenBucket>,
 }
 
 impl DhtRequestQueue {
     pub(super) fn new(contact: Contact) -> Self {
         let (queue, rtt) = (VecDeque::new(), Rto::default());
-        Self { contact, queue, in_flight: 0, rtt, last_used: None, idle_since: None }
+        Self {
+            contact,
+            queue,
+            in_flight: 0,
+            rtt,
+            last_used: None,
+            idle_since: None,
+            allowance: None,
+        }
     }
 
     /// Takes operations out of the queue: at least one, and no more than fit into a request.

@@ -3,11 +3,15 @@
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_core::rate_limit::TokenBucket;
 
 use super::machine::{Request, RequestTracker, Timer};
 use super::peer::DhtRequestQueue;
 use super::{DhtOperationId, Output, RequestId};
 use crate::contact::Contact;
+
+/// Time without operations after which a peer and its round-trip time are forgotten.
+const IDLE_MAX: Duration = Duration::from_secs(3_600);
 
 impl RequestTracker {
     /// Puts operations before all others that wait for their peer, in their order.
@@ -46,6 +50,16 @@ impl RequestTracker {
             let len_of =
                 |ticket: &DhtOperationId| pending.get(ticket).map_or(0, |pending| pending.len);
             let tickets = peer.next_batch(limits, len_of);
+            if let Some(pace) = self.pace {
+                let costs = tickets.iter().filter_map(|ticket| pending.get(ticket));
+                let cost = costs.map(|pending| pending.cost).sum();
+                let allowance = peer.allowance.get_or_insert_with(|| TokenBucket::full(now, pace));
+                if let Err(wait) = allowance.take(now, pace, cost) {
+                    tickets.into_iter().rev().for_each(|ticket| peer.queue.push_front(ticket));
+                    self.timers.set(Timer::Flush(id), now + wait);
+                    break;
+                }
+            }
             peer.in_flight += 1;
             let (to, timeout) = (peer.contact.clone(), peer.rtt.timeout(&self.rtt, &self.config));
             self.send(now, to, timeout, tickets);
@@ -82,9 +96,12 @@ impl RequestTracker {
         if let Some(idle_since) = self.peers.get(&to.node).and_then(|peer| peer.idle_since) {
             self.idle.remove(&(idle_since, to.node));
         }
-        while self.peers.len() >= self.config.peers_max.max(1) && !self.peers.contains_key(&to.node)
+        while !self.peers.contains_key(&to.node)
+            && let Some(&(since, longest)) = self.idle.first()
+            && (self.peers.len() >= self.config.peers_max.max(1)
+                || now.saturating_duration_since(since) >= IDLE_MAX)
         {
-            let Some((_, longest)) = self.idle.pop_first() else { break };
+            self.idle.pop_first();
             self.peers.remove(&longest);
         }
         let peer = self.peers.entry(to.node).or_insert_with(|| DhtRequestQueue::new(to.clone()));

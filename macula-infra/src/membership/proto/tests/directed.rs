@@ -392,3 +392,36 @@ fn restarted_machine_reports_only_members_that_departed_meanwhile() {
     assert_eq!(of(4).collect::<Vec<_>>(), [&crashed(4, 1)]);
     assert_eq!(of(6).collect::<Vec<_>>(), [&Event::Joined { node: node(Address(6)), life: 1 }]);
 }
+
+#[test]
+fn departed_members_are_forgotten_after_an_hour_except_the_latest() {
+    let (mut swim, now) = swim(30, Config::default());
+    for number in 1..=30 {
+        let mut presence = super::presence(Address(number), 1, 1);
+        presence.leaving = true;
+        let farewell = vec![Update::Presence(Arc::new(super::unsigned(presence)))];
+        tell(&mut swim, now + secs(number.into()), says(number, farewell, GossipBody::Gossip));
+    }
+    wake(&mut swim, now + secs(3_500));
+    assert_eq!(swim.departed_len(), 30);
+    wake(&mut swim, now + secs(3_700));
+    let remembered: Vec<u32> =
+        (1..=30).filter(|number| swim.seen(node(Address(*number))).is_some()).collect();
+    assert_eq!(remembered, Vec::from_iter(23..=30));
+}
+
+#[test]
+fn seed_is_not_pinged_at_address_of_another_member() {
+    let pings = |addresses_of: u32| {
+        let (mut swim, mut now) =
+            swim(1, Config { probe_interval: secs(600), ..Config::default() });
+        let seed = crate::contact::Contact::new(
+            node(Address(9)),
+            contact(Address(addresses_of)).addresses,
+        );
+        tell(&mut swim, now, Input::Join { seeds: vec![seed] });
+        now += secs(15);
+        sent(&wake(&mut swim, now), 9).len()
+    };
+    assert_eq!((pings(9), pings(1)), (1, 0));
+}

@@ -1,0 +1,72 @@
+//! Records and providers that this node publishes, for the next incarnation of its actor.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::key::KademliaId;
+use super::provider::DhtProviderRecord;
+use super::record::{SignedRecordEnvelope, VerifiedRecordEntry};
+
+/// Publications of this node.
+#[derive(Debug)]
+pub(super) struct Publications {
+    /// Maximum number of records, and of providers.
+    pub(super) count_max: usize,
+    /// Providers, with their time to live.
+    providers: BTreeMap<KademliaId, (DhtProviderRecord, Duration)>,
+    records: BTreeMap<KademliaId, RememberedPut>,
+}
+
+/// A record that this node has put.
+#[derive(Debug)]
+struct RememberedPut {
+    record: SignedRecordEnvelope,
+    sequence: u64,
+    expires_at: Duration,
+}
+
+impl Publications {
+    pub(super) const fn new(count_max: usize) -> Self {
+        Self { count_max, providers: BTreeMap::new(), records: BTreeMap::new() }
+    }
+
+    /// Adds a record, unless a newer one is known.
+    pub(super) fn add_record(&mut self, since_epoch: Duration, verified: &VerifiedRecordEntry) {
+        if self.records.len() >= self.count_max {
+            self.remove_expired(since_epoch);
+        }
+        let (sequence, expires_at) = (verified.record().sequence, verified.record().expires_at);
+        let is_newer = self.records.get(&verified.key()).map(|put| put.sequence < sequence);
+        if is_newer.unwrap_or(self.records.len() < self.count_max) {
+            let record = verified.signed().clone();
+            self.records.insert(verified.key(), RememberedPut { record, sequence, expires_at });
+        }
+    }
+
+    pub(super) fn remove_expired(&mut self, since_epoch: Duration) {
+        self.records.retain(|_, put| put.expires_at > since_epoch);
+    }
+
+    pub(super) fn add_provider(&mut self, provider: &DhtProviderRecord, ttl: Duration) {
+        if self.providers.len() < self.count_max || self.providers.contains_key(&provider.key()) {
+            self.providers.insert(provider.key(), (provider.clone(), ttl));
+        }
+    }
+
+    pub(super) fn remove_provider(&mut self, key: &KademliaId) {
+        self.providers.remove(key);
+    }
+
+    /// Removes all records and providers, and takes no further ones.
+    pub(super) fn close(&mut self) {
+        *self = Self::new(0);
+    }
+
+    pub(super) fn providers(&self) -> impl Iterator<Item = (DhtProviderRecord, Duration)> + '_ {
+        self.providers.values().cloned()
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = SignedRecordEnvelope> + '_ {
+        self.records.values().map(|put| put.record.clone())
+    }
+}

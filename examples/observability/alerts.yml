@@ -138,7 +138,7 @@ groups:
           summary: "A candidate on {{ $labels.instance }} gets no lease, and cannot be elected"
           action: "The log of the node has the reason. `macula kv lease list` shows the leases."
       - alert: MaculaLimitReached
-        expr: macula_node_finding{kind=~"disk_low|open_files_limit|store_size_limit|lease_limit|bucket_limit|connection_limit|relay_limit|admin_limit"} == 1
+        expr: macula_node_finding{kind=~"disk_low|open_files_limit|store_size_limit|lease_limit|bucket_limit|connection_limit|relay_limit|member_limit|dht_limit|admin_limit"} == 1
         for: 2m
         labels: { severity: warning }
         annotations:

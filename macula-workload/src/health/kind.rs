@@ -120,6 +120,11 @@ kinds! {
         ConnectionLimit = "connection_limit", "pool", "raise the limits in [pool] and transport.admission.connections_max";
         /// The node, as a relay, has no capacity for further nodes or connections.
         RelayLimit = "relay_limit", "relay", "add a relay, or raise relay.reservations_max and relay.circuits_max";
+        /// The node has its maximum number of members.
+        MemberLimit = "member_limit", "membership", "raise membership.members_max on all nodes";
+        /// The node publishes its maximum of entries in the DHT, or has no capacity for those of other nodes.
+        DhtLimit = "dht_limit", "dht",
+            "use fewer names, subscriptions and records, or raise the limits in [dht.published], [dht.providers] and [dht.records] on all nodes";
         /// No node can dial this one, and no relay forwards to it.
         NoRelay = "no_relay", "relay", "set transport.listen, or relay.serve on a node that all others reach";
         /// Names or subscriptions of the node are not in the DHT.

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_infra::pubsub::DropReason;
 use macula_infra::relay;
 use macula_platform::crdt::Crdts;
@@ -23,6 +24,10 @@ const SAMPLES: u32 = 5;
 
 /// Number of these samples with new refusals from which they are a finding.
 const REFUSING_SAMPLES_MIN: u32 = 3;
+
+/// Time for which entries that the DHT has refused or evicted are a finding. Their nodes send them again only after
+/// minutes, so the refusals need not repeat in a few samples.
+const CROWDED_FOR: Duration = Duration::from_secs(300);
 
 /// Settings that the samples are compared with, and the parts of the node that only they read.
 #[derive(Debug, Clone)]
@@ -64,11 +69,34 @@ impl SampleHistory {
     }
 }
 
+/// Latest growth of a counter.
+#[derive(Debug, Default)]
+struct LastGrowth {
+    count: u64,
+    at: Option<Instant>,
+}
+
+impl LastGrowth {
+    /// Adds a sample, and returns true if the counter has grown within [`CROWDED_FOR`].
+    fn is_recent(&mut self, now: Instant, count: u64) -> bool {
+        if count > std::mem::replace(&mut self.count, count) {
+            self.at = Some(now);
+        }
+        self.at.is_some_and(|at| now.saturating_duration_since(at) < CROWDED_FOR)
+    }
+}
+
 /// Reports the lasting conditions, until the future is dropped.
 pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
     let mut histories: BTreeMap<&str, SampleHistory> = BTreeMap::new();
+    let mut crowded_out = LastGrowth::default();
     loop {
         let mut findings = Vec::new();
+        if crowded_out.is_recent(TokioClock.now(), check.mesh.dht().stats().crowded_out) {
+            let reason =
+                "the node has refused or evicted records or providers at a limit of its DHT store";
+            findings.push(NodeFinding::new(Kind::DhtLimit, reason));
+        }
         for (kind, reason, holds) in states(&check, &limits) {
             if histories.entry(reason).or_default().lasts(holds) {
                 findings.push(NodeFinding::new(kind, reason));
@@ -88,7 +116,7 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
 }
 
 /// Returns the states that are a finding if they last, each with whether it holds now.
-fn states(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, bool); 7] {
+fn states(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, bool); 9] {
     let (mesh, gives) = (&check.mesh, &limits.relay.gives);
     let (is_alone, carried) =
         (mesh.membership().peers().borrow().is_empty(), mesh.relay().carried());
@@ -120,6 +148,16 @@ fn states(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, boo
             Kind::NamesUnannounced,
             "other nodes cannot find some names or subscriptions of this node",
             !is_alone && mesh.unannounced() > 0,
+        ),
+        (
+            Kind::MemberLimit,
+            "the node has membership.members_max members, and takes no further one",
+            mesh.membership().is_full(),
+        ),
+        (
+            Kind::DhtLimit,
+            "the node publishes dht.published.count_max names, subscriptions and records, and no further one",
+            mesh.dht().stats().is_publishing_full,
         ),
         (
             Kind::BucketLimit,
@@ -166,7 +204,17 @@ fn has_few_files_left() -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::SampleHistory;
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::{CROWDED_FOR, LastGrowth, SampleHistory};
+
+    #[test]
+    fn one_eviction_is_a_finding_for_some_minutes() {
+        let (mut growth, now) = (LastGrowth::default(), TokioClock.now());
+        assert!(!growth.is_recent(now, 0));
+        assert!(growth.is_recent(now, 1) && growth.is_recent(now + CROWDED_FOR / 2, 1));
+        assert!(!growth.is_recent(now + CROWDED_FOR, 1));
+    }
 
     #[test]
     fn state_is_a_finding_only_while_it_lasts() {

@@ -17,6 +17,7 @@ mod members;
 mod process;
 mod recorder;
 mod runtime;
+mod series;
 mod supervision;
 
 pub(crate) use events::{EventLog, Numbered};

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::metrics::{Metric, MetricKind};
 use macula_core::supervision::TreeNode;
 use macula_infra::mesh::Mesh;
@@ -11,6 +12,7 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
 use super::histograms::BucketedHistograms;
+use super::series::{SERIES, is_transient};
 use super::{admin, process, runtime, supervision};
 
 /// Interval at which values of histograms without buckets are moved into their summaries.
@@ -19,7 +21,7 @@ const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 /// The metrics of this process.
 static INSTALLED: OnceLock<PrometheusHandle> = OnceLock::new();
 
-/// The histograms with buckets of this process. The exporter has all other metrics.
+/// The histograms with buckets of this process. The exporter has all other metrics but [`SERIES`].
 static HISTOGRAMS: LazyLock<BucketedHistograms> = LazyLock::new(BucketedHistograms::new);
 
 /// True while metrics are recorded.
@@ -36,10 +38,12 @@ struct Switched(PrometheusRecorder);
 
 impl Recorder for Switched {
     fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        SERIES.lock().describe(&name, help.clone());
         self.0.describe_counter(name, unit, help);
     }
 
     fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        SERIES.lock().describe(&name, help.clone());
         self.0.describe_gauge(name, unit, help);
     }
 
@@ -50,6 +54,9 @@ impl Recorder for Switched {
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
         match IS_RECORDING.load(Ordering::Relaxed) {
+            true if is_transient(key) => {
+                Counter::from_arc(SERIES.lock().register(TokioClock.now(), key))
+            }
             true => self.0.register_counter(key, metadata),
             false => Counter::noop(),
         }
@@ -57,6 +64,9 @@ impl Recorder for Switched {
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
         match IS_RECORDING.load(Ordering::Relaxed) {
+            true if is_transient(key) => {
+                Gauge::from_arc(SERIES.lock().register(TokioClock.now(), key))
+            }
             true => self.0.register_gauge(key, metadata),
             false => Gauge::noop(),
         }
@@ -126,6 +136,9 @@ pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Op
     macula_infra::metrics::record(mesh);
     let mut text = handle.render();
     HISTOGRAMS.render(&mut text);
+    let mut series = SERIES.lock();
+    series.end_buckets(TokioClock.now());
+    series.render(&mut text);
     Some(text)
 }
 

@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::Path;
 use macula_core::supervision::event::DeadLetterReason;
 use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{ChildState, Event, TreeEventKind, TreeNode};
+
+use super::series::{CHILD, OTHER_CHILDREN, SERIES};
 
 macula_core::metrics! {
     /// 1 if the node is ready, as in `/readyz`.
@@ -33,8 +36,8 @@ const FAILED_MAX: usize = 4_096;
 /// Maximum number of actors that are labels of their own. Restarts of further ones are counted together.
 const CHILDREN_MAX: usize = 256;
 
-/// Label of the actors above [`CHILDREN_MAX`].
-const OTHER_CHILDREN: &str = "other";
+/// Time after which an actor that waits for its restart is taken for removed, in milliseconds.
+const FAILED_FOR_MS: u64 = 24 * 3_600_000;
 
 /// The states, as labels.
 const STATES: [(ChildState, &str); 5] = [
@@ -51,7 +54,7 @@ const TIERS: [&str; 3] = ["infrastructure", "platform", "workload"];
 /// Counts what happens in a tree.
 #[derive(Debug, Default)]
 pub(super) struct TreeEventCounter {
-    /// Failed actors that are not running again, with the time of failure in milliseconds since the
+    /// Failed actors that wait for their restart, with the time of failure in milliseconds since the
     /// Unix epoch.
     failed: BTreeMap<Path, u64>,
     /// Restarted actors, as labels.
@@ -74,9 +77,6 @@ impl TreeEventCounter {
             ) => {
                 metrics::counter!(EXITS, "path" => place(path), "reason" => reason.kind())
                     .increment(1);
-                if self.failed.len() < FAILED_MAX {
-                    self.failed.entry(path.clone()).or_insert(*at_ms);
-                }
             }
             TreeEventKind::Life(LifecycleChange::Stopped { reason }) => {
                 metrics::counter!(EXITS, "path" => place(path), "reason" => reason.kind())
@@ -84,8 +84,12 @@ impl TreeEventCounter {
                 self.failed.remove(path);
             }
             TreeEventKind::Life(LifecycleChange::Restarting { .. }) => {
+                self.failed.retain(|_, failed_ms| at_ms.saturating_sub(*failed_ms) < FAILED_FOR_MS);
+                if self.failed.len() < FAILED_MAX {
+                    self.failed.entry(path.clone()).or_insert(*at_ms);
+                }
                 let child = self.child(path);
-                metrics::counter!(RESTARTS, "path" => place(path), "child" => child).increment(1);
+                metrics::counter!(RESTARTS, "path" => place(path), CHILD => child).increment(1);
             }
             TreeEventKind::Life(_) => {}
             TreeEventKind::Report(report) => {
@@ -111,7 +115,12 @@ impl TreeEventCounter {
         let parts = path.as_str().split('/').take_while(|part| !is_number(part));
         let child = parts.collect::<Vec<_>>().join("/");
         if self.children.len() >= CHILDREN_MAX && !self.children.contains(&child) {
-            return OTHER_CHILDREN.to_owned();
+            // The series of actors that have ended leave their places to others.
+            let recorded = SERIES.lock().children();
+            match recorded.filter(|recorded| recorded.len() < CHILDREN_MAX) {
+                Some(recorded) => self.children = recorded,
+                None => return OTHER_CHILDREN.to_owned(),
+            }
         }
         self.children.insert(child.clone());
         child
@@ -129,8 +138,17 @@ fn place(path: &Path) -> String {
     parts.collect::<Vec<_>>().join("/")
 }
 
-/// Records how many actors there are.
+/// Returns true if a tree has an actor at a path.
+fn has_actor(tree: &TreeNode, path: &str) -> bool {
+    let found = path.split('/').try_fold(tree, |parent, name| {
+        parent.children.iter().find(|child| child.path.name() == name)
+    });
+    found.is_some()
+}
+
+/// Records how many actors there are, and ends the series of those that no longer exist.
 pub(super) fn record(tree: &TreeNode) {
+    SERIES.lock().end_children(TokioClock.now(), |path| has_actor(tree, path));
     for tier in TIERS {
         let mut counts = BTreeMap::new();
         let node = tree.children.iter().find(|child| child.path.name() == tier);

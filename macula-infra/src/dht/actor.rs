@@ -114,7 +114,7 @@ async fn forget_former_members(parts: Arc<DhtParts>, saved: RoutingSnapshot) {
         return;
     }
     for node in saved.entries.iter().map(|entry| entry.contact.node) {
-        if !members.contains(&node) && !parts.dht.peers().lock().is_connected(node) {
+        if !members.contains(&node) && parts.dht.peers().lock().add_former(node) {
             parts.dht.gone(node);
         }
     }
@@ -179,7 +179,8 @@ impl Effects<Kademlia> for DhtEffects {
                 self.dht.requested(id);
                 // Such a peer was discovered before its realm was known, or others named it before
                 // they noticed its departure. The peer is discovered again when it returns.
-                if self.dht.is_foreign(to.node) || self.frames.pool().is_gone(to.node) {
+                let is_excluded = self.dht.peers().lock().is_excluded(to.node);
+                if is_excluded || self.frames.pool().is_gone(to.node) {
                     inbox.push_unbounded(Input::Gone(to.node));
                     inbox.push_unbounded(undelivered(id));
                     return;

@@ -198,13 +198,11 @@ impl Dht {
 
     /// Reports members of the mesh that are new, or have new addresses.
     pub(crate) fn heard(&self, mut contacts: Vec<Contact>) {
-        contacts.retain(|contact| !self.is_foreign(contact.node));
+        let mut peers = self.0.peers.lock();
+        contacts.retain(|contact| !peers.is_foreign(contact.node));
+        contacts.iter().for_each(|contact| peers.remove_former(contact.node));
+        drop(peers);
         self.0.actor.send(Input::Heard(contacts));
-    }
-
-    /// Returns true if a peer is known to use the names of another realm.
-    pub(super) fn is_foreign(&self, node: NodeId) -> bool {
-        self.0.peers.lock().is_foreign(node)
     }
 
     /// Reports that a peer has left the mesh.

@@ -14,6 +14,8 @@ pub(super) struct DhtPeers {
     incarnations: BTreeMap<NodeId, u64>,
     /// Peers that use the names of another realm, and so are not in this routing table.
     foreign: BTreeSet<NodeId>,
+    /// Peers of the saved routing table that are no members any more. Lookups in progress may still have them.
+    former: BTreeSet<NodeId>,
     /// Number of connections to each peer.
     connections: BTreeMap<NodeId, usize>,
 }
@@ -37,6 +39,7 @@ impl DhtPeers {
         } else {
             self.foreign.remove(&node);
         }
+        self.former.remove(&node);
         *self.connections.entry(node).or_default() += 1;
     }
 
@@ -49,8 +52,19 @@ impl DhtPeers {
         left > 0
     }
 
-    pub(super) fn is_connected(&self, node: NodeId) -> bool {
-        self.connections.contains_key(&node)
+    /// Records that a saved peer is no member, unless it is connected. Returns true if so.
+    pub(super) fn add_former(&mut self, node: NodeId) -> bool {
+        !self.connections.contains_key(&node) && self.former.insert(node)
+    }
+
+    /// Records that a node is a member.
+    pub(super) fn remove_former(&mut self, node: NodeId) {
+        self.former.remove(&node);
+    }
+
+    /// Returns true if a request to a peer is of no use: the peer is of another realm, or a former member.
+    pub(super) fn is_excluded(&self, node: NodeId) -> bool {
+        self.is_foreign(node) || self.former.contains(&node)
     }
 
     pub(super) fn is_foreign(&self, node: NodeId) -> bool {
@@ -59,6 +73,7 @@ impl DhtPeers {
 
     /// Forgets unknown peers, and returns the number of the remaining entries.
     pub(super) fn retain(&mut self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
+        self.former.clear();
         self.incarnations.retain(|node, _| is_known(*node));
         self.foreign.retain(|node| is_known(*node) || self.connections.contains_key(node));
         self.incarnations.len() + self.foreign.len()

@@ -21,6 +21,8 @@ mod event_loop;
 mod events;
 mod handshake;
 pub mod lane;
+#[cfg(feature = "turmoil")]
+mod memory_network;
 pub mod metrics;
 pub mod overlay;
 mod peer;
@@ -42,6 +44,9 @@ pub use connection::{Connection, IncomingStreams, UntypedStream};
 pub use endpoint::{Endpoint, IncomingConnection};
 pub use error::{DialError, EndpointStartError};
 pub use handshake::LocalNode;
+#[cfg(feature = "turmoil")]
+#[doc(hidden)]
+pub use memory_network::MemoryNetwork;
 pub use peer::PeerHandle;
 pub use sockets::Sockets;
 pub use wire::{EmptyBody, Goodbye, TWIN_HINT, Twin, UNSUPPORTED, Unsupported, kind};

@@ -45,6 +45,25 @@ pub(super) trait DatagramSocket: Send + Sync + 'static {
     fn send(&self, payload: &[u8], to: SocketAddr);
 }
 
+#[cfg(feature = "turmoil")]
+impl DatagramSocket for Box<dyn DatagramSocket> {
+    fn local(&self) -> io::Result<SocketAddr> {
+        (**self).local()
+    }
+
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        (**self).poll_readable(cx)
+    }
+
+    fn receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
+        (**self).receive(buffer)
+    }
+
+    fn send(&self, payload: &[u8], to: SocketAddr) {
+        (**self).send(payload, to);
+    }
+}
+
 /// IO provider of the QUIC library on a datagram transport.
 pub(super) struct DatagramIo<D> {
     socket: D,

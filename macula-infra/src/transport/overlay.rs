@@ -121,6 +121,12 @@ impl Overlay {
         nodes.insert(ip, node);
     }
 
+    /// Removes the nodes that are not known, and returns the number of the remaining ones.
+    pub(crate) fn retain(&self, is_known: impl Fn(NodeId) -> bool) -> usize {
+        self.0.nodes.retain(|_, node| is_known(*node));
+        self.0.nodes.len()
+    }
+
     /// Sets the callback that forwards datagrams. Only the first call has an effect.
     pub fn carry(&self, sink: PacketSink) {
         drop(self.0.sink.set(sink));

@@ -46,6 +46,9 @@ pub struct Sockets {
     /// Address of the simulated socket, in a simulation.
     #[cfg(feature = "turmoil")]
     simulated: Option<SocketAddr>,
+    /// Network of the simulated socket, if that is not turmoil's.
+    #[cfg(feature = "turmoil")]
+    network: Option<super::memory_network::MemoryNetwork>,
 }
 
 /// Open sockets.
@@ -88,6 +91,25 @@ impl Sockets {
     #[must_use]
     pub fn simulated(address: SocketAddr) -> Self {
         Self { addresses: vec![address], simulated: Some(address), ..Self::default() }
+    }
+
+    /// Returns a simulated socket on a network in memory. With port 0 the node only dials.
+    #[cfg(feature = "turmoil")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_memory(network: super::memory_network::MemoryNetwork, address: SocketAddr) -> Self {
+        let addresses = Vec::from_iter((address.port() != 0).then_some(address));
+        Self { addresses, simulated: Some(address), network: Some(network), ..Self::default() }
+    }
+
+    /// Returns an IO provider on a simulated socket.
+    #[cfg(feature = "turmoil")]
+    async fn simulated_io(&self, address: SocketAddr, config: &Config) -> io::Result<Io> {
+        let socket: Box<dyn super::datagrams::DatagramSocket> = match &self.network {
+            Some(network) => Box::new(network.bind(address)),
+            None => Box::new(super::simulated::bind(address).await?),
+        };
+        DatagramIo::new(socket, config.mtu_max).map(Io::Simulated)
     }
 
     /// Connects the node to the overlay, to dial, and to accept connections if `accepts` is true. Only
@@ -152,8 +174,8 @@ impl Sockets {
 
     async fn own_listeners(&self, config: &Config) -> io::Result<Vec<(Io, SocketAddr)>> {
         #[cfg(feature = "turmoil")]
-        if let Some(address) = self.simulated {
-            return Ok(vec![(Io::simulated(address, config.mtu_max).await?, address)]);
+        if let Some(address) = self.simulated.filter(|_| !self.addresses.is_empty()) {
+            return Ok(vec![(self.simulated_io(address, config).await?, address)]);
         }
         let io = |socket: &UdpSocket| Ok((Io::os(socket, config.mtu_max)?, socket.local_addr()?));
         let listeners = self.open.lock().listen.iter().map(io).collect();
@@ -169,7 +191,7 @@ impl Sockets {
         #[cfg(feature = "turmoil")]
         if let Some(address) = self.simulated {
             let from = SocketAddr::new(address.ip(), 0);
-            return Io::simulated(from, config.mtu_max).await.map(Some);
+            return self.simulated_io(from, config).await.map(Some);
         }
         let dialler = {
             let open = self.open.lock();
@@ -226,7 +248,7 @@ pub(super) enum Io {
     Os(OsIo),
     Overlay(DatagramIo<VirtualSocket>),
     #[cfg(feature = "turmoil")]
-    Simulated(DatagramIo<turmoil::net::UdpSocket>),
+    Simulated(DatagramIo<Box<dyn super::datagrams::DatagramSocket>>),
 }
 
 impl Io {
@@ -241,12 +263,6 @@ impl Io {
 
     fn overlay(socket: VirtualSocket) -> io::Result<Self> {
         DatagramIo::new(socket, OVERLAY_MTU).map(Self::Overlay)
-    }
-
-    #[cfg(feature = "turmoil")]
-    async fn simulated(address: SocketAddr, mtu_max: u16) -> io::Result<Self> {
-        let socket = super::simulated::bind(address).await?;
-        DatagramIo::new(socket, mtu_max).map(Self::Simulated)
     }
 }
 

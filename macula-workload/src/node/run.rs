@@ -171,6 +171,7 @@ impl Node {
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
         drop((open.tasks.take(), open.table.take()));
+        infrastructure.mesh.dht().leave().await;
         infrastructure.mesh.membership().leave().await;
         let bound = config.node.shutdown;
         let ended = match tokio::time::timeout(bound, root.stop()).await {

@@ -209,7 +209,10 @@ pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
             let (space, name, max) = (space.clone(), name.clone(), *max);
             let found = ask(whom, &Request::DhtProviders { space, name, max })?;
             tell(whom, &found, |found| {
-                let verdict = count(len(found, "providers"), "provider", "providers");
+                let mut verdict = count(len(found, "providers"), "provider", "providers");
+                if found.get("complete") == Some(&Value::Bool(false)) {
+                    verdict.push_str(", and there may be more");
+                }
                 let rows = table(&["node", "addresses", "metadata"], list(found, "providers"));
                 report(&verdict, "", &rows)
             })

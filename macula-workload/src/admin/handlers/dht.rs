@@ -57,7 +57,7 @@ pub(super) async fn providers(
     name: &str,
     max: usize,
 ) -> Result<Value, RequestFailure> {
-    let found = mesh.dht().get_providers(space, name.as_bytes(), max).await.map_err(declined)?;
+    let found = mesh.dht().list_providers(space, name.as_bytes(), max).await.map_err(declined)?;
     if found.providers.is_empty() && found.answered == 0 {
         expect_mesh(mesh)?;
     }
@@ -69,7 +69,9 @@ pub(super) async fn providers(
             "metadata": String::from_utf8_lossy(&provider.metadata),
         })
     });
-    Ok(json!({ "providers": providers.collect::<Vec<_>>(), "answered": found.answered }))
+    Ok(
+        json!({ "providers": providers.collect::<Vec<_>>(), "answered": found.answered, "complete": found.is_complete }),
+    )
 }
 
 pub(super) async fn lookup(mesh: &Mesh, space: &str, name: &str) -> Result<Value, RequestFailure> {
@@ -132,6 +134,7 @@ fn outcome(sequence: u64, stored: &PutRecordOk) -> Value {
         "reached": stored.is_reached(),
         "kept": stored.kept,
         "wanted": stored.wanted,
+        "renewed": stored.is_renewed,
         "nodes": nodes,
     })
 }

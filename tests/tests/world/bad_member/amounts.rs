@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Gauges that are no amounts which other nodes could cause: numbers that grow, and properties.
-const NOT_HELD: [&str; 13] = [
+const NOT_HELD: [&str; 14] = [
     "macula_dht_estimated_nodes",
     "macula_dht_table_buckets",
     "macula_kv_revision",
@@ -17,6 +17,8 @@ const NOT_HELD: [&str; 13] = [
     "macula_raft_term",
     "macula_raft_voters",
     "macula_crdt_collections",
+    // Reported nodes are forgotten after an hour, which is longer than a run.
+    "macula_remembered_nodes",
 ];
 
 /// Gauges that are the same after the misbehaviour as before.

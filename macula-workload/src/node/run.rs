@@ -245,6 +245,8 @@ impl Node {
         // The buckets that reach no other node are logged.
         drop(self.crdt().leave_all(bound / BUCKETS_PART).await);
         self.consensus().depart().await;
+        // The steps before may still announce or withdraw names.
+        self.mesh().dht().leave().await;
     }
 
     /// Reads the identity of the node, its trust in peers and the certificate of its admin endpoint again from their

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::deadline_after;
-
 use macula_core::replica::ReplicaId;
 
 use super::api::Output;

@@ -22,9 +22,9 @@ macula_core::settings! {
         /// Folder of the buckets on disk. Without one, nothing is stored there.
         pub folder: Option<PathBuf> = None;
         /// Buckets that are stored on disk; `*` stands for all. After a restart the node holds the
-        /// buckets that it has on disk. All other buckets are in memory: a restarted node gets them
-        /// from other nodes on first use, or at once if `hold` names them. Data that no node holds
-        /// is lost. So `hold` is necessary if all nodes are restarted one after the other.
+        /// buckets that it has on disk. All other buckets are in memory: a node that stops in order
+        /// hands them over, and a restarted node gets them from other nodes. Data that no running node
+        /// holds is lost.
         pub durable: Vec<String> = Vec::new();
         /// Buckets that the node holds from its start, before their first use.
         pub hold: Vec<String> = Vec::new();

@@ -35,6 +35,12 @@ pub(super) const TOPICS_MAX: usize = 65_536;
 /// Maximum number of idle topics that are closed at once.
 const CLOSED_MAX: usize = 1_024;
 
+/// Time after which an unused topic without subscribers is closed, and then its report is removed.
+const UNUSED_MAX: Duration = Duration::from_secs(3_600);
+
+/// Minimum interval between two searches for such topics.
+const SWEEP_EVERY: Duration = Duration::from_secs(600);
+
 /// Publisher state of one topic.
 #[derive(Debug)]
 pub(super) struct TopicPublisher {
@@ -48,6 +54,7 @@ pub(super) struct TopicPublisher {
     pub(super) skipped: SkippedCounter,
     /// Time of the last search for subscribers that was started because the topic had none.
     sought: Mutex<Option<Instant>>,
+    opened_at: Instant,
     stats: Mutex<TopicStats>,
 }
 
@@ -154,6 +161,13 @@ impl TopicPublisher {
         }
     }
 
+    /// Returns true if the topic has no subscribers, and no publisher has looked for any for long.
+    fn has_ended(&self, now: Instant) -> bool {
+        let used_at = self.sought.lock().unwrap_or(self.opened_at);
+        self.subscribers().is_some_and(|audience| audience.count == 0)
+            && now >= used_at + UNUSED_MAX
+    }
+
     /// Waits until the topic has capacity for a message of `len` bytes.
     pub(super) async fn wait_capacity(&self, len: usize) -> Result<(), TryPublishError> {
         let permit = self.capacity.acquire_many(cost(len)).await;
@@ -206,7 +220,8 @@ fn cost(len: usize) -> u32 {
 struct PastReports {
     /// Reports, each with its key in `order`.
     by_topic: BTreeMap<Topic, (u64, DeliveryReport)>,
-    order: BTreeMap<u64, Topic>,
+    /// Topics, each with the time at which it was closed.
+    order: BTreeMap<u64, (Topic, Instant)>,
 }
 
 impl PastReports {
@@ -218,15 +233,25 @@ impl PastReports {
         report
     }
 
-    /// Adds to the report of a topic. Returns the oldest report if there are too many.
-    fn add(&mut self, topic: Topic, report: &DeliveryReport) -> Option<DeliveryReport> {
+    /// Adds to the report of a topic. Returns the oldest report if it has expired.
+    fn add(
+        &mut self,
+        now: Instant,
+        topic: Topic,
+        report: &DeliveryReport,
+    ) -> Option<DeliveryReport> {
         let mut sum = self.take(&topic);
         sum.add(report);
         let key = self.order.last_key_value().map_or(0, |(key, _)| key + 1);
-        self.order.insert(key, topic.clone());
+        self.order.insert(key, (topic.clone(), now));
         self.by_topic.insert(topic, (key, sum));
-        let oldest = self.order.values().next().filter(|_| self.order.len() > TOPICS_MAX)?.clone();
-        Some(self.take(&oldest))
+        self.pop_expired(now)
+    }
+
+    /// Removes the oldest report if it is too old, or if there are too many.
+    fn pop_expired(&mut self, now: Instant) -> Option<DeliveryReport> {
+        let (oldest, closed_at) = self.order.values().next()?.clone();
+        (self.order.len() > TOPICS_MAX || now >= closed_at + UNUSED_MAX).then(|| self.take(&oldest))
     }
 }
 
@@ -242,8 +267,8 @@ pub(super) struct TopicPublishers {
     past: Mutex<PastReports>,
     /// Sum of all reports that are no longer stored by topic.
     others: Mutex<DeliveryReport>,
-    /// Lock for opening a topic and for restarting the actor.
-    opening: Mutex<()>,
+    /// Lock for opening a topic and for restarting the actor, with the time of the last search for ended topics.
+    opening: Mutex<Option<Instant>>,
     /// Notified at the end of each turn of the actor.
     pub(super) turn: Notify,
 }
@@ -278,12 +303,17 @@ impl TopicPublishers {
         if let Some(publisher) = self.get(topic) {
             return Ok(publisher);
         }
-        let _opening = self.opening.lock();
+        let mut swept_at = self.opening.lock();
         if let Some(publisher) = self.get(topic) {
             return Ok(publisher);
         }
+        let now = TokioClock.now();
+        if swept_at.is_none_or(|at| now >= at + SWEEP_EVERY) {
+            *swept_at = Some(now);
+            self.sweep(now);
+        }
         if self.by_name.len() >= TOPICS_MAX {
-            self.close_idle();
+            self.close_idle(CLOSED_MAX, |_any| true);
         }
         if self.by_name.len() >= TOPICS_MAX {
             return Err(TryPublishError::Full);
@@ -297,6 +327,7 @@ impl TopicPublishers {
             is_dormant: AtomicBool::new(false),
             skipped: SkippedCounter::default(),
             sought: Mutex::default(),
+            opened_at: now,
             stats: Mutex::new(TopicStats { report, ..TopicStats::default() }),
         });
         // The entry must exist before the actor learns of the topic, because the actor may report
@@ -311,14 +342,25 @@ impl TopicPublishers {
         Ok(publisher)
     }
 
-    /// Closes topics that are not published to.
-    fn close_idle(&self) {
+    /// Closes the topics that have ended, and removes the reports of those that were closed long ago.
+    fn sweep(&self, now: Instant) {
+        self.close_idle(TOPICS_MAX, |publisher| publisher.has_ended(now));
+        let mut past = self.past.lock();
+        while let Some(report) = past.pop_expired(now) {
+            self.others.lock().add(&report);
+        }
+    }
+
+    /// Closes at most `max` of the selected topics that are not published to.
+    fn close_idle(&self, max: usize, is_selected: impl Fn(&TopicPublisher) -> bool) {
         let is_idle = |publisher: &Arc<TopicPublisher>| {
             // Only the two tables refer to the topic.
-            Arc::strong_count(publisher) == 2 && publisher.stats.lock().is_idle(&self.queue)
+            Arc::strong_count(publisher) == 2
+                && is_selected(publisher)
+                && publisher.stats.lock().is_idle(&self.queue)
         };
         let idle = self.by_name.iter().filter(|entry| is_idle(entry.value()));
-        let idle: Vec<Topic> = idle.take(CLOSED_MAX).map(|entry| entry.key().clone()).collect();
+        let idle: Vec<Topic> = idle.take(max).map(|entry| entry.key().clone()).collect();
         for topic in idle {
             let removed = self.by_name.remove_if(&topic, |_, publisher| is_idle(publisher));
             if let Some((topic, publisher)) = removed {
@@ -336,7 +378,7 @@ impl TopicPublishers {
     }
 
     fn remember(&self, topic: Topic, report: &DeliveryReport) {
-        let oldest = self.past.lock().add(topic, report);
+        let oldest = self.past.lock().add(TokioClock.now(), topic, report);
         if let Some(oldest) = oldest {
             self.others.lock().add(&oldest);
         }
@@ -437,16 +479,22 @@ impl TopicPublishers {
 
 #[cfg(test)]
 mod tests {
-    use super::{DeliveryReport, PastReports, TOPICS_MAX, Topic};
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::{DeliveryReport, PastReports, TOPICS_MAX, Topic, UNUSED_MAX};
 
     #[test]
     fn past_reports_keep_latest_topics() {
         let mut past = PastReports::default();
         let topic = |number: usize| format!("t.{number}").parse::<Topic>().unwrap();
         let report = DeliveryReport { accepted: 1, delivered: 1, ..DeliveryReport::default() };
-        let removed = (0..TOPICS_MAX + 2).filter_map(|number| past.add(topic(number), &report));
+        let now = TokioClock.now();
+        let removed =
+            (0..TOPICS_MAX + 2).filter_map(|number| past.add(now, topic(number), &report));
         assert_eq!(removed.count(), 2);
         assert_eq!(past.take(&topic(1)), DeliveryReport::default());
         assert_eq!(past.take(&topic(TOPICS_MAX + 1)), report);
+        assert_eq!(past.pop_expired(now + UNUSED_MAX / 2), None);
+        assert_eq!(past.pop_expired(now + UNUSED_MAX).as_ref(), Some(&report));
     }
 }

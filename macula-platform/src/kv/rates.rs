@@ -9,11 +9,15 @@ use macula_core::rate_limit::{TokenBucket, TokenRate};
 /// Maximum number of nodes with recent requests.
 const NODES_MAX: usize = 10_000;
 
+/// Minimum interval at which nodes without recent requests are removed.
+const SWEEP_EVERY: Duration = Duration::from_secs(60);
+
 /// Rate limiter of requests, for each node.
 #[derive(Debug)]
 pub(super) struct NodeRateLimiter {
     rate: TokenRate,
     nodes: BTreeMap<NodeId, TokenBucket>,
+    swept_at: Option<Instant>,
 }
 
 impl NodeRateLimiter {
@@ -26,7 +30,7 @@ impl NodeRateLimiter {
 
     /// Creates a limiter with this rate for each node.
     pub(super) const fn with_rate(rate: TokenRate) -> Self {
-        Self { rate, nodes: BTreeMap::new() }
+        Self { rate, nodes: BTreeMap::new(), swept_at: None }
     }
 
     /// Admits a request of a node.
@@ -36,7 +40,9 @@ impl NodeRateLimiter {
     /// The time until the node may send its next request.
     pub(super) fn ask(&mut self, now: Instant, node: NodeId) -> Result<(), Duration> {
         let rate = self.rate;
-        if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
+        let is_due = self.swept_at.is_none_or(|at| now >= at + SWEEP_EVERY);
+        if (is_due || self.nodes.len() >= NODES_MAX) && !self.nodes.contains_key(&node) {
+            self.swept_at = Some(now);
             self.nodes.retain(|_, bucket| !bucket.is_full(now, rate));
             if self.nodes.len() >= NODES_MAX {
                 return Err(Duration::from_secs(1));
@@ -64,5 +70,7 @@ mod tests {
         let later = now + Duration::from_millis(300);
         assert!((0..3).all(|_| rates.ask(later, node(1)).is_ok()));
         assert!(rates.ask(later, node(1)).is_err());
+        assert_eq!(rates.ask(later + super::SWEEP_EVERY, node(3)), Ok(()));
+        assert_eq!(rates.nodes.len(), 1, "nodes without recent requests were not removed");
     }
 }

@@ -47,7 +47,8 @@
 //!
 //! A seed replays the log and the datagrams, if the scenario uses [`Life::entropy`] as its RNG and
 //! tokio's time. TLS keys come from the system's RNG, so the contents of datagrams are not
-//! replayed, but their lengths and times are.
+//! replayed, but their lengths and times are. Voters write their files on real threads, so a scenario that uses the
+//! key-value store may differ between runs of one seed.
 
 mod faults;
 mod gauges;

@@ -55,7 +55,7 @@ pub(crate) struct OpenWork {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node is stopping, so its drain continues: start the node again afterwards")]
 #[non_exhaustive]
-pub struct NodeStopping;
+pub struct CancelDrainError;
 
 /// Begins and cancels the drain of a node. Clones share the state.
 #[derive(Debug, Clone)]
@@ -100,11 +100,11 @@ impl NodeDrain {
     }
 
     /// Lets the node take work again. Returns false if it was not drained.
-    pub(crate) fn cancel(&self) -> BoxFuture<'_, Result<bool, NodeStopping>> {
+    pub(crate) fn cancel(&self) -> BoxFuture<'_, Result<bool, CancelDrainError>> {
         Box::pin(async move {
             let is_final = self.is_final.lock().await;
             if *is_final {
-                return Err(NodeStopping);
+                return Err(CancelDrainError);
             }
             let was_draining = self.signal().is_draining();
             self.consensus.cancel_drain();

@@ -18,7 +18,7 @@ use macula_platform::kv::{self, WatchError};
 use macula_platform::singleton::ElectedChildError;
 use macula_platform::{crdt, registers};
 
-use crate::node::{NodeStopping, RunError, SingletonError, StopError};
+use crate::node::{CancelDrainError, RunError, SingletonError, StopError};
 #[cfg(feature = "log")]
 use crate::telemetry::LogSetupError;
 use crate::{config, identity, node};
@@ -59,7 +59,7 @@ pub enum Error {
     Run(#[from] RunError),
     /// The drain of a node that is stopping was not cancelled.
     #[error(transparent)]
-    Stopping(#[from] NodeStopping),
+    Stopping(#[from] CancelDrainError),
     /// A supervisor refused a request, such as the start of a child.
     #[error(transparent)]
     Supervisor(#[from] AdminError),

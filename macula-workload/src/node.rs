@@ -61,7 +61,7 @@ use crate::config::{self, Config};
 use crate::drain::NodeDrain;
 use crate::health::{Health, HealthCheck};
 
-pub use crate::drain::{Drained, NodeStopping};
+pub use crate::drain::{CancelDrainError, Drained};
 pub use builder::Builder;
 use builder::Simulation;
 use error::BOOTSTRAP;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{DrainSignal, Drained, Node, NodeStopping};
+use super::{CancelDrainError, DrainSignal, Drained, Node};
 
 impl Node {
     /// Prepares the node for its stop without errors for other nodes.
@@ -25,8 +25,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`NodeStopping`] after a stop signal or a [shutdown](Self::shutdown).
-    pub async fn cancel_drain(&self) -> Result<(), NodeStopping> {
+    /// [`CancelDrainError`] after a stop signal or a [shutdown](Self::shutdown).
+    pub async fn cancel_drain(&self) -> Result<(), CancelDrainError> {
         self.0.drain.cancel().await.map(drop)
     }
 

@@ -14,7 +14,7 @@ impl Realm {
         let leaving = nodes.remove(&number).unwrap();
         leaving.consensus.depart().await;
         leaving.root.stop().await;
-        self.members.send_modify(|members| drop(members.take(&node(number))));
+        self.members.send_modify(|members| members.retain(|other| *other != node(number)));
     }
 
     /// Starts a node, and waits until it votes.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::gc::epoch::GcGeneration;
 use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};

@@ -21,9 +21,8 @@ use super::{CHECK_EVERY, HONEST, Seen, VOTERS, Work};
 /// Interval between operations of one kind.
 const EVERY: Duration = Duration::from_millis(250);
 
-/// Pause between the first reads of new clients. Each may wait 200 ms for a silent node of the directory, and a period
-/// has to contain five.
-const FIRST_READ_EVERY: Duration = Duration::from_millis(30);
+/// Interval of the first reads of new clients.
+const FIRST_READ_EVERY: Duration = Duration::from_millis(80);
 
 /// Interval at which a node reports what it holds.
 const REPORT_EVERY: Duration = Duration::from_millis(250);

@@ -33,7 +33,8 @@ pub(crate) async fn voters_known_to(
 ) -> Result<Vec<NodeId>, NoReport> {
     match call.call(client, Bytes::new(), within).await {
         Ok(response) => {
-            let voters: Vec<RawNodeId> = wire::read(&response).unwrap_or_default();
+            let voters: Vec<RawNodeId> =
+                wire::read(&response).map_err(|_unreadable| NoReport::Silent)?;
             Ok(voters.into_iter().filter_map(|voter| voter.node().ok()).collect())
         }
         // Bootstrap nodes and nodes of release 0.1.0 lack the service.

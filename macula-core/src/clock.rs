@@ -20,7 +20,7 @@ pub trait Clock: Debug + Clone + Send + Sync + 'static {
 }
 
 /// Longest wait, which stands for all longer ones: 30 years, as in Tokio. An `Instant` cannot hold every sum.
-const WAIT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
+pub const WAIT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// Returns the end of a wait that begins at `now`. Any duration is valid, [`Duration::MAX`] too.
 #[must_use]

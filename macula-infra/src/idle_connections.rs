@@ -65,7 +65,7 @@ impl BenchConnections {
                 _acceptor: acceptor,
                 links: Vec::new(),
                 services: ProtocolHandlers::default()
-                    .with(Arc::new(RemoteService(ServiceRegistry::new(access)))),
+                    .with(Arc::new(RemoteService(ServiceRegistry::new(access, <_>::default())))),
                 gone: CancellationToken::new(),
             })
         })

@@ -18,17 +18,16 @@ pub(crate) use search::{ProviderSearch, ProviderShortage};
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::identity::NodeId;
-use macula_core::network::{AnnouncedProvider, NameStore, NameStoreError};
+use macula_core::network::{AnnouncedProvider, NameStoreError};
 use parking_lot::Mutex;
 
-use crate::dht::{ACTOR, PROCEDURE};
+use crate::dht::{ACTOR, Dht, PROCEDURE};
 use crate::membership::Membership;
 use crate::registration::RegisteredNames;
 use crate::remote::{
@@ -43,6 +42,9 @@ const RECENT: Duration = Duration::from_millis(1_500);
 /// Maximum time for which a new provider waits for the publication of its name.
 const PUBLICATION_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// Time after a wait in vain in which further providers do not wait, unless the directory responds again.
+const STALLED_FOR: Duration = Duration::from_secs(30);
+
 /// Finds the nodes that serve a name. Clones share the cache.
 #[derive(Clone)]
 pub struct Resolver(Arc<Shared>);
@@ -50,11 +52,11 @@ pub struct Resolver(Arc<Shared>);
 struct Shared {
     announced: RegisteredNames,
     calling: CallContext,
-    directory: Arc<dyn NameStore>,
+    directory: Dht,
     membership: Membership,
     found: Mutex<ResolverCache>,
-    /// True after a wait for the publication of names has failed, until all are published.
-    is_publication_stalled: AtomicBool,
+    /// Last name for whose publication a provider has waited in vain, and the end of that wait.
+    stalled: Mutex<Option<(Arc<str>, Instant)>>,
 }
 
 /// Request to a node that serves a name.
@@ -73,15 +75,11 @@ impl Debug for Resolver {
 }
 
 impl Resolver {
-    pub(crate) fn new(
-        calling: CallContext,
-        directory: Arc<dyn NameStore>,
-        membership: Membership,
-    ) -> Self {
+    pub(crate) fn new(calling: CallContext, directory: Dht, membership: Membership) -> Self {
         let (served, registry) = (calling.served.clone(), calling.served.clone());
         let current = move || served.names();
         let metadata = move |name: &str| registry.metadata(name).unwrap_or_default();
-        let (publisher, gauge) = (Arc::clone(&directory), metrics::UNANNOUNCED);
+        let (publisher, gauge) = (Arc::new(directory.clone()), metrics::UNANNOUNCED);
         let announced = RegisteredNames::new(publisher, directory_name, gauge, current, metadata);
         calling.served.listen(announced.listener());
         Self(Arc::new(Shared {
@@ -90,7 +88,7 @@ impl Resolver {
             directory,
             membership,
             found: Mutex::new(ResolverCache::new(TokioClock.now())),
-            is_publication_stalled: AtomicBool::new(false),
+            stalled: Mutex::default(),
         }))
     }
 
@@ -114,15 +112,20 @@ impl Resolver {
         self.0.announced.announced().await;
     }
 
-    /// Waits briefly until the directory has all names of this node. After a wait in vain, later ones end at once
-    /// until the directory has caught up.
-    pub(crate) async fn wait_for_publication(&self) {
-        let Shared { announced, is_publication_stalled: is_stalled, .. } = &*self.0;
-        if is_stalled.load(Ordering::Relaxed) && announced.unannounced() > 0 {
+    /// Waits briefly until the directory has a name of this node. A program that serves many names waits only once for
+    /// a directory that does not respond.
+    pub(crate) async fn wait_for_publication(&self, name: Arc<str>) {
+        let Shared { announced, stalled, .. } = &*self.0;
+        let is_stalled = stalled.lock().as_ref().is_some_and(|(name, since)| {
+            TokioClock.now() < *since + STALLED_FOR && announced.is_unannounced(name)
+        });
+        if is_stalled {
             return;
         }
-        let waited = tokio::time::timeout(PUBLICATION_WAIT_MAX, announced.announced()).await;
-        is_stalled.store(waited.is_err(), Ordering::Relaxed);
+        let published = announced.announced_name(&name);
+        if tokio::time::timeout(PUBLICATION_WAIT_MAX, published).await.is_err() {
+            *stalled.lock() = Some((name, TokioClock.now()));
+        }
     }
 
     /// Returns a node that serves an actor under a name: this one if it does, or else preferably a
@@ -171,10 +174,12 @@ impl Resolver {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
             let began = TokioClock.now();
-            match self.listed(name, Freshness::Within(RECENT)).await {
-                (none, _) if none.is_empty() => self.listed(name, Freshness::Since(began)).await,
-                listed => listed,
+            let (providers, doubt) = self.listed(name, Freshness::Within(RECENT)).await;
+            let has_other = providers.iter().any(|of| of.node != self.0.calling.node());
+            if providers.is_empty() || (doubt.is_some() && !has_other) {
+                return self.listed(name, Freshness::Since(began)).await;
             }
+            (providers, doubt)
         })
     }
 
@@ -257,14 +262,12 @@ impl Resolver {
         }
         // This node may be among them, and a further one shows that the list is incomplete.
         let name = directory_name(&lookup.name);
-        let found = self.0.directory.find(&name, NODES_MAX + 2).await.map(|mut found| {
-            found.retain(|provider| provider.node != self.0.calling.node());
-            found
-        });
-        if let Err(error) = &found {
+        let (mut found, failure) = self.0.directory.find_some(&name, NODES_MAX + 2).await;
+        found.retain(|provider| provider.node != self.0.calling.node());
+        if let Some(error) = &failure {
             tracing::debug!(name, %error, "failed to look up a name");
         }
-        self.0.found.lock().finish(&lookup, found);
+        self.0.found.lock().finish(&lookup, found, failure);
     }
 
     /// Sends a request to one node, of `left` that can be tried.

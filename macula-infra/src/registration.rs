@@ -5,9 +5,11 @@
 
 mod actor;
 mod announcer;
+mod quota;
 
 pub(crate) use actor::worker;
 pub(crate) use announcer::RegistrationChange;
+pub(crate) use quota::{ProviderPermit, ProviderQuota};
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -51,12 +53,12 @@ struct Shared {
 }
 
 /// Progress of publication.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 struct Progress {
     /// Number of changes processed.
     changes: u64,
-    /// Number of served names not yet published.
-    unannounced: usize,
+    /// Served names that are not published yet, in ascending order.
+    unannounced: Vec<Arc<str>>,
 }
 
 impl Debug for RegisteredNames {
@@ -107,7 +109,12 @@ impl RegisteredNames {
 
     /// Returns the number of names that are not published yet.
     pub(crate) fn unannounced(&self) -> usize {
-        self.0.progress.borrow().unannounced
+        self.0.progress.borrow().unannounced.len()
+    }
+
+    /// Returns true if the publication of a name has begun, and has not succeeded yet.
+    pub(crate) fn is_unannounced(&self, name: &Arc<str>) -> bool {
+        self.0.progress.borrow().unannounced.binary_search(name).is_ok()
     }
 
     /// Waits until the directory has all current names, for ever if it never does.
@@ -116,9 +123,19 @@ impl RegisteredNames {
     ///
     /// If the future is dropped, nothing happens.
     pub(crate) async fn announced(&self) {
+        self.wait_for(<[_]>::is_empty).await;
+    }
+
+    /// Waits until the directory has one name, or the name has ended.
+    pub(crate) async fn announced_name(&self, name: &Arc<str>) {
+        self.wait_for(|unannounced| unannounced.binary_search(name).is_err()).await;
+    }
+
+    /// Waits until all changes so far are processed, and the names that are not published meet a condition.
+    async fn wait_for(&self, is_reached: impl Fn(&[Arc<str>]) -> bool) {
         let changes = *self.0.changes.lock();
         let mut progress = self.0.progress.subscribe();
         // The sender exists as long as this handle.
-        drop(progress.wait_for(|at| at.changes >= changes && at.unannounced == 0).await);
+        drop(progress.wait_for(|at| at.changes >= changes && is_reached(&at.unannounced)).await);
     }
 }

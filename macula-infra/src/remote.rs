@@ -29,7 +29,7 @@ mod wire;
 pub use client::RemoteHandle;
 pub(crate) use client::WITHIN;
 pub use context::Context;
-pub(crate) use context::{WITHIN_MAX, inherited, nested_depth};
+pub(crate) use context::{inherited, nested_depth};
 pub(crate) use drain::is_peer_draining;
 pub use error::{CallError, CallRefusal, Interruption, Unavailability};
 pub use headers::{HEADERS_LEN_MAX, HEADERS_MAX, Headers, TRACEPARENT, TRACESTATE, TooManyHeaders};

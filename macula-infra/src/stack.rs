@@ -293,11 +293,7 @@ fn build(
     let sockets = Arc::new(config.sockets.map_or_else(|| Sockets::bind(&transport), Ok)?);
     let realm = *RealmId::named(&discovery.realm).as_bytes();
     let access = Authorizer::new(credentials.clone(), realm, config.access);
-    let (slot, served) = (EndpointSlot::default(), ServiceRegistry::new(access.clone()));
-    served.set_names_max(names_max(&discovery.dht));
-    if discovery.role == MemberRole::Bootstrap {
-        served.close();
-    }
+    let is_bootstrap = discovery.role == MemberRole::Bootstrap;
     let listens = !sockets.listening().is_empty() || !discovery.advertise.is_empty();
     if !listens {
         discovery.role = MemberRole::Client;
@@ -305,10 +301,15 @@ fn build(
     let reservations = discovery.relay.reservations_wanted(listens);
     let own = own_contact(node, &discovery, &sockets, reservations > 0);
     let dht = dht_handle(&credentials, &own, &discovery, &book, &access);
+    let (slot, quota) = (EndpointSlot::default(), dht.quota().clone());
+    let served = ServiceRegistry::new(access.clone(), quota.clone());
+    if is_bootstrap {
+        served.close();
+    }
     let subscriptions = Arc::new(dht.in_space(space::SUB));
     let (handlers, tasks) = TaskSupervisor::new("handlers", rpc::TASKS_MAX)?.split();
-    let host =
-        pubsub::SubscriberHost { tasks: tasks.clone(), drain: served.drain_signal().clone() };
+    let drain = served.drain_signal().clone();
+    let host = pubsub::SubscriberHost { tasks: tasks.clone(), drain, quota };
     let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub, host);
     let overlay = Overlay::new(node);
     if discovery.relay.is_on() {
@@ -348,7 +349,7 @@ fn build(
     let metrics = CallMetrics::new(remote::metrics::CALLS, remote::metrics::CALL_DURATION);
     let (metrics, members) = (Arc::new(metrics), membership.clone());
     let calling = CallContext { pool, served, policy: handle, membership: members, metrics };
-    let names = Resolver::new(calling.clone(), Arc::new(dht.clone()), membership.clone());
+    let names = Resolver::new(calling.clone(), dht.clone(), membership.clone());
     let rpc = Rpc::new(names.clone(), tasks, entropy());
     let mesh = Mesh { calling, credentials, sockets, membership, dht, names, relay, rpc, pubsub };
     let is_relaying = reservations > 0 || discovery.relay.gives.serve;
@@ -358,13 +359,6 @@ fn build(
         build_services(&mesh, own, relay, (incarnation, counters), discovery, entropy)?;
     services.services = services.services.child(handlers.on_program_runtime());
     Ok((mesh, endpoint, policy, services))
-}
-
-/// Returns the number of actors and procedures that a node may serve. A 64th of what it can publish stays free for
-/// other entries.
-fn names_max(config: &dht::proto::node::Config) -> usize {
-    let published_max = config.published.count_max.min(config.providers.node_count_max);
-    published_max - published_max / 64
 }
 
 /// Returns the memory budget for data of other nodes.
@@ -390,7 +384,10 @@ fn dht_handle(
     let validators = Validators::default().with_access(Arc::new(access.clone()));
     let rules = RecordPolicy { realm, limits: discovery.limits, validators };
     let (saved, within) = (discovery.saved.clone(), discovery.dht.query_timeout);
-    Dht::new(credentials.clone(), own.clone(), rules, saved, book.clone(), within)
+    let dht = Dht::new(credentials.clone(), own.clone(), rules, saved, book.clone(), within);
+    let limits = &discovery.dht;
+    dht.quota().set_max(limits.published.count_max.min(limits.providers.node_count_max));
+    dht
 }
 
 /// Returns contacts of nodes from before the restart, which help to find the mesh again.

@@ -150,9 +150,11 @@ impl Consensus {
     /// A voter that only an operator can add again keeps its vote.
     pub async fn depart(&self) {
         let Some(voter) = &self.voter else { return };
+        voter.service.set_draining(true);
         voter.joining.is_departing.store(true, Ordering::Relaxed);
         let Some(member) = voter.group.member() else { return };
-        let can_return = voter.joining.plan.joins || voter.joining.plan.expected_voters > 0;
+        let plan = voter.joining.plan;
+        let can_return = (plan.joins || plan.expected_voters > 0) && self.departures.may_join();
         let has_others = member.is_full_voter() && member.members().voters.len() > 1;
         let is_working =
             member.leader_in_contact().is_some() && voter.service.awaited_voters(&member).is_none();
@@ -161,7 +163,11 @@ impl Consensus {
             && is_working
             && let Err(error) = self.departures.depart(&member).await
         {
-            tracing::info!(%error, "this voter stops without leaving its cluster");
+            if matches!(error, kv::Error::Forbidden(_)) {
+                tracing::warn!(%error, "this voter may not record its stop: if it does not return, run `macula raft remove-voter`");
+            } else {
+                tracing::info!(%error, "this voter stops without leaving its cluster");
+            }
         }
     }
 
@@ -272,7 +278,7 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     let elections = Elections::new(elections);
     let (worker, election) = election::actor::worker(elections.clone())?.split();
     supervisor = supervisor.child(worker);
-    let departures = Departures::new(node, &kv, formation.expected_voters);
+    let departures = Departures::new(node, &kv, Arc::clone(&call), formation.expected_voters);
     if let Some(VoterHandles { group: slot, service, raft, joining: state, .. }) = voter.clone() {
         let (kv, departures) = (kv.clone(), departures.clone());
         let task = JoinTask {

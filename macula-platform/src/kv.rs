@@ -49,7 +49,7 @@ mod log_entry;
 mod map;
 pub(crate) mod metrics;
 mod operator;
-mod permissions;
+pub(crate) mod permissions;
 mod presence;
 mod quorum;
 mod rates;

@@ -3,6 +3,7 @@
 mod builder;
 mod drain;
 mod error;
+mod hand_over;
 mod notices;
 mod operation;
 mod presence;

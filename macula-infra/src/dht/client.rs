@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -33,6 +33,7 @@ use super::wire::DhtRejectReason;
 use crate::actor_inbox::{ActorSender, TrySendError};
 use crate::contact::Contact;
 use crate::pool::AddressBook;
+use crate::registration::ProviderQuota;
 use crate::transport::tls::Credentials;
 
 /// Maximum number of records, and of providers, that are remembered for the actor's next
@@ -45,8 +46,8 @@ const PUT_ATTEMPTS_MAX: usize = 4;
 /// Error message while the actor's queue is full. No part of the command was executed.
 const FULL: &str = "the queue of the DHT is full";
 
-/// Maximum time limit of a command. A longer one counts as this.
-const WITHIN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// Error message at the limit of providers.
+const QUOTA_USED: &str = "this node publishes its maximum of names, subscriptions and providers (dht.published.count_max)";
 
 /// Maximum time for which a node that stops hands over its entries.
 const LEAVE_MAX: Duration = Duration::from_secs(5);
@@ -90,6 +91,7 @@ struct Shared {
     saved: Mutex<RoutingSnapshot>,
     peers: Mutex<DhtPeers>,
     published: Mutex<Publications>,
+    quota: ProviderQuota,
 }
 
 impl Debug for Dht {
@@ -124,8 +126,14 @@ impl Dht {
             saved: Mutex::new(saved),
             peers: Mutex::default(),
             published: Mutex::new(Publications::new(PUBLISHED_MAX)),
+            quota: ProviderQuota::default(),
         });
         Self(shared, space::NAME)
+    }
+
+    /// Returns the quota of the providers of this node.
+    pub(crate) fn quota(&self) -> &ProviderQuota {
+        &self.0.quota
     }
 
     /// Returns a handle whose names as a [name store](macula_core::network::NameStore) are those of
@@ -332,7 +340,7 @@ impl Dht {
         within: Duration,
         command: Command,
     ) -> Result<DhtQueryResult, Error> {
-        let (id, deadline) = (self.next(), began + within.min(WITHIN_MAX));
+        let (id, deadline) = (self.next(), deadline_after(began, within));
         let (sender, answer) = oneshot::channel();
         self.0.waiting.lock().insert(id, sender);
         let mut guard = DhtCommandGuard { dht: self, id, is_answered: false };
@@ -492,6 +500,22 @@ impl Dht {
     /// [`Error`]. The node still publishes the provider as soon as possible, unless the provider is
     /// invalid or the node publishes its maximum (`dht.published.count_max`).
     pub async fn start_providing(
+        &self,
+        (space, name): (&str, &[u8]),
+        metadata: Bytes,
+        ttl: Duration,
+        quorum: Quorum,
+    ) -> Result<PutRecordOk, Error> {
+        check_ttl(ttl, self.0.rules.limits.provider_ttl_max)?;
+        let key = self.checked_key(space, name)?;
+        if !self.0.published.lock().reserve(key, &self.0.quota) {
+            return Err(Error::Failed(DhtQueryError::Busy(QUOTA_USED)));
+        }
+        self.publish_provider((space, name), metadata, ttl, quorum).await
+    }
+
+    /// Publishes a provider whose owner has a permit of the quota, or needs none.
+    pub(crate) async fn publish_provider(
         &self,
         (space, name): (&str, &[u8]),
         metadata: Bytes,

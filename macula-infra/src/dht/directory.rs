@@ -46,6 +46,29 @@ fn reached(stored: &PutRecordOk) -> Result<(), NameStoreError> {
     Err(NameStoreError::NotReached { reached: stored.kept, wanted: stored.wanted, why })
 }
 
+fn announced(entry: &VerifiedProviderEntry) -> AnnouncedProvider {
+    let provider = entry.provider();
+    AnnouncedProvider { node: provider.node(), metadata: provider.metadata.clone() }
+}
+
+impl Dht {
+    /// Returns up to `max` providers of a name, and the failure by which some of these may be missing.
+    pub(crate) async fn find_some(
+        &self,
+        name: &str,
+        max: usize,
+    ) -> (Vec<AnnouncedProvider>, Option<NameStoreError>) {
+        match self.list_providers(self.space(), name.as_bytes(), max).await {
+            Ok(list) => {
+                let is_partial = !list.is_complete && list.providers.len() < max;
+                let why = || NameStoreError::Unavailable("the search was not completed".into());
+                (list.providers.iter().map(announced).collect(), is_partial.then(why))
+            }
+            Err(error) => (Vec::new(), Some(error.into())),
+        }
+    }
+}
+
 impl NameStore for Dht {
     fn get<'a>(
         &'a self,
@@ -95,7 +118,7 @@ impl NameStore for Dht {
             let name = (self.space(), name.as_bytes());
             let quorum = Quorum::Majority;
             let ttl = ANNOUNCED_TTL.min(self.rules().limits.provider_ttl_max);
-            reached(&self.start_providing(name, metadata, ttl, quorum).await?)
+            reached(&self.publish_provider(name, metadata, ttl, quorum).await?)
         })
     }
 
@@ -113,11 +136,7 @@ impl NameStore for Dht {
     ) -> BoxedFuture<'a, Result<Vec<AnnouncedProvider>, NameStoreError>> {
         Box::pin(async move {
             let found = self.get_providers(self.space(), name.as_bytes(), max).await?;
-            let provider = |found: VerifiedProviderEntry| AnnouncedProvider {
-                node: found.provider().node(),
-                metadata: found.provider().metadata.clone(),
-            };
-            Ok(found.providers.into_iter().map(provider).collect())
+            Ok(found.providers.iter().map(announced).collect())
         })
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::key::KademliaId;
 use super::provider::DhtProviderRecord;
 use super::record::{SignedRecordEnvelope, VerifiedRecordEntry};
+use crate::registration::{ProviderPermit, ProviderQuota};
 
 /// Publications of this node.
 #[derive(Debug)]
@@ -14,6 +15,8 @@ pub(super) struct Publications {
     pub(super) count_max: usize,
     /// Providers, with their time to live.
     providers: BTreeMap<KademliaId, (DhtProviderRecord, Duration)>,
+    /// Permits of the providers that the program publishes itself.
+    permits: BTreeMap<KademliaId, ProviderPermit>,
     records: BTreeMap<KademliaId, RememberedPut>,
 }
 
@@ -27,7 +30,12 @@ struct RememberedPut {
 
 impl Publications {
     pub(super) const fn new(count_max: usize) -> Self {
-        Self { count_max, providers: BTreeMap::new(), records: BTreeMap::new() }
+        Self {
+            count_max,
+            providers: BTreeMap::new(),
+            permits: BTreeMap::new(),
+            records: BTreeMap::new(),
+        }
     }
 
     /// Adds a record, unless a newer one is known.
@@ -53,7 +61,14 @@ impl Publications {
         }
     }
 
+    /// Takes a permit for a provider, unless it has one. Returns false at the limit.
+    pub(super) fn reserve(&mut self, key: KademliaId, quota: &ProviderQuota) -> bool {
+        let permit = self.permits.remove(&key).or_else(|| quota.take());
+        permit.map(|permit| self.permits.insert(key, permit)).is_some()
+    }
+
     pub(super) fn remove_provider(&mut self, key: &KademliaId) {
+        self.permits.remove(key);
         self.providers.remove(key);
     }
 

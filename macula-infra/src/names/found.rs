@@ -123,16 +123,17 @@ impl ResolverCache {
         entry.get(now, name, needed, &mut self.follow_budget)
     }
 
-    /// Stores the result of a lookup, and passes it to the callers that wait.
+    /// Stores the result of a lookup, and passes it to the callers that wait. After a `failure`, nodes may be missing.
     pub(super) fn finish(
         &mut self,
         lookup: &NameLookup,
-        result: Result<Vec<AnnouncedProvider>, NameStoreError>,
+        nodes: Vec<AnnouncedProvider>,
+        failure: Option<NameStoreError>,
     ) {
         // The name may have been removed meanwhile.
         let mut removed = CachedName::new(lookup.begins_at);
         let entry = self.names.get_mut(&lookup.name).unwrap_or(&mut removed);
-        entry.store(lookup, result);
+        entry.store(lookup, nodes, failure);
         lookup.result.send_replace(Some(entry.found.clone()));
     }
 
@@ -215,7 +216,8 @@ impl CachedName {
     fn store(
         &mut self,
         lookup: &NameLookup,
-        result: Result<Vec<AnnouncedProvider>, NameStoreError>,
+        mut nodes: Vec<AnnouncedProvider>,
+        failure: Option<NameStoreError>,
     ) {
         let began = Some(lookup.begins_at);
         if self.latest_at() == began {
@@ -226,16 +228,22 @@ impl CachedName {
         }
         self.found.checked_at = began;
         let name = || as_procedure(&lookup.name).unwrap_or(&lookup.name).to_owned();
-        self.found.doubt = match result {
-            Err(error) => Some(error.into()),
-            Ok(nodes) if nodes.is_empty() => Some(LocateError::Nobody(name())),
-            Ok(mut nodes) => {
-                let doubt = (nodes.len() > NODES_MAX).then(|| LocateError::TooMany(name()));
-                nodes.truncate(NODES_MAX);
-                (self.found.nodes, self.found_at) = (nodes.into(), lookup.begins_at);
-                doubt
-            }
+        let is_partial = failure.is_some();
+        self.found.doubt = match failure {
+            Some(error) => Some(error.into()),
+            None if nodes.is_empty() => Some(LocateError::Nobody(name())),
+            None => (nodes.len() > NODES_MAX).then(|| LocateError::TooMany(name())),
         };
+        if nodes.is_empty() {
+            return;
+        }
+        for known in self.found.nodes.iter().filter(|_| is_partial) {
+            if nodes.iter().all(|found| found.node != known.node) {
+                nodes.push(known.clone());
+            }
+        }
+        nodes.truncate(NODES_MAX);
+        (self.found.nodes, self.found_at) = (nodes.into(), lookup.begins_at);
     }
 
     fn forget(&mut self, node: NodeId) {

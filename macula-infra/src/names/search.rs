@@ -71,7 +71,12 @@ impl<'a> ProviderSearch<'a> {
     /// A draining node is its own provider only if it knows no other.
     pub(crate) async fn first(&self, is_recent: bool) -> Vec<AnnouncedProvider> {
         let needed = Freshness::Within(if is_recent { RECENT } else { TTL });
-        let found = self.names.lookup(self.name, needed, Some(self.until)).await;
+        let mut found = self.names.lookup(self.name, needed, Some(self.until)).await;
+        if is_recent && found.checked_at.is_none() {
+            // The directory is slow, and this node would choose itself without a result.
+            let needed = Freshness::Since(self.since);
+            found = self.names.lookup(self.name, needed, Some(self.until)).await;
+        }
         let mut providers = self.names.with_own(self.name, &found.nodes);
         if providers.len() > 1 && self.names.calling().served.is_draining() {
             providers.retain(|provider| provider.node != self.names.calling().node());

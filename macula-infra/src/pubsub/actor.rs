@@ -141,6 +141,7 @@ pub(crate) fn worker(
             events: BTreeMap::new(),
             finds,
             hold: None,
+            unclaimed: BTreeMap::new(),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             counts: Arc::new(Semaphore::new(COUNTS_MAX)),
             _attached: attached,
@@ -171,6 +172,8 @@ pub(crate) struct PubSubEffects {
     finds: JoinSet<()>,
     /// Hold of a drain, while the state machine has work for it.
     hold: Option<DrainHold>,
+    /// Number of jobs that were dropped in this turn, by their group without members.
+    unclaimed: BTreeMap<Option<String>, u64>,
     /// Limit of concurrent lookups for publishers.
     lookups: Arc<Semaphore>,
     /// Limit of concurrent lookups that count subscribers.
@@ -251,10 +254,12 @@ impl PubSubEffects {
         self.shared.actor.send_unbounded(Input::Consumed { id: sub, freed });
     }
 
-    fn dead_letter(&self, letter: DeadLetter) {
+    fn dead_letter(&mut self, letter: DeadLetter) {
         let DeadLetter { message, group, reason } = &letter;
         // A group without members loses all its jobs at once.
-        if *reason != DropReason::Unsubscribed {
+        if *reason == DropReason::Unsubscribed {
+            *self.unclaimed.entry(group.clone()).or_default() += 1;
+        } else {
             let (topic, sequence, reason) = (&message.topic, message.sequence, reason.word());
             tracing::warn!(%topic, sequence, group, reason, "gave up a message that no subscriber handled");
         }
@@ -347,6 +352,9 @@ impl Effects<PubSubState> for PubSubEffects {
             self.hold = state.holds_drain().then(|| self.shared.host.drain.hold("pubsub"));
         }
         self.deliver();
+        for (group, count) in std::mem::take(&mut self.unclaimed) {
+            tracing::warn!(group, count, "dropped the jobs of a queue group that has no member");
+        }
         self.shared.has_handed_over.store(state.has_handed_over(), Ordering::Release);
         self.shared.sequence.store(state.sequence(), Ordering::Relaxed);
         self.shared.publishers.turn.notify_waiters();

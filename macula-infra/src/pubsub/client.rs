@@ -76,6 +76,8 @@ impl PubSub {
     #[doc(hidden)]
     pub async fn leave(&self) {
         let Shared { actor, publishers, has_handed_over, .. } = &*self.0;
+        // A later call waits for what has happened since the first one.
+        has_handed_over.store(false, Ordering::Release);
         let handed_over = async {
             loop {
                 let turn = publishers.turn.notified();
@@ -452,7 +454,7 @@ impl PubSub {
 
     /// Subscribes an actor. `message` creates the actor's message for each event. While the mailbox
     /// is full or the actor restarts, events wait in the queue of the subscription. A message counts
-    /// as delivered once it is in the mailbox.
+    /// as delivered once it is in the mailbox. The subscription ends when the actor has ended for good.
     ///
     /// # Errors
     ///
@@ -470,7 +472,12 @@ impl PubSub {
             while let Some(event) = subscription.next_unacknowledged().await {
                 // The closure is user code and may panic.
                 match catch_unwind(AssertUnwindSafe(|| message(event))) {
-                    Ok(message) => send(&handle, message).await,
+                    Ok(message) => {
+                        if !send(&handle, message).await {
+                            // The drop of the subscription gives its messages back.
+                            return;
+                        }
+                    }
                     Err(_panic) => {
                         tracing::error!("closure that creates an actor's message panicked");
                         subscription.reject();
@@ -497,18 +504,18 @@ impl PubSub {
     }
 }
 
-/// Sends a message to an actor, and waits while it is full or restarting.
-async fn send<M: Send + 'static>(handle: &Handle<M>, mut message: M) {
+/// Sends a message to an actor, and waits while it is full or restarting. Returns false if it has ended for good.
+async fn send<M: Send + 'static>(handle: &Handle<M>, mut message: M) -> bool {
     loop {
         message = match handle.send(message).await {
-            Ok(()) => return,
+            Ok(()) => return true,
             Err(SendError::Full { message, .. }) => {
                 handle.wait_capacity().await;
                 message
             }
             Err(error) => {
                 if handle.ready().await.is_none() {
-                    return;
+                    return false;
                 }
                 error.into_message()
             }

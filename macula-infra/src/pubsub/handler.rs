@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::format_duration;
+use macula_core::stopping::DrainHold;
 use macula_core::supervision::ExitReason;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
@@ -179,6 +180,7 @@ impl Debug for MessageHandler {
 
 impl MessageHandler {
     async fn serve(self, mut subscription: Subscription, end: CancellationToken) {
+        let mut backlog = None;
         while !subscription.state.is_closed() {
             let event = tokio::select! {
                 biased;
@@ -187,7 +189,10 @@ impl MessageHandler {
             };
             match event {
                 None => return,
-                Some(Event::Message(message)) => self.handle(&mut subscription, &message).await,
+                Some(Event::Message(message)) => {
+                    let _hold = hold_drain(&subscription, &mut backlog);
+                    self.handle(&mut subscription, &message).await;
+                }
                 Some(Event::Gap(gap)) => self.report_gap(&subscription, gap).await,
                 Some(Event::Refused { publisher }) => {
                     let (pattern, publisher) = (subscription.pattern(), publisher.short());
@@ -210,7 +215,6 @@ impl MessageHandler {
 
     /// Handles a message, and reports its end. The publisher repeats the attempts of a queue group.
     async fn handle(&self, subscription: &mut Subscription, message: &Message) {
-        let _hold = subscription.shared.host.drain.hold("message handler");
         let retries_here = subscription.is_awaited() && !subscription.state.is_member;
         for attempt in 1..=if retries_here { self.attempts.max(1) } else { 1 } {
             if attempt > 1 {
@@ -253,4 +257,17 @@ impl MessageHandler {
             _ => Err(AttemptFailure::Interrupted),
         })
     }
+}
+
+/// Makes a drain wait for the handler of a message. `backlog` counts the messages that were queued when the drain began.
+///
+/// Outside of queue groups, a drain waits for no later message: a steady load would hold it to its limit.
+fn hold_drain(subscription: &Subscription, backlog: &mut Option<usize>) -> Option<DrainHold> {
+    let drain = &subscription.shared.host.drain;
+    *backlog = if drain.is_draining() && !subscription.state.is_member {
+        Some(backlog.map_or(subscription.len() + 1, |left| left.saturating_sub(1)))
+    } else {
+        None
+    };
+    (*backlog != Some(0)).then(|| drain.hold("message handler"))
 }

@@ -14,6 +14,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use super::message::{DeliveryOutcome, DeliveryReport, Doubt, DropReason};
 use super::proto::api::{Input, PublishRequest, TopicAudience, Weight};
+use super::proto::archive::Archive;
 use super::proto::ids::TopicId;
 use super::proto::progress::SkippedCounter;
 use super::publish_queue::PublishQueue;
@@ -259,6 +260,7 @@ impl PastReports {
 #[derive(Debug)]
 pub(super) struct TopicPublishers {
     actor: ActorSender<Input>,
+    archive: Arc<Mutex<Archive>>,
     pub(super) queue: PublishQueue,
     by_name: DashMap<Topic, Arc<TopicPublisher>>,
     by_id: DashMap<TopicId, Arc<TopicPublisher>>,
@@ -274,10 +276,11 @@ pub(super) struct TopicPublishers {
 }
 
 impl TopicPublishers {
-    pub(super) fn new(actor: ActorSender<Input>) -> Self {
+    pub(super) fn new(actor: ActorSender<Input>, archive: Arc<Mutex<Archive>>) -> Self {
         Self {
             queue: PublishQueue::new(actor.clone()),
             actor,
+            archive,
             by_name: DashMap::new(),
             by_id: DashMap::new(),
             ids: AtomicU64::new(1),
@@ -313,7 +316,7 @@ impl TopicPublishers {
             self.sweep(now);
         }
         if self.by_name.len() >= TOPICS_MAX {
-            self.close_idle(CLOSED_MAX, |_any| true);
+            self.close_idle(CLOSED_MAX, |_topic, _publisher| true);
         }
         if self.by_name.len() >= TOPICS_MAX {
             return Err(TryPublishError::Full);
@@ -344,7 +347,10 @@ impl TopicPublishers {
 
     /// Closes the topics that have ended, and removes the reports of those that were closed long ago.
     fn sweep(&self, now: Instant) {
-        self.close_idle(TOPICS_MAX, |publisher| publisher.has_ended(now));
+        // Only an open topic finds the late subscribers of its stored messages.
+        self.close_idle(TOPICS_MAX, |topic, publisher| {
+            publisher.has_ended(now) && !self.archive.lock().has_messages(topic)
+        });
         let mut past = self.past.lock();
         while let Some(report) = past.pop_expired(now) {
             self.others.lock().add(&report);
@@ -352,17 +358,17 @@ impl TopicPublishers {
     }
 
     /// Closes at most `max` of the selected topics that are not published to.
-    fn close_idle(&self, max: usize, is_selected: impl Fn(&TopicPublisher) -> bool) {
-        let is_idle = |publisher: &Arc<TopicPublisher>| {
+    fn close_idle(&self, max: usize, is_selected: impl Fn(&Topic, &TopicPublisher) -> bool) {
+        let is_idle = |topic: &Topic, publisher: &Arc<TopicPublisher>| {
             // Only the two tables refer to the topic.
             Arc::strong_count(publisher) == 2
-                && is_selected(publisher)
+                && is_selected(topic, publisher)
                 && publisher.stats.lock().is_idle(&self.queue)
         };
-        let idle = self.by_name.iter().filter(|entry| is_idle(entry.value()));
+        let idle = self.by_name.iter().filter(|entry| is_idle(entry.key(), entry.value()));
         let idle: Vec<Topic> = idle.take(max).map(|entry| entry.key().clone()).collect();
         for topic in idle {
-            let removed = self.by_name.remove_if(&topic, |_, publisher| is_idle(publisher));
+            let removed = self.by_name.remove_if(&topic, is_idle);
             if let Some((topic, publisher)) = removed {
                 self.actor.send_unbounded(Input::Close { id: publisher.id });
                 self.remove(topic, &publisher);

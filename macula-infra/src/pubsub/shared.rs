@@ -26,11 +26,11 @@ use super::publisher::TopicPublishers;
 use super::subscriber::SubscriberState;
 use crate::access::Authorizer;
 use crate::actor_inbox::ActorSender;
-use crate::registration::{RegisteredNames, RegistrationChange};
+use crate::registration::{ProviderPermit, ProviderQuota, RegisteredNames, RegistrationChange};
 
 /// Maximum number of announced prefixes. Further subscriptions are announced under the empty
 /// prefix, which every publisher looks up. The limit is a quarter of what a node may publish in the
-/// DHT, which leaves capacity for other records.
+/// DHT, which leaves capacity for names. The same happens if the names have used the quota.
 const PREFIXES_MAX: usize = 1_024;
 
 /// Maximum number of retained topics that a restarted actor opens at once, latest first.
@@ -45,18 +45,22 @@ pub(crate) struct SubscriberHost {
     /// Supervisor of handlers.
     pub(crate) tasks: Tasks,
     pub(crate) drain: DrainSignal,
+    /// Quota of the announcements of subscriptions.
+    pub(crate) quota: ProviderQuota,
 }
 
 /// Announced prefixes of subscriptions.
 type Prefixes = Arc<Mutex<BTreeMap<Arc<str>, Announcement>>>;
 
 /// Announcement of a prefix.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Announcement {
     /// Number of subscriptions.
     count: usize,
     /// Number of keys besides the first.
     depth: u8,
+    /// `None` for the empty prefix.
+    _permit: Option<ProviderPermit>,
 }
 
 /// State that outlives the actor.
@@ -110,6 +114,7 @@ impl Shared {
         host: SubscriberHost,
     ) -> Self {
         let actor = ActorSender::default();
+        let archive = Arc::new(Mutex::new(Archive::new(config.kept)));
         let prefixes = Prefixes::default();
         let current = Arc::clone(&prefixes);
         let current = move || {
@@ -132,11 +137,11 @@ impl Shared {
             realm,
             access,
             config,
-            publishers: TopicPublishers::new(actor.clone()),
+            publishers: TopicPublishers::new(actor.clone(), Arc::clone(&archive)),
             actor,
             subscribers: Mutex::default(),
             connections: Mutex::default(),
-            archive: Arc::new(Mutex::new(Archive::new(config.kept))),
+            archive,
             sequence: AtomicU64::new(0),
             incarnations: AtomicU64::new(0),
             exceeded: AtomicU64::new(0),
@@ -187,9 +192,12 @@ impl Shared {
     /// Announces a subscription, and returns the announced prefix.
     pub(super) fn announce(&self, prefix: &str) -> Arc<str> {
         let mut prefixes = self.prefixes.lock();
-        let is_free = prefixes.len() < PREFIXES_MAX || prefixes.contains_key(prefix);
-        let prefix: Arc<str> = if is_free { prefix } else { "" }.into();
-        let announcement = prefixes.entry(Arc::clone(&prefix)).or_default();
+        let is_known = prefix.is_empty() || prefixes.contains_key(prefix);
+        let permit = (!is_known && prefixes.len() < PREFIXES_MAX).then(|| self.host.quota.take());
+        let permit = permit.flatten();
+        let prefix: Arc<str> = if is_known || permit.is_some() { prefix } else { "" }.into();
+        let new = Announcement { count: 0, depth: 0, _permit: permit };
+        let announcement = prefixes.entry(Arc::clone(&prefix)).or_insert(new);
         announcement.count += 1;
         if announcement.count == 1 {
             self.announced.change(RegistrationChange::Served(Arc::clone(&prefix)));

@@ -109,7 +109,7 @@ impl SubscriberState {
         let queue = SubscriberQueue {
             events: VecDeque::new(),
             used: SubscriberCapacity::default(),
-            dedup: DedupWindow::new(config.credit_messages),
+            dedup: DedupWindow::new(config.credit_messages, options.queue_len),
             is_closed: false,
         };
         Self {

@@ -21,8 +21,9 @@ pub(super) const ATTEMPTS: u32 = 5;
 /// A subscription. It ends when this is dropped.
 ///
 /// The subscriber is done with an at-least-once message when it asks for the next one, or calls
-/// [`acknowledge`](Self::acknowledge). Only then does the message count as delivered. A dropped
-/// subscription gives back its other messages, and another member of its queue group gets them.
+/// [`acknowledge`](Self::acknowledge). The message then counts as delivered. Outside of queue groups,
+/// [`next`](Self::next) acknowledges at once. A dropped subscription gives back its other messages, the
+/// current one too, and another member of its queue group gets them.
 ///
 /// ```no_run
 /// # use macula_infra::pubsub::Event;

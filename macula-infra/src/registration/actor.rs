@@ -97,8 +97,8 @@ impl Effects<RegistrationSync> for RegistrationEffects {
             listed.retain(|name| sync.contains(name));
         }
         drop(listed);
-        let progress = Progress { changes: sync.changes, unannounced: sync.unannounced() };
-        self.announced.0.progress.send_replace(progress);
-        ::metrics::gauge!(self.announced.0.gauge).set(gauge_value(progress.unannounced));
+        let unannounced: Vec<_> = sync.unannounced().cloned().collect();
+        ::metrics::gauge!(self.announced.0.gauge).set(gauge_value(unannounced.len()));
+        self.announced.0.progress.send_replace(Progress { changes: sync.changes, unannounced });
     }
 }

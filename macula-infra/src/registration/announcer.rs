@@ -117,13 +117,13 @@ impl RegistrationSync {
         self.names.contains_key(name)
     }
 
-    /// Returns the number of served names not yet published.
-    pub(super) fn unannounced(&self) -> usize {
+    /// Returns the served names that are not published yet, in ascending order.
+    pub(super) fn unannounced(&self) -> impl Iterator<Item = &Arc<str>> {
         let is_unannounced = |(name, entry): &(&Arc<str>, &NameSyncState)| {
             entry.is_served
                 && (entry.remote != RemoteNameState::Served || self.busy.contains(*name))
         };
-        self.names.iter().filter(is_unannounced).count()
+        self.names.iter().filter(is_unannounced).map(|(name, _)| name)
     }
 
     /// Handles a change of a name. A new name has this state in the directory.

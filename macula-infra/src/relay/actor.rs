@@ -104,7 +104,7 @@ impl RelayEffects {
         }
         self.tasks.spawn(async move {
             let key = (space::RELAY, KEY);
-            let provided = dht.start_providing(key, Bytes::new(), TTL, Quorum::One).await;
+            let provided = dht.publish_provider(key, Bytes::new(), TTL, Quorum::One).await;
             if let Err(error) = provided {
                 tracing::info!(%error, "failed to announce this node as a relay");
             }

@@ -4,16 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::identity::NodeId;
 use macula_core::stopping::DrainSignal;
 use tracing::Instrument as _;
 
 use super::headers::{Headers, TRACEPARENT};
 use crate::trace;
-
-/// Longest timeout, 30 years. Longer ones count as this one, so that each has a deadline.
-pub(crate) const WITHIN_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 tokio::task_local! {
     static CURRENT: Context;
@@ -135,7 +132,7 @@ impl Context {
 pub(crate) fn inherited(within: Duration, headers: Headers) -> (Duration, Headers) {
     match Context::current() {
         Some(outer) => (within.min(outer.left()), headers.within_trace_of(&outer.headers)),
-        None => (within.min(WITHIN_MAX), headers),
+        None => (within.min(WAIT_MAX), headers),
     }
 }
 

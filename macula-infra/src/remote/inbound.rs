@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 
 use ::metrics::Counter;
 use bytes::Bytes;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::wire::{EncodeError, Frame, HeaderFlags, MessageKind, from_body, to_body};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::context::WITHIN_MAX;
 use super::error::{CallError, CallRefusal, Interruption};
 use super::metrics;
 use super::reply::{
@@ -170,7 +169,7 @@ impl InboundCalls {
             let guard = link.take_up_for_peer();
             open.insert(id, InboundCallEntry { cancelled: cancelled.clone(), _guard: guard });
         }
-        let within = Duration::from_millis(request.within_ms).min(WITHIN_MAX);
+        let within = Duration::from_millis(request.within_ms).min(WAIT_MAX);
         Ok(Arc::new(InboundCall::new(InboundCallParts {
             id,
             caller: link.node(),

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
@@ -24,11 +24,8 @@ use super::context::ServiceState;
 use super::error::{CallError, CallRefusal, Unavailability};
 use super::reply::{InboundCall, ReplyTo};
 use crate::access::{Action, Authorizer, Forbidden, Principal, ProtectedResource};
-use crate::registration::RegistrationChange;
+use crate::registration::{ProviderPermit, ProviderQuota, RegistrationChange};
 use crate::transport::PeerHandle;
-
-/// Maximum number of actors and procedures, unless [another one](ServiceRegistry::set_names_max) is set.
-const NAMES_MAX: usize = 4_096;
 
 /// Reason why an actor cannot be served under a name. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,9 +59,9 @@ pub enum ServeError {
     /// The access rules do not allow this node to serve the name.
     #[error("forbidden: {0}")]
     Forbidden(String),
-    /// The node serves as many names as it can publish in the directory.
+    /// The node has as many names, subscribed prefixes and other providers as it can publish in the directory.
     #[error(
-        "this node cannot publish further names: withdraw some, or raise `dht.published.count_max` and, on all nodes, `dht.providers.node_count_max`"
+        "this node cannot publish further names: end some names or subscriptions, or raise `dht.published.count_max` and, on all nodes, `dht.providers.node_count_max`"
     )]
     Full,
 }
@@ -255,6 +252,8 @@ struct ServiceEntry {
     /// Number of calls.
     calls: AtomicU64,
     state: Arc<ServiceState>,
+    /// `None` for a port, which is not published.
+    _permit: Option<ProviderPermit>,
 }
 
 /// A name that this node serves.
@@ -275,8 +274,7 @@ pub struct ServiceRegistry(Arc<ServiceTable>);
 struct ServiceTable {
     access: Authorizer,
     entries: DashMap<Arc<str>, ServiceEntry>,
-    /// Number of further names that the directory can take from this node.
-    names_left: AtomicUsize,
+    quota: ProviderQuota,
     /// True if this node serves nothing.
     is_closed: AtomicBool,
     /// Actors and procedures take no new calls during a drain.
@@ -331,7 +329,6 @@ impl Drop for ServiceRegistration {
             // Changes of one name are reported in order, while its entry is locked.
             table.entries.remove_if(&self.name, |name, _| {
                 table.notify(RegistrationChange::Ended(Arc::clone(name)));
-                table.names_left.fetch_add(usize::from(is_announced(name)), Ordering::Relaxed);
                 true
             });
         }
@@ -339,22 +336,17 @@ impl Drop for ServiceRegistration {
 }
 
 impl ServiceRegistry {
-    pub(crate) fn new(access: Authorizer) -> Self {
+    pub(crate) fn new(access: Authorizer, quota: ProviderQuota) -> Self {
         Self(Arc::new(ServiceTable {
             access,
             entries: DashMap::new(),
-            names_left: AtomicUsize::new(NAMES_MAX),
+            quota,
             is_closed: AtomicBool::new(false),
             drain: DrainSignal::default(),
             open: Arc::default(),
             overloaded: AtomicU64::new(0),
             listener: OnceLock::new(),
         }))
-    }
-
-    /// Sets the maximum number of actors and procedures, before any is served.
-    pub(crate) fn set_names_max(&self, names_max: usize) {
-        self.0.names_left.store(names_max, Ordering::Relaxed);
     }
 
     /// Removes all names. A handler may hold this registry, and both would outlive their node.
@@ -530,13 +522,17 @@ impl ServiceRegistry {
         match self.0.entries.entry(Arc::clone(&name)) {
             Entry::Occupied(_) => return Err(ServeError::Taken(name.to_string())),
             Entry::Vacant(vacant) => {
-                let take = |left: usize| left.checked_sub(usize::from(is_announced(&name)));
-                let taken =
-                    self.0.names_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
-                taken.map_err(|_left| ServeError::Full)?;
+                let take = || self.0.quota.take().ok_or(ServeError::Full);
+                let permit = is_announced(&name).then(take).transpose()?;
                 let (drain, makes_calls) = (self.0.drain.clone(), AtomicBool::new(false));
                 let state = Arc::new(ServiceState { drain, makes_calls });
-                let entry = ServiceEntry { handler, metadata, calls: AtomicU64::new(0), state };
+                let entry = ServiceEntry {
+                    handler,
+                    metadata,
+                    calls: AtomicU64::new(0),
+                    state,
+                    _permit: permit,
+                };
                 let _locked = vacant.insert(entry);
                 if !self.is_draining() {
                     self.0.notify(RegistrationChange::Served(Arc::clone(&name)));

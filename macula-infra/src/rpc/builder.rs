@@ -147,10 +147,10 @@ impl<'a> IntoFuture for ProcedureBuilder<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         let Self { rpc, name, options, advertise } = self;
-        let served = name.and_then(|name| advertise(&name, &options)).map(Advertisement::keep);
+        let served =
+            name.and_then(|name| advertise(&name, &options)).map(|served| rpc.keep(served));
         Box::pin(async move {
-            served?;
-            rpc.wait_for_publication().await;
+            served?.await;
             Ok(())
         })
     }

@@ -202,9 +202,11 @@ impl Rpc {
         self.0.caller.names.announced().await;
     }
 
-    /// Waits briefly until the directory has the advertisements of this node.
-    pub(super) async fn wait_for_publication(&self) {
-        self.0.caller.names.wait_for_publication().await;
+    /// Keeps an advertisement, and returns a future that waits briefly until the directory has it.
+    pub(super) fn keep(&self, advertisement: Advertisement) -> impl Future<Output = ()> {
+        let name = advertisement.0.name().into();
+        advertisement.keep();
+        self.0.caller.names.wait_for_publication(name)
     }
 
     /// Returns the procedures that this node advertises.

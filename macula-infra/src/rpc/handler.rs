@@ -36,7 +36,7 @@ impl ProcedureTask for InboundRequest {
 /// Runs the calls of one procedure, within its limits of running and queued calls.
 ///
 /// A handler keeps its place while it waits for a nested call. So each depth has limits of its own, and no call is
-/// queued behind one that waits for it.
+/// queued behind one that waits for it. A limit of one call holds for all depths: programs use it for mutual exclusion.
 pub(super) struct ProcedureTaskPool<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
@@ -61,7 +61,8 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
     pub(super) fn submit(&self, task: T) {
         let caller = task.call().caller();
         let is_over = |task: &T| task.call().is_over();
-        let level = task.call().nesting_level().min(NESTING_LEVEL_MAX);
+        let level_max = if self.0.concurrency_max == 1 { 0 } else { NESTING_LEVEL_MAX };
+        let level = task.call().nesting_level().min(level_max);
         let queue_max = if level < NESTING_LEVEL_MAX { self.0.queue_max } else { 0 };
         let new = || ConcurrencyLimit::new(self.0.concurrency_max, queue_max);
         let (decision, ended) =

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::identity::NodeId;
 use macula_core::supervision::Tasks;
 use macula_core::topic::Topic;
@@ -40,8 +40,7 @@ use super::call::{CallTarget, ProcedureCaller};
 use super::options::{CallOptions, Options};
 use super::proto::flow::WINDOW;
 use crate::remote::{
-    CallError, CallHandler, CallRefusal, Context, WITHIN_MAX, decode, nested_depth, respond,
-    send_frame,
+    CallError, CallHandler, CallRefusal, Context, decode, nested_depth, respond, send_frame,
 };
 use endpoint::{ItemSendError, StreamEndpoint, StreamTransport};
 pub(crate) use session::StreamService;
@@ -292,7 +291,7 @@ async fn request(
     left: usize,
 ) -> Result<UntypedHalves, CallError> {
     let deadline =
-        Context::current().map_or_else(|| TokioClock.now() + WITHIN_MAX, |outer| outer.deadline());
+        Context::current().map_or_else(|| TokioClock.now() + WAIT_MAX, |outer| outer.deadline());
     let (context, times, depth) =
         (caller.names.calling(), (deadline, target.within), nested_depth());
     if node == context.node() {

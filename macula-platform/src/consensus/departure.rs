@@ -2,14 +2,22 @@
 //!
 //! A node cannot know at its stop whether it returns. So its voter writes a key that allows the cluster to remove it
 //! while enough voters remain. A voter that returns and finds its key joins again. An operator's removal deletes the key.
+//!
+//! Departed voters are removed at once only if that lowers the quorum. So a restart in place changes no cluster with an
+//! odd number of voters.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use macula_core::identity::NodeId;
+use macula_core::network::RequestClient;
 
 use crate::kv::command::{Compare, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
+use crate::kv::permissions::JOIN_CLUSTER;
+use crate::kv::report::report_of;
 use crate::kv::state::{State, after_prefix};
 use crate::kv::{Error, Kv};
 use crate::raft::ConsensusNode;
@@ -23,22 +31,36 @@ const KEY_WITHIN: Duration = Duration::from_secs(1);
 /// Time limit of a stopping voter for its own removal. The leader removes the voter later otherwise.
 const REMOVAL_WITHIN: Duration = Duration::from_secs(3);
 
+/// Time after which a departed voter is removed although that does not lower the quorum.
+pub(super) const RETURN_WITHIN: Duration = Duration::from_secs(600);
+
 /// Keys of the voters that have stopped in order, and the changes of the cluster that follow from them.
 #[derive(Debug, Clone)]
 pub(super) struct Departures {
     node: NodeId,
     kv: Kv,
+    call: Arc<dyn RequestClient>,
     voters_min: usize,
 }
 
 impl Departures {
     /// `expected_voters` is the setting, or 0.
-    pub(super) fn new(node: NodeId, kv: &Kv, expected_voters: usize) -> Self {
+    pub(super) fn new(
+        node: NodeId,
+        kv: &Kv,
+        call: Arc<dyn RequestClient>,
+        expected_voters: usize,
+    ) -> Self {
         let voters_min = if expected_voters == 0 { VOTERS_MIN } else { expected_voters };
-        Self { node, kv: kv.clone(), voters_min }
+        Self { node, kv: kv.clone(), call, voters_min }
     }
 
-    /// Writes the key of this node, and removes its voter if enough others remain.
+    /// Returns true if the roles and rules of this node let it add itself as a voter.
+    pub(super) fn may_join(&self) -> bool {
+        self.call.own_rights().is_none_or(|rights| rights.denial_of(JOIN_CLUSTER).is_none())
+    }
+
+    /// Writes the key of this node, and removes its voter if that lowers the quorum.
     pub(super) async fn depart(&self, member: &ConsensusNode<State>) -> Result<(), Error> {
         let operator = self.kv.operator();
         // The member may not know yet that an operator has removed it.
@@ -50,8 +72,25 @@ impl Departures {
         if voters.len() <= self.voters_min {
             return Ok(());
         }
+        let others = voters.iter().filter_map(|voter| voter.node().ok());
+        let others = others.filter(|other| *other != self.node).map(|other| self.is_away(other));
+        let departed = 1 + join_all(others).await.into_iter().filter(|is_away| *is_away).count();
+        if !self.lowers_quorum(voters.len(), departed) {
+            return Ok(());
+        }
         let removal = tokio::time::timeout(REMOVAL_WITHIN, operator.release(self.node)).await;
         removal.unwrap_or_else(|_elapsed| Err(Error::Unknown("no response in time".to_owned())))
+    }
+
+    /// Returns true if another voter has stopped in order, or is stopping. The key outlasts its return by some seconds.
+    async fn is_away(&self, voter: NodeId) -> bool {
+        !matches!(self.client().get(departed_key(voter)).await, Ok(None))
+            && report_of(&*self.call, voter, KEY_WITHIN).await.ok().is_none_or(|of| of.is_draining)
+    }
+
+    /// Returns true if the cluster needs fewer votes without the departed voters that it may remove.
+    fn lowers_quorum(&self, voters: usize, departed: usize) -> bool {
+        voters.saturating_sub(departed).max(self.voters_min) / 2 < voters / 2
     }
 
     /// Returns true if the cluster has the key of this node.
@@ -78,11 +117,14 @@ impl Departures {
         let Some(silent) = member.lost_voters() else { return };
         self.delete_oldest_key(member).await;
         let has_key = |node: &NodeId| member.state().get(&departed_key(*node)).is_some();
-        let departed = silent.keys().filter_map(|voter| voter.node().ok()).find(has_key);
-        let Some(node) = departed.filter(|_| member.members().voters.len() > self.voters_min)
-        else {
+        let silent = silent.iter().filter_map(|(voter, time)| Some((*time, voter.node().ok()?)));
+        let departed: Vec<_> = silent.filter(|(_, node)| has_key(node)).collect();
+        let Some(&(silent_for, node)) = departed.iter().max() else { return };
+        let voters = member.members().voters.len();
+        let is_overdue = silent_for >= RETURN_WITHIN && voters > self.voters_min;
+        if !is_overdue && !self.lowers_quorum(voters, departed.len()) {
             return;
-        };
+        }
         match self.kv.operator().release(node).await {
             Ok(()) => tracing::info!(%node, "removed a voter that has stopped in order"),
             Err(error) => tracing::debug!(%node, %error, "failed to remove a voter, retrying"),

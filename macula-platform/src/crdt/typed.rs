@@ -150,6 +150,7 @@ set!(LwwElementSet, {
     ///
     /// [`Error`].
     pub async fn take(&self, element: &T) -> Result<UpdateOutcome, Error> {
+        self.load().await?;
         let query = self.query(element).await?;
         self.update(move |set, write| {
             let mut variants = BTreeSet::from_iter(query.variants(set));

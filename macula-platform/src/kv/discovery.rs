@@ -282,7 +282,7 @@ impl VoterDirectory {
         // that hangs. One voter more than in the previous search is enough.
         let enough = VOTERS_MAX.min(self.known.lock().voters.len() + 1);
         let some = async {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(PATIENCE / 2).await;
             let some = directory.find(NAME, enough).await.ok();
             let some = some.filter(|some| some.len() >= enough)?;
             if self.used().is_some() {
@@ -290,6 +290,8 @@ impl VoterDirectory {
             }
             Some(Box::pin(self.first_choice(some)).await)
         };
+        // The complete search has its whole time. The checks of the other one run within that time.
+        let some = async { tokio::join!(some, tokio::time::sleep(PATIENCE)).0 };
         let found = tokio::select! {
             biased;
             all = directory.find(NAME, VOTERS_MAX) => all,

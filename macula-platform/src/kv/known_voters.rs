@@ -44,3 +44,36 @@ pub(crate) async fn voters_known_to(
         Err(_failed) => Err(NoReport::Silent),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use macula_core::identity::NodeId;
+    use macula_core::network::{BoxedFuture, RequestClient, RequestClientError};
+
+    use super::{NoReport, voters_known_to};
+    use crate::raft::tests::harness::node;
+
+    /// Client whose calls all have the same response.
+    #[derive(Debug)]
+    struct FixedResponse(&'static [u8]);
+
+    impl RequestClient for FixedResponse {
+        fn call(
+            &self,
+            _to: NodeId,
+            _request: Bytes,
+            _within: Duration,
+        ) -> BoxedFuture<'_, Result<Bytes, RequestClientError>> {
+            Box::pin(std::future::ready(Ok(Bytes::from_static(self.0))))
+        }
+    }
+
+    #[tokio::test]
+    async fn client_with_unreadable_response_counts_as_silent() {
+        let known = voters_known_to(&FixedResponse(b"\xc1"), node(1), Duration::MAX).await;
+        assert_eq!(known, Err(NoReport::Silent));
+    }
+}

@@ -238,9 +238,10 @@ impl ClusterAdmin {
     /// Deletes the key by which a voter that has stopped in order joins again. Returns true if there was one.
     async fn forbid_return(&self, node: NodeId) -> Result<bool, Error> {
         // Most nodes have no key, and then the operator needs no right to write one.
-        match self.kv.with_timeout(ANSWER_WITHIN).get(departed_key(node)).await {
+        match self.kv.get(departed_key(node)).await {
             Ok(Some(_key)) => Ok(self.kv.delete(departed_key(node)).await?.is_some()),
-            Ok(None) | Err(_) => Ok(false),
+            Ok(None) | Err(Error::Forbidden(_)) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 

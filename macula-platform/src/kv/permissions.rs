@@ -18,6 +18,10 @@ const CHANGE_CLUSTER: &str = "macula.raft.change";
 /// Name for changes of elections and leases of other nodes in access rules.
 const CHANGE_LEASE: &str = "macula.lease.change";
 
+/// Operation by which a node that is no voter adds itself as one.
+pub(crate) const JOIN_CLUSTER: ReservedOperation<'static> =
+    ReservedOperation { name: CHANGE_CLUSTER, roles: &[OPERATOR, VOTER], is_exempt: false };
+
 /// Checks whether a caller may use all keys of a request.
 pub(super) fn check_keys(caller: &Caller, ask: &KvRequest) -> Result<(), KvErrorResponse> {
     if !caller.has_part_rules() {
@@ -94,7 +98,7 @@ pub(super) fn check_change(
     let adds_itself = matches!(
         change, Some(ClusterChange::AddVoter(node)) if *node == RawNodeId::from(caller.node())
     );
-    let roles: &[&str] = if adds_itself { &[OPERATOR, VOTER] } else { &[OPERATOR] };
+    let roles: &[&str] = if adds_itself { JOIN_CLUSTER.roles } else { &[OPERATOR] };
     let is_exempt = votes(member, caller.node());
     let operation = ReservedOperation { name: CHANGE_CLUSTER, roles, is_exempt };
     caller.check_operation(operation).map_err(KvErrorResponse::Forbidden)

@@ -156,7 +156,7 @@ fn states(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, boo
         ),
         (
             Kind::DhtLimit,
-            "the node publishes dht.published.count_max names, subscriptions and records, and no further one",
+            "the node publishes dht.published.count_max providers or records, and no further one",
             mesh.dht().stats().is_publishing_full,
         ),
         (

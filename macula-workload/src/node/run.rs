@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::path::ChildId;
 use macula_core::supervision::ExitReason;
 use tokio::task::{JoinError, JoinSet};
 
@@ -24,15 +23,6 @@ const DRAIN_AT_A_TERMINAL: Duration = Duration::from_secs(1);
 
 /// Time after a stop signal in which a start may still complete. The node then stops in order.
 const START_AFTER_SIGNAL: Duration = Duration::from_secs(1);
-
-/// Divisor of `node.shutdown` that gives the time in which actors handle their queued messages.
-const MAILBOX_PART: u32 = 3;
-
-/// Divisor of `node.shutdown` for the stop of the workload before the node leaves its buckets.
-const WORKLOAD_PART: u32 = 3;
-
-/// Divisor of `node.shutdown` for the handover of replicated data.
-const BUCKETS_PART: u32 = 6;
 
 impl Builder {
     /// Sets the configuration of a folder, as [`Config::open`] reads it. [`Node::reload`] reads the
@@ -208,7 +198,7 @@ impl Node {
         drop((open.tasks.take(), open.table.take()));
         let (bound, began) = (config.node.shutdown, TokioClock.now());
         self.0.drain.make_final().await;
-        drop(tokio::time::timeout(bound, self.hand_over(bound)).await);
+        self.hand_over(began, bound).await;
         let left = bound.saturating_sub(TokioClock.now().saturating_duration_since(began));
         infrastructure.mesh.membership().leave().await;
         let ended = match tokio::time::timeout(left, root.stop()).await {
@@ -222,31 +212,6 @@ impl Node {
         infrastructure.mesh.close_sockets().await;
         drop(files.take());
         ended
-    }
-
-    /// Takes the steps of a stop for which the node has to be a member of the mesh. `bound` is the time of the whole stop.
-    async fn hand_over(&self, bound: Duration) {
-        let root = &self.0.root;
-        // Each actor logs the messages that are left at its end.
-        drop(tokio::time::timeout(bound / MAILBOX_PART, root.flush_mailboxes()).await);
-        // Actors may write replicated data until they have ended. The stop of the tree reports those that take longer.
-        if !self.crdt().buckets().is_empty()
-            && let Ok(workload) = ChildId::new("workload")
-        {
-            drop(
-                tokio::time::timeout(
-                    bound / WORKLOAD_PART,
-                    root.handle().terminate_child(workload),
-                )
-                .await,
-            );
-        }
-        self.pubsub().leave().await;
-        // The buckets that reach no other node are logged.
-        drop(self.crdt().leave_all(bound / BUCKETS_PART).await);
-        self.consensus().depart().await;
-        // The steps before may still announce or withdraw names.
-        self.mesh().dht().leave().await;
     }
 
     /// Reads the identity of the node, its trust in peers and the certificate of its admin endpoint again from their

@@ -88,12 +88,13 @@ impl RunningTree {
         self.wait().await
     }
 
-    /// Waits until the actors of the workload have handled the messages that are queued now.
+    /// Begins a stop: waits until the actors of the workload have handled the messages that are queued now.
     ///
     /// Messages that arrive meanwhile get further rounds. The number of rounds is limited, so a steady load ends the
     /// wait too. The caller limits the time.
     #[doc(hidden)]
     pub async fn flush_mailboxes(&self) {
+        self.tree.set_stopping();
         let Some(workload) = &self.tree.environment.workload else { return };
         for _ in 0..FLUSH_ROUNDS_MAX {
             let mut queued: Vec<_> = records_below(workload)

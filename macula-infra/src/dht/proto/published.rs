@@ -29,7 +29,7 @@ macula_core::settings! {
     /// Configuration of the republication.
     #[derive(Debug, Clone, Copy, PartialEq)]
     pub struct Config in "published." {
-        /// Maximum number of records and providers together.
+        /// Maximum number of providers, and of records.
         pub count_max: usize = 4_096, 1..=1_000_000;
         /// Interval at which a record is published again until it expires.
         pub record_every: Duration = HOUR * 12, secs(1)..=DAY * 7;
@@ -53,7 +53,7 @@ impl Config {
 
 /// The maximum number is reached. No change was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the maximum of {max} published records and providers is reached")]
+#[error("the maximum of {max} published records or providers is reached")]
 pub struct RepublisherFull {
     /// Maximum number.
     pub max: usize,
@@ -111,6 +111,8 @@ pub struct Republisher {
     skew_max: Duration,
     entropy: SeededRng,
     items: BTreeMap<RepublishKey, RepublishItem>,
+    /// Number of records among the items.
+    record_count: usize,
     timers: TimerQueue<RepublishKey>,
     out: VecDeque<Output>,
 }
@@ -125,6 +127,7 @@ impl Republisher {
             skew_max,
             entropy,
             items: BTreeMap::new(),
+            record_count: 0,
             timers: TimerQueue::new(),
             out: VecDeque::new(),
         }
@@ -142,10 +145,10 @@ impl Republisher {
         self.items.is_empty()
     }
 
-    /// Returns true if no further record or provider can be published.
+    /// Returns true if no further record, or no further provider, can be published.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.items.len() >= self.config.count_max
+        self.record_count.max(self.items.len() - self.record_count) >= self.config.count_max
     }
 
     /// Republishes a record that was just put until it expires, in place of an older one.
@@ -194,11 +197,22 @@ impl Republisher {
         item_key: RepublishKey,
         item: RepublishItem,
     ) -> Result<(), RepublisherFull> {
-        if self.is_full() && !self.items.contains_key(&item_key) {
+        let is_record = matches!(item_key, RepublishKey::Record(_));
+        let count =
+            if is_record { self.record_count } else { self.items.len() - self.record_count };
+        if count >= self.config.count_max && !self.items.contains_key(&item_key) {
             return Err(RepublisherFull { max: self.config.count_max });
         }
-        self.items.insert(item_key, item);
+        let is_new = self.items.insert(item_key, item).is_none();
+        self.record_count += usize::from(is_new && is_record);
         Ok(())
+    }
+
+    fn remove(&mut self, item_key: RepublishKey) -> Option<RepublishItem> {
+        self.timers.clear(item_key);
+        let item = self.items.remove(&item_key)?;
+        self.record_count -= usize::from(matches!(item, RepublishItem::Record { .. }));
+        Some(item)
     }
 
     /// Adds the signed form of a provider, with the times requested last.
@@ -241,6 +255,7 @@ impl Republisher {
         at: ClockReading,
     ) -> Vec<(DhtProviderRecord, Vec<KeyedContact>)> {
         self.timers.clear_all();
+        self.record_count = 0;
         let withdrawal = |item| match item {
             RepublishItem::Provider { provider, keepers, .. } => {
                 Some((provider.withdrawal(whole(at.since_epoch)), keepers))
@@ -255,16 +270,13 @@ impl Republisher {
         let item_key = RepublishKey::Record(record.key());
         if matches!(self.items.get(&item_key), Some(RepublishItem::Record { signed, .. }) if signed == record.signed())
         {
-            self.items.remove(&item_key);
-            self.timers.clear(item_key);
+            self.remove(item_key);
         }
     }
 
     /// Stops providing. Returns the withdrawal, which the caller signs and issues.
     pub fn withdraw(&mut self, at: ClockReading, key: KademliaId) -> Option<DhtProviderRecord> {
-        let item_key = RepublishKey::Provider(key);
-        self.timers.clear(item_key);
-        match self.items.remove(&item_key)? {
+        match self.remove(RepublishKey::Provider(key))? {
             RepublishItem::Provider { provider, .. } => {
                 Some(provider.withdrawal(whole(at.since_epoch)))
             }
@@ -328,7 +340,7 @@ impl Republisher {
                 Output::Issue { key, provider: (**provider).clone() }
             }
             _ => {
-                self.items.remove(&item_key);
+                self.remove(item_key);
                 return;
             }
         };

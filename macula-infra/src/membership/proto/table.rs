@@ -123,14 +123,17 @@ impl Departed {
     }
 
     /// Removes the members that departed long ago, except the latest ones. Returns them.
+    ///
+    /// Nodes of which only other views have told come last: their true age is unknown.
     pub(super) fn remove_old(&mut self, now: Instant) -> Vec<NodeId> {
         let mut removed = Vec::new();
         for nodes in [&mut self.down, &mut self.left] {
-            let ages =
-                nodes.iter().map(|(node, gone)| (now.saturating_duration_since(gone.since), *node));
-            let mut old: Vec<_> = ages.filter(|(age, _)| *age >= DEPARTED_FOR).collect();
+            let ranks = nodes.iter().map(|(node, gone)| {
+                (!gone.was_member, now.saturating_duration_since(gone.since), *node)
+            });
+            let mut old: Vec<_> = ranks.filter(|(_, age, _)| *age >= DEPARTED_FOR).collect();
             old.sort_unstable();
-            for (_, node) in old.into_iter().skip(LASTING_MAX) {
+            for (_, _, node) in old.into_iter().skip(LASTING_MAX) {
                 nodes.remove(&node);
                 removed.push(node);
             }

@@ -47,7 +47,7 @@ fn ask(
 ) -> (Vec<AnnouncedProvider>, bool) {
     let cached = cache.get(now, name, ANY);
     if let Some(lookup) = &cached.start {
-        cache.finish(lookup, Ok(truth.to_vec()));
+        cache.finish(lookup, truth.to_vec(), None);
     }
     let found = cached.wait.map_or(cached.known, |(result, _)| result.borrow().clone().unwrap());
     (found.nodes.to_vec(), cached.start.is_some())
@@ -92,8 +92,8 @@ fn callers_share_a_lookup_unless_it_began_before_their_call() {
     let later = cache.get(now + ms(1), "a", Freshness::Since(now + ms(1)));
     assert!(joined.start.is_none());
     // The newer lookup ends first, and the older one does not replace its result.
-    cache.finish(&later.start.unwrap(), Ok(vec![node(2)]));
-    cache.finish(&first, Ok(vec![node(1)]));
+    cache.finish(&later.start.unwrap(), vec![node(2)], None);
+    cache.finish(&first, vec![node(1)], None);
     for (result, _) in [joined.wait.unwrap(), later.wait.unwrap()] {
         assert_eq!(*result.borrow().clone().unwrap().nodes, [node(2)]);
     }
@@ -143,7 +143,7 @@ fn calls_of_missing_name_cause_fewer_than_three_lookups_a_second() {
     let mut lookups = 0;
     for now in (0..10_000).map(|step| start + ms(step)) {
         if let Some(lookup) = cache.get(now, "!a", Freshness::Since(now)).start {
-            cache.finish(&lookup, Ok(Vec::new()));
+            cache.finish(&lookup, Vec::new(), None);
             lookups += 1;
         }
     }
@@ -158,10 +158,27 @@ fn slow_or_failed_lookup_leaves_known_nodes_to_callers() {
     let first = cache.get(now, "!a", recent);
     let second = cache.get(now + ms(2_000), "!a", recent);
     assert_eq!(second.wait.unwrap().1, Some(now + SLOW_AFTER), "a later caller waits again");
-    cache.finish(&first.start.unwrap(), Err(NameStoreError::Unavailable("busy".into())));
+    cache.finish(
+        &first.start.unwrap(),
+        Vec::new(),
+        Some(NameStoreError::Unavailable("busy".into())),
+    );
     let found = cache.get(now + ms(2_000), "!a", ANY).known;
     assert_eq!(*found.nodes, [node(1)]);
     assert!(matches!(found.doubt, Some(LocateError::Directory(_))), "{found:?}");
+}
+
+#[test]
+fn partial_lookup_keeps_known_nodes_and_says_that_it_is_incomplete() {
+    let (mut cache, now) = cache();
+    ask(&mut cache, now, "a", &[node(1), node(2)]);
+    let later = now + ms(2_000);
+    let lookup = cache.get(later, "a", Freshness::Since(later)).start.unwrap();
+    let failure = NameStoreError::Unavailable("timeout".into());
+    cache.finish(&lookup, vec![node(3), node(2)], Some(failure.clone()));
+    let found = cache.get(later, "a", ANY).known;
+    assert_eq!(*found.nodes, [node(3), node(2), node(1)]);
+    assert_eq!(found.doubt, Some(failure.into()));
 }
 
 #[test]

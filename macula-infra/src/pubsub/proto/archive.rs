@@ -71,6 +71,11 @@ impl Archive {
         }
     }
 
+    /// Returns true if a late subscriber of a topic can get a message.
+    pub(crate) fn has_messages(&self, topic: &Topic) -> bool {
+        self.topics.contains_key(topic)
+    }
+
     /// Returns the retained message of a topic, or the one that has deleted it.
     pub(crate) fn retained(&self, topic: &Topic) -> Option<&Arc<StoredMessage>> {
         let value = self.topics.get(topic).and_then(|history| history.retained.as_ref());

@@ -3,8 +3,8 @@
 //! An at-least-once message is sent again to a node whose actor has restarted, because the previous
 //! incarnation may not have delivered it. A message can also arrive both by broadcast and by
 //! replay. A subscription outlives the actor, and remembers the last sequence numbers of each
-//! publisher, priority and QoS. Their number is at least the credit of a publisher's node. A
-//! message with an older number than all of these counts as new.
+//! publisher, priority and QoS. Their number covers all messages that the publisher's node may send
+//! again: its credit, and those in the queue. A message with an older number than all of these counts as new.
 //!
 //! An at-most-once message is never sent again, so it is a duplicate only after a replay. But it
 //! can be late: after a restart of the actor, a member of a broadcast may get messages that it had
@@ -17,6 +17,7 @@ use macula_core::topic::Topic;
 
 use super::super::message::{Message, Qos};
 use super::ids::FlowId;
+use super::receipt::UNSETTLED_MAX;
 
 /// Minimum number of remembered sequence numbers for each publisher, priority and QoS.
 const NUMBERS_MIN: usize = 4_096;
@@ -68,10 +69,11 @@ struct PublisherSequences {
 }
 
 impl DedupWindow {
-    /// Creates the filter for a node that gives publishers this credit.
-    pub(crate) fn new(credit_messages: u32) -> Self {
+    /// Creates the filter for a node that gives publishers this credit, and a subscription with this capacity.
+    pub(crate) fn new(credit_messages: u32, queue_len: usize) -> Self {
         let credit = usize::try_from(credit_messages).unwrap_or(usize::MAX);
-        let numbers_max = credit.saturating_mul(2).max(NUMBERS_MIN);
+        let numbers_max = credit.saturating_mul(2).saturating_add(queue_len.min(UNSETTLED_MAX));
+        let numbers_max = numbers_max.max(NUMBERS_MIN);
         Self { flows: BTreeMap::new(), newest: BTreeMap::new(), numbers_max, count: 0, turns: 0 }
     }
 
@@ -199,7 +201,7 @@ mod tests {
 
     #[test]
     fn dedup_window_accepts_each_sequence_number_once_per_incarnation() {
-        let mut seen = DedupWindow::new(10);
+        let mut seen = DedupWindow::new(10, 10);
         let mut is_new = |incarnation, sequence| seen.is_new(&message(1, incarnation, sequence));
         assert!([5, 7, 6, 9].into_iter().all(|sequence| is_new(1, sequence)));
         assert!(!(5..=7).chain([9]).any(|sequence| is_new(1, sequence)));
@@ -212,7 +214,7 @@ mod tests {
 
     #[test]
     fn dedup_window_accepts_run_only_after_all_earlier_messages() {
-        let mut seen = DedupWindow::new(10);
+        let mut seen = DedupWindow::new(10, 10);
         for qos in [Qos::AtLeastOnce, Qos::AtMostOnce] {
             let of = |sequence| Message { qos, ..message(1, 1, sequence) };
             assert!(!seen.accept_run(&of(1), 2), "the publisher is not known yet");
@@ -230,7 +232,7 @@ mod tests {
 
     #[test]
     fn dedup_window_skips_late_at_most_once_messages() {
-        let mut seen = DedupWindow::new(10);
+        let mut seen = DedupWindow::new(10, 10);
         let mut is_new = |topic: &str, incarnation, sequence, is_replayed| {
             let (qos, topic) = (Qos::AtMostOnce, topic.parse().unwrap());
             seen.is_new(&Message { qos, topic, is_replayed, ..message(1, incarnation, sequence) })
@@ -247,8 +249,17 @@ mod tests {
     }
 
     #[test]
+    fn dedup_window_remembers_all_messages_of_full_queue() {
+        let mut seen = DedupWindow::new(2_048, 8_192);
+        let first = message(1, 1, 0);
+        let mut all = (0..8_192 + 2_048).map(|sequence| Message { sequence, ..first.clone() });
+        assert!(all.clone().all(|new| seen.is_new(&new)));
+        assert!(!all.any(|again| seen.is_new(&again)));
+    }
+
+    #[test]
     fn dedup_window_limits_remembered_numbers() {
-        let mut seen = DedupWindow::new(10);
+        let mut seen = DedupWindow::new(10, 10);
         for sequence in 0..10_000 {
             assert!(seen.is_new(&message(1, 1, sequence)));
         }

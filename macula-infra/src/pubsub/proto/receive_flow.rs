@@ -109,7 +109,6 @@ impl SessionReceiveQueue {
     }
 
     /// Returns the number of entries that wait for delivery.
-    #[cfg(test)]
     pub(crate) const fn buffered(&self) -> usize {
         self.buffer_count
     }

@@ -91,7 +91,6 @@ impl ReceiverSession {
     }
 
     /// Returns the number of entries that wait for delivery.
-    #[cfg(test)]
     pub(crate) fn buffered(&self) -> usize {
         self.flows.iter().map(SessionReceiveQueue::buffered).sum()
     }

@@ -36,9 +36,9 @@ fn registration_sync_announces_new_name_and_withdraws_removed_name() {
     let mut announcer = RegistrationSync::default();
     announcer.handle(now, served(1));
     assert_eq!(outputs(&mut announcer), [Output::Announce(name(1))]);
-    assert_eq!(announcer.unannounced(), 1);
+    assert_eq!(announcer.unannounced().count(), 1);
     announcer.handle(now, said(1, true));
-    assert_eq!((outputs(&mut announcer), announcer.unannounced()), (vec![], 0));
+    assert_eq!((outputs(&mut announcer), announcer.unannounced().count()), (vec![], 0));
     announcer.handle(now, ended(1));
     assert_eq!(outputs(&mut announcer), [Output::Withdraw(name(1))]);
     announcer.handle(now, said(1, true));
@@ -56,7 +56,7 @@ fn registration_sync_announces_name_again_after_new_registration() {
     announcer.handle(now, said(1, true));
     assert_eq!(outputs(&mut announcer), [Output::Announce(name(1))]);
     announcer.handle(now, said(1, true));
-    assert_eq!((outputs(&mut announcer), announcer.unannounced()), (vec![], 0));
+    assert_eq!((outputs(&mut announcer), announcer.unannounced().count()), (vec![], 0));
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn registration_sync_converges_after_random_failures() {
         // A name whose withdrawal failed three times expires by itself, so the directory may list
         // more names.
         assert!(serves.is_subset(&knows), "seed {seed}: {serves:?} {knows:?}");
-        assert_eq!((announcer.unannounced(), under_way.len()), (0, 0), "seed {seed}");
+        assert_eq!((announcer.unannounced().count(), under_way.len()), (0, 0), "seed {seed}");
     }
 }
 

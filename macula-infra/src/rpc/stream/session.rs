@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::identity::NodeId;
 use macula_core::supervision::Tasks;
 use macula_core::wire::{Frame, MessageKind, from_body, to_body};
@@ -18,7 +18,7 @@ use super::wire::{BACK, END, FIRST_KIND, ITEM, OPEN, StreamEnd, StreamOpenReques
 use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
 use crate::remote::{
     CallError, CallHandler, CallRefusal, CallResponseSink, Encodes, Headers, InboundCall,
-    InboundCallParts, InboundRequest, ServiceRegistry, WITHIN_MAX,
+    InboundCallParts, InboundRequest, ServiceRegistry,
 };
 use crate::rpc::handler::{HandlerFn, ProcedureTask, ProcedureTaskPool};
 use crate::rpc::options::Options;
@@ -201,7 +201,7 @@ impl ConnectionStreams {
                 CallError::Unsupported(format!("malformed stream request: {error}"))
             })?;
         self.served.authorize_call(link.peer(), request.to)?;
-        let within = Duration::from_millis(request.within_ms).min(WITHIN_MAX);
+        let within = Duration::from_millis(request.within_ms).min(WAIT_MAX);
         let transport = StreamTransport::Link(link.take_up_for_peer());
         let idle_max = request.idle_ms.map_or(within, Duration::from_millis).min(within);
         let times = (TokioClock.now() + within, idle_max);

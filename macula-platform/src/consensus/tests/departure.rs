@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::formation::{formed, problem, stop};
 use super::{Node, Realm, soon};
+use crate::consensus::departure::RETURN_WITHIN;
 use crate::consensus::{ClusterRole, Config, VoterProblem};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
 use crate::raft::tests::harness::{Files, node};
@@ -131,6 +132,37 @@ async fn released_founder_with_empty_disk_joins_again() {
     realm.depart(&mut nodes, 1).await;
     formed(&nodes).await;
     realm.add(&mut nodes, 1, &Config { role: ClusterRole::Founder, ..Config::default() }).await;
+    formed(&nodes).await;
+    stop(nodes).await;
+}
+
+async fn voter_count(of: &Node) -> usize {
+    of.consensus.kv.operator().status(None).await.unwrap().members.voters.len()
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_voters_keep_one_that_has_stopped_until_it_is_overdue() {
+    let realm = &mut Realm::default();
+    let mut nodes = founded(realm, 5).await;
+    for number in 2..=4 {
+        realm.depart(&mut nodes, number).await;
+        assert_eq!(voter_count(&nodes[&1]).await, 5, "a restart in place has removed {number}");
+        realm.add(&mut nodes, number, &joining()).await;
+    }
+    realm.depart(&mut nodes, 5).await;
+    tokio::time::sleep(RETURN_WITHIN / 2).await;
+    assert_eq!(voter_count(&nodes[&1]).await, 5);
+    tokio::time::sleep(RETURN_WITHIN / 2).await;
+    formed(&nodes).await;
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_voters_shrink_to_three_when_two_have_stopped() {
+    let realm = &mut Realm::default();
+    let mut nodes = founded(realm, 5).await;
+    realm.depart(&mut nodes, 4).await;
+    realm.depart(&mut nodes, 5).await;
     formed(&nodes).await;
     stop(nodes).await;
 }

@@ -228,6 +228,21 @@ fn forbidden_raft_changes_are_refused_and_audited_while_reads_and_writes_work() 
 }
 
 #[test]
+fn voter_without_role_to_join_does_not_allow_its_removal_at_its_stop() {
+    let folders = Folders::new("no-return");
+    let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
+    let [first, second, third] = start_with(&folders, &ids, &["consensus.join=true"]);
+    for id in &ids[1..] {
+        until_done(&folders, "a", &["raft", "add-voter", id]);
+    }
+    until_done(&folders, "c", &["kv", "put", "macula/departed-not", "1"]);
+    third.stop();
+    let keys = until_done(&folders, "a", &["kv", "range", "macula/departed"]);
+    assert!(keys.contains("departed-not") && !keys.contains("departed/"), "{keys}");
+    [first, second].into_iter().for_each(Running::stop);
+}
+
+#[test]
 fn raft_status_shows_silent_voters_and_missing_majority() {
     let folders = Folders::new("silent");
     let [a, b] = [folders.init("a", None), folders.init("b", Some("a"))];

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Gauges that are no amounts which other nodes could cause: numbers that grow, and properties.
-const NOT_HELD: [&str; 14] = [
+const NOT_HELD: [&str; 13] = [
     "macula_dht_estimated_nodes",
     "macula_dht_table_buckets",
     "macula_kv_revision",
@@ -17,8 +17,6 @@ const NOT_HELD: [&str; 14] = [
     "macula_raft_term",
     "macula_raft_voters",
     "macula_crdt_collections",
-    // Reported nodes are forgotten after an hour, which is longer than a run.
-    "macula_remembered_nodes",
 ];
 
 /// Gauges that are the same after the misbehaviour as before.
@@ -37,6 +35,9 @@ pub(super) type Amounts = BTreeMap<String, u64>;
 
 /// Gauge of the address book, which keeps reported peers until it has 100,000, and removes them first.
 const ADDRESS_BOOK: &str = "known_addresses";
+
+/// Gauge of the tables that forget a reported node after an hour, which is longer than a run.
+const REMEMBERED: &str = "macula_remembered_nodes";
 
 fn small(name: &str) -> u64 {
     if name.ends_with("_bytes") { SMALL_LEN } else { SMALL }
@@ -66,7 +67,9 @@ pub(super) fn differences(held: &Amounts, before: &Amounts) -> Vec<String> {
     let mut different = Vec::new();
     for (name, amount) in held.iter().filter(|(name, _)| !NOT_HELD.contains(&name.as_str())) {
         let remaining_max = match name.as_str() {
-            name if name == ADDRESS_BOOK || name.ends_with("_bytes") => small(name),
+            name if [ADDRESS_BOOK, REMEMBERED].contains(&name) || name.ends_with("_bytes") => {
+                small(name)
+            }
             _ => REMAINING_MAX,
         };
         if *amount > before.get(name).copied().unwrap_or(0) + remaining_max {

@@ -62,7 +62,7 @@ impl Kademlia {
                 if self.published.provide(at, provider, ttl).is_ok() {
                     self.expect_issue(key, PendingProvider { command: id, quorum, deadline });
                 } else {
-                    let full = "this node publishes dht.published.count_max names, subscriptions and records";
+                    let full = "this node publishes dht.published.count_max providers";
                     self.fail(id, DhtQueryError::Busy(full));
                 }
             }

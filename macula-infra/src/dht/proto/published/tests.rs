@@ -144,7 +144,9 @@ fn republisher_limits_number_of_entries() {
         published.record(at, &verified(&record(1, "b", 1))),
         Err(RepublisherFull { max: 1 })
     );
-    let refused = published.provide(at, provider(1, "c"), TTL);
+    published.provide(at, provider(1, "c"), TTL).expect("a record has displaced a provider");
+    published.poll_output().unwrap();
+    let refused = published.provide(at, provider(1, "d"), TTL);
     assert_eq!((refused, published.poll_output()), (Err(RepublisherFull { max: 1 }), None));
 }
 

@@ -184,6 +184,17 @@ impl PubSubState {
         }
     }
 
+    /// Records the orderly stop of a publisher. The stop has not waited for subscriptions that are far behind.
+    pub(super) fn publisher_left(&mut self, node: NodeId) {
+        let Some(heard) = self.heard.get(&node) else { return };
+        let is_behind = self.receivers.get(&node).is_some_and(|receiver| receiver.buffered() > 0)
+            || heard.topics.iter().any(|topic| self.subscribers.is_behind(topic));
+        if is_behind {
+            self.notify_unheard(node, GapReason::SlowSubscriber);
+        }
+        self.heard.remove(&node);
+    }
+
     /// Notifies the subscribers of a publisher's topics that they may have missed messages.
     pub(super) fn notify_unheard(&mut self, publisher: NodeId, why: GapReason) {
         let Some(heard) = self.heard.get(&publisher) else { return };

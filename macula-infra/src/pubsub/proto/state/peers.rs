@@ -134,7 +134,7 @@ impl PubSubState {
     /// Records the departure of a node, and whether it was graceful.
     pub(super) fn departed(&mut self, now: Instant, node: NodeId, has_left: bool) {
         if has_left {
-            self.heard.remove(&node);
+            self.publisher_left(node);
         }
         self.forget_later(now, node);
         *self.departed.entry(node).or_default() |= has_left;

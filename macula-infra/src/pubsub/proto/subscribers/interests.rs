@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use macula_core::topic::Topic;
+
 use super::super::message::{InterestEntry, InterestKey, InterestState};
 use super::{InterestMembers, LocalRecipients, Subscribers};
 
@@ -18,6 +20,12 @@ impl InterestMembers {
 }
 
 impl Subscribers {
+    /// Returns true if a subscription of a topic, outside of queue groups, holds back its publishers.
+    pub(crate) fn is_behind(&self, topic: &Topic) -> bool {
+        let is_short = |id| self.subs.get(id).is_some_and(|sub| sub.is_short);
+        self.recipients(topic).plain.iter().any(is_short)
+    }
+
     pub(crate) const fn is_draining(&self) -> bool {
         self.is_draining
     }

@@ -106,6 +106,21 @@ fn subscription_is_notified_when_publisher_restarts_without_leaving() {
 }
 
 #[test]
+fn subscription_that_is_far_behind_is_notified_when_publisher_leaves() {
+    let (mut world, id) = subscribed();
+    for _ in 0..300 {
+        world.publish(ONE, "door.bell", PublishOptions::at_least_once());
+    }
+    world.idle(ms(2_000));
+    world.sim.crash(ONE);
+    world.sim.input(TWO, |_| Input::Left { node: node(ONE) });
+    world.sim.input(TWO, |_| Input::Gone { node: node(ONE) });
+    world.run(ms(1_000));
+    assert!(world.seen(TWO, id).len() < 301, "no message was lost");
+    assert_eq!(notices(&world, id), [("door.bell".to_owned(), 0, GapReason::SlowSubscriber)]);
+}
+
+#[test]
 fn subscription_is_notified_when_crashed_publisher_stays_away() {
     let (mut world, id) = subscribed();
     world.sim.crash(ONE);

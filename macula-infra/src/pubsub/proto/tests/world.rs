@@ -299,7 +299,7 @@ impl World {
             gaps: Vec::new(),
         };
         let (unread, duplicates, seen, missed, notices) = <_>::default();
-        let dedup = DedupWindow::new(Config::default().credit_messages);
+        let dedup = DedupWindow::new(Config::default().credit_messages, 0);
         let sub = Sub {
             spec: spec.clone(),
             unread,

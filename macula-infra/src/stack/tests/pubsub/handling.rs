@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use ractor::RpcReplyPort;
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
+use super::super::Ask;
 use super::{Node, POLL_INTERVAL, WITHIN, all_ended, has_subscribers, mesh, of, stop, topic};
 use crate::pubsub::{
     DropReason, HandlerSubscription, Priority, PublishOptions, Qos, SubscribeOptions, Subscription,
@@ -164,6 +166,59 @@ async fn drain_waits_for_running_handler_and_gives_back_other_jobs() {
     assert_all_delivered(&one, 21).await;
     assert_eq!(calls.load(Ordering::Relaxed), 2);
     stop([one, two]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_waits_for_no_later_message_outside_of_groups() {
+    let [one] = mesh::<1>().await;
+    let (gate, calls) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicU32::new(0)));
+    let (waits, counted) = (Arc::clone(&gate), Arc::clone(&calls));
+    let handle = move |_: u32| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        let waits = Arc::clone(&waits);
+        async move { waits.acquire().await.map(SemaphorePermit::forget) }
+    };
+    of(&one).receive("jobs").handle(handle).await.unwrap();
+    has_subscribers(&one, &topic("jobs"), 1).await;
+    one.infra.mesh.drain();
+    let signal = one.infra.mesh.drain_signal();
+    for number in 1..=2 {
+        of(&one).send("jobs", &number).await.unwrap();
+        until("the handler runs", || calls.load(Ordering::Relaxed) == number).await;
+        assert_eq!(signal.holds().contains_key("message handler"), number == 1);
+        gate.add_permits(1);
+    }
+    stop([one]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn actor_that_has_ended_gives_back_its_jobs() {
+    let [one, two] = mesh::<2>().await;
+    let ended = two.counter.clone();
+    stop([two]).await;
+    let options = SubscribeOptions { group: Some("workers".to_owned()), ..<_>::default() };
+    let message = |_event| Ask::Add(1, RpcReplyPort::from(oneshot::channel().0).into());
+    of(&one).subscribe_actor(&"jobs".parse().unwrap(), &options, &ended, message).unwrap().keep();
+    publish(&one, 0..20).await;
+    until("the subscription ends", || of(&one).subscriptions() == 0).await;
+    let handled = Handled::default();
+    worker(&one, &handled).await;
+    assert_all_delivered(&one, 20).await;
+    assert_eq!(handled.lock().len(), 20);
+    stop([one]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unused_topic_is_closed_after_an_hour_unless_it_has_stored_messages() {
+    let [one] = mesh::<1>().await;
+    of(&one).send("retained", &1).retain().await.unwrap();
+    of(&one).send("stored", &1).keep().await.unwrap();
+    of(&one).send("unused", &1).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(3_700)).await;
+    of(&one).send("new", &1).await.unwrap();
+    let open: Vec<_> = of(&one).topics(9).iter().map(|(topic, _)| topic.to_string()).collect();
+    assert_eq!(open, ["new", "retained", "stored"]);
+    stop([one]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

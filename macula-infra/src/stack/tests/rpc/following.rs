@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +12,8 @@ use super::super::discovery::{WITHIN, joining};
 use super::super::names::{stop, three};
 use super::super::{Ask, Node, authority, credentials, node_of};
 use super::{advertise_name, call, no_provider, topic};
+use crate::dht::proto::node::Quorum;
+use crate::dht::validation::space;
 use crate::remote::{CallError, CallRefusal, Context, ServeError};
 use crate::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
 use crate::stack::Config;
@@ -184,6 +187,35 @@ async fn serve_fails_beyond_names_that_can_be_published() {
     assert_eq!(mesh.rpc().serve("more", handler).await, Err(ServeError::Full));
     served.pop();
     let _last = serve(8).unwrap();
+    tokio::time::timeout(WITHIN, mesh.announced()).await.unwrap();
+    node.root.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_subscriptions_and_providers_share_what_can_be_published() {
+    let mut discovery = joining(None);
+    discovery.dht.published.count_max = 64;
+    let node = node_of(Config { discovery, ..Config::new(credentials(&authority(), 1), 1) }).await;
+    let mesh = &node.infra.mesh;
+    let serve = |name: &str| mesh.serve(name, &node.counter, Ask::Add);
+    let provide = async |name: &[u8]| {
+        let ttl = Duration::from_secs(600);
+        mesh.dht().start_providing((space::ANY, name), Bytes::new(), ttl, Quorum::One).await
+    };
+    provide(b"first").await.unwrap();
+    let mut subscriptions = Vec::new();
+    for number in 0..100 {
+        subscriptions.push(mesh.pubsub().receive(&format!("t{number}")).await.unwrap());
+    }
+    // The subscriptions beyond the limit share one entry.
+    tokio::time::timeout(WITHIN, mesh.pubsub().announced()).await.unwrap();
+    assert_eq!(serve("more").unwrap_err(), ServeError::Full);
+    provide(b"second").await.unwrap_err();
+    provide(b"first").await.expect("a repeated provider needs a further permit");
+    mesh.dht().stop_providing((space::ANY, b"first"), Quorum::One).await.unwrap();
+    let _served = serve("more").unwrap();
+    drop(subscriptions.remove(0));
+    let _last = serve("last").unwrap();
     tokio::time::timeout(WITHIN, mesh.announced()).await.unwrap();
     node.root.stop().await;
 }

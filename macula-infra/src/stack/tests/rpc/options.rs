@@ -137,6 +137,37 @@ async fn procedure_without_own_calls_keeps_its_limit_at_all_depths() {
     node.root.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn limit_of_one_call_excludes_nested_and_direct_calls() {
+    let node = node(&authority(), 1).await;
+    let (rpc, running) = (node.infra.mesh.rpc(), Arc::new(AtomicUsize::new(0)));
+    let slow = async |(): ()| {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        Ok::<_, Infallible>(())
+    };
+    rpc.serve("slow", slow).await.unwrap();
+    let inner = rpc.clone();
+    let exclusive = move |(): ()| {
+        let (rpc, running) = (inner.clone(), Arc::clone(&running));
+        async move {
+            running.fetch_add(1, Ordering::Relaxed);
+            let called = rpc.request::<_, ()>("slow", &()).await;
+            called.map(|()| running.fetch_sub(1, Ordering::Relaxed))
+        }
+    };
+    rpc.serve("exclusive", exclusive).concurrency_max(1).await.unwrap();
+    let inner = rpc.clone();
+    let outer = move |(): ()| {
+        let rpc = inner.clone();
+        async move { rpc.request::<_, usize>("exclusive", &()).await }
+    };
+    rpc.serve("outer", outer).await.unwrap();
+    let call = |name| rpc.request::<_, usize>(name, &()).into_future();
+    let running = join_all(["exclusive", "outer"].repeat(4).into_iter().map(call)).await;
+    assert_eq!(running, vec![Ok(1); 8]);
+    node.root.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn later_options_of_builders_keep_earlier_ones() {
     let node = node(&authority(), 1).await;

@@ -1,0 +1,49 @@
+//! Steps of an orderly stop for which the node has to be a member of the mesh.
+//!
+//! Each step ends by a fixed share of `node.shutdown`. So a step that waits in vain leaves time for the others, and
+//! for the stop of the tree.
+
+use std::time::{Duration, Instant};
+
+use macula_core::clock::{Clock as _, TokioClock, deadline_after};
+use macula_core::path::ChildId;
+use tokio::time::timeout;
+
+use super::Node;
+
+/// Ends of the steps, in thirtieths of `node.shutdown`: with the default, in seconds.
+const MAILBOXES_END: u32 = 10;
+const SUBSCRIBERS_END: u32 = 12;
+const WORKLOAD_END: u32 = 22;
+const MESSAGES_END: u32 = 23;
+const BUCKETS_END: u32 = 26;
+const VOTE_END: u32 = 27;
+const DIRECTORY_END: u32 = 28;
+const STOP_END: u32 = 30;
+
+/// Time limit of the handover of replicated data.
+const BUCKETS_WITHIN: Duration = Duration::from_secs(5);
+
+impl Node {
+    /// Stops the workload, and hands over what the node holds for others. The whole stop may take `bound`.
+    pub(super) async fn hand_over(&self, began: Instant, bound: Duration) {
+        let root = &self.0.root;
+        let until = |end: u32| {
+            deadline_after(began, bound / STOP_END * end)
+                .saturating_duration_since(TokioClock.now())
+        };
+        // Each actor logs the messages that are left at its end.
+        drop(timeout(until(MAILBOXES_END), root.flush_mailboxes()).await);
+        drop(timeout(until(SUBSCRIBERS_END), self.pubsub().leave()).await);
+        // Actors may publish, and write replicated data, until they have ended. The stop of the tree waits for the rest.
+        if let Ok(workload) = ChildId::new("workload") {
+            drop(timeout(until(WORKLOAD_END), root.handle().terminate_child(workload)).await);
+        }
+        drop(timeout(until(MESSAGES_END), self.pubsub().leave()).await);
+        // The buckets that reach no other node are logged.
+        drop(self.crdt().leave_all(until(BUCKETS_END).min(BUCKETS_WITHIN)).await);
+        drop(timeout(until(VOTE_END), self.consensus().depart()).await);
+        // The steps before may still announce or withdraw names.
+        drop(timeout(until(DIRECTORY_END), self.mesh().dht().leave()).await);
+    }
+}

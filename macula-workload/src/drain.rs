@@ -154,3 +154,8 @@ impl NodeDrain {
         Some((supervisor, ChildId::new(ELECTION).ok()?))
     }
 }
+
+/// Returns true for the actor that a drain stops.
+pub(crate) fn is_stopped_by_drain(path: &Path) -> bool {
+    path.as_str().rsplit_once('/') == Some((CONSENSUS, ELECTION))
+}

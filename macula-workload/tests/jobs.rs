@@ -211,6 +211,8 @@ async fn drain_waits_for_running_and_queued_jobs_of_pools_and_for_tasks() {
     };
     let (first, second, done, ()) = tokio::join!(pool.call(()), pool.call(()), drain, open);
     assert_eq!((first, second, done), (Ok(()), Ok(()), 3));
+    let health = format!("{:?}", node.health().await);
+    assert!(health.contains("Draining") && !health.contains("SubsystemDown"), "{health}");
     node.shutdown().await.unwrap();
 }
 

@@ -26,6 +26,8 @@ mod deploy;
 mod realm;
 #[path = "churn/samples.rs"]
 mod samples;
+#[path = "churn/stop.rs"]
+mod stop;
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -167,7 +167,7 @@ impl Dht {
         &self.0.published
     }
 
-    pub(super) fn actor(&self) -> &ActorSender<Input> {
+    pub(crate) fn actor(&self) -> &ActorSender<Input> {
         &self.0.actor
     }
 

@@ -17,9 +17,9 @@ use macula_core::supervision::{Start, Worker};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::client::PubSub;
+use super::client::{ORPHANS_HOLD, PubSub};
 use super::message::{DeadLetter, DeliveryReport, DropReason, Priority};
-use super::proto::api::{Input, Output, PubSubIdentity, UnsentMessage};
+use super::proto::api::{Input, Output, PubSubIdentity, ReceivedJob, UnsentMessage};
 use super::proto::event_run::EventRun;
 use super::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId, Ticket};
 use super::proto::message::{DeliveryFailure, SessionMessage};
@@ -141,6 +141,7 @@ pub(crate) fn worker(
             events: BTreeMap::new(),
             finds,
             hold: None,
+            orphans: Vec::new(),
             unclaimed: BTreeMap::new(),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             counts: Arc::new(Semaphore::new(COUNTS_MAX)),
@@ -168,10 +169,12 @@ pub(crate) struct PubSubEffects {
     is_alone: IsAlone,
     /// Events for subscriptions, delivered at the end of the turn.
     events: BTreeMap<SubId, (Arc<SubscriberState>, Vec<EventRun>)>,
-    /// Running directory lookups and the task that follows drains, aborted when the actor ends.
+    /// Running directory lookups, and tasks for drains and orphaned jobs, aborted when the actor ends.
     finds: JoinSet<()>,
     /// Hold of a drain, while the state machine has work for it.
     hold: Option<DrainHold>,
+    /// Jobs that this node publishes again at the end of the turn.
+    orphans: Vec<ReceivedJob>,
     /// Number of jobs that were dropped in this turn, by their group without members.
     unclaimed: BTreeMap<Option<String>, u64>,
     /// Limit of concurrent lookups for publishers.
@@ -235,10 +238,37 @@ impl PubSubEffects {
 
     /// Delivers the events of this turn.
     fn deliver(&mut self) {
-        for (subscriber, events) in std::mem::take(&mut self.events).into_values() {
+        for (subscriber, mut events) in std::mem::take(&mut self.events).into_values() {
+            if !subscriber.acknowledges.load(Ordering::Relaxed) {
+                events.iter_mut().for_each(|run| self.acknowledge(subscriber.id, run));
+            }
             if let Some(freed) = subscriber.push(events) {
                 self.shared.actor.send_unbounded(Input::Consumed { id: subscriber.id, freed });
             }
+        }
+    }
+
+    /// Reports messages as delivered, in place of their reader.
+    fn acknowledge(&self, sub: SubId, run: &mut EventRun) {
+        if let Some(ticket) = run.ticket.take() {
+            let count = u64::try_from(run.count()).unwrap_or(u64::MAX);
+            self.shared.receipt(ReaderReceipt { sub, ticket, count, failure: None });
+        }
+    }
+
+    /// Publishes the orphaned jobs of this turn again. A drain and a stop wait for that.
+    fn adopt_jobs(&mut self) {
+        let jobs = std::mem::take(&mut self.orphans);
+        if !jobs.is_empty() {
+            while self.finds.try_join_next().is_some() {}
+            let hold = self.shared.host.drain.hold(ORPHANS_HOLD);
+            let pubsub = PubSub(Arc::clone(&self.shared));
+            self.finds.spawn(async move {
+                for job in jobs {
+                    pubsub.adopt(job).await;
+                }
+                drop(hold);
+            });
         }
     }
 
@@ -322,6 +352,7 @@ impl Effects<PubSubState> for PubSubEffects {
             // At the limit of topics, the value is served once its topic is published to.
             Output::Adopted { topic } => drop(self.shared.publishers.open(&topic)),
             Output::Recall { from, tickets } => self.recall(from, &tickets),
+            Output::Orphan(job) => self.orphans.push(job),
             Output::DeadLetter(letter) => self.dead_letter(*letter),
             Output::Report { topic, report, freed } => {
                 count_outcomes(&report);
@@ -348,6 +379,7 @@ impl Effects<PubSubState> for PubSubEffects {
     }
 
     fn observe(&mut self, state: &PubSubState) {
+        self.adopt_jobs();
         if state.holds_drain() != self.hold.is_some() {
             self.hold = state.holds_drain().then(|| self.shared.host.drain.hold("pubsub"));
         }

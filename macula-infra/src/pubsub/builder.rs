@@ -199,7 +199,7 @@ impl SubscribeBuilder<'_> {
     }
 
     pub(super) fn subscribe(self) -> Result<Subscription, SubscribeError> {
-        self.pubsub.subscribe(&self.pattern?, &self.options)
+        self.pubsub.subscribe_acknowledging(&self.pattern?, &self.options)
     }
 }
 

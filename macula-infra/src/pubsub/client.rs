@@ -19,7 +19,7 @@ use super::message::{
     PublishOutcome, Qos, SubscribeOptions,
 };
 use super::proto::Config;
-use super::proto::api::{Input, PublishRequest};
+use super::proto::api::{Input, PublishRequest, ReceivedJob};
 use super::proto::ids::SubId;
 use super::publisher::{TOPICS_MAX, TopicPublisher, TryPublishError};
 use super::shared::{Shared, SubscriberHost};
@@ -41,6 +41,9 @@ const QUEUE_BYTES_MAX: usize = 1 << 30;
 
 /// Time for which a node that stops hands over messages, and waits for its subscribers.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+
+/// Name of the hold of a drain while orphaned jobs are published again.
+pub(super) const ORPHANS_HOLD: &str = "jobs of a stopped publisher";
 
 /// Publish and subscribe, from one node. Clones are the same.
 ///
@@ -75,13 +78,15 @@ impl PubSub {
     /// gives back their queued messages, and sends all that it has published.
     #[doc(hidden)]
     pub async fn leave(&self) {
-        let Shared { actor, publishers, has_handed_over, .. } = &*self.0;
+        let Shared { actor, publishers, has_handed_over, host, .. } = &*self.0;
         // A later call waits for what has happened since the first one.
         has_handed_over.store(false, Ordering::Release);
         let handed_over = async {
             loop {
                 let turn = publishers.turn.notified();
-                if has_handed_over.load(Ordering::Acquire) && publishers.queue.is_empty() {
+                let is_queued =
+                    host.drain.holds().contains_key(ORPHANS_HOLD) || !publishers.queue.is_empty();
+                if !is_queued && has_handed_over.load(Ordering::Acquire) {
                     return;
                 }
                 turn.await;
@@ -92,6 +97,21 @@ impl PubSub {
         {
             let pending = self.delivery_report_of_all().pending();
             tracing::info!(pending, "node stops before its subscribers are done with all messages");
+        }
+    }
+
+    /// Publishes a job to its queue group again, in place of its publisher that has stopped.
+    pub(super) async fn adopt(&self, job: ReceivedJob) {
+        let ReceivedJob { topic, payload, priority, group } = job;
+        let options = PublishOptions { priority, ..PublishOptions::at_least_once() };
+        let request =
+            PublishRequest { payload, options, trace: None, group: Some(Arc::clone(&group)) };
+        let published = match self.authorize(Action::Publish, topic.as_str()) {
+            Ok(()) => self.queue(&topic, request).await,
+            Err(why) => Err(PublishError::Forbidden(why)),
+        };
+        if !matches!(published, Ok(PublishOutcome::Accepted { .. })) {
+            tracing::warn!(%topic, %group, ?published, "dropped a job whose publisher has stopped");
         }
     }
 
@@ -173,7 +193,7 @@ impl PubSub {
             trace = tracing::field::Empty
         );
         let trace = outgoing_trace(&span);
-        let mut request = PublishRequest { payload, options, trace };
+        let mut request = PublishRequest { payload, options, trace, group: None };
         if span.is_disabled()
             && let Some(published) = self.queue_now(topic, &mut request)
         {
@@ -205,7 +225,7 @@ impl PubSub {
         options: PublishOptions,
     ) -> Result<PublishOutcome, PublishError> {
         let payload = self.check(topic, payload.into())?;
-        let mut request = PublishRequest { payload, options, trace: None };
+        let mut request = PublishRequest { payload, options, ..PublishRequest::default() };
         let Some(publisher) = self.open(topic)? else { return Ok(PublishOutcome::WouldBlock) };
         let subscribers = publisher.subscribers().map(|audience| audience.count_for(options.qos));
         let queued = subscribers.map(|count| self.try_queue(&publisher, count, &mut request));
@@ -407,6 +427,9 @@ impl PubSub {
     /// half a minute. Publishers whose access rules forbid the subscription refuse it, which is
     /// reported as [`Event::Refused`].
     ///
+    /// Outside of queue groups, a message counts as delivered when it is queued, until the first call of
+    /// [`Subscription::next_message`]. With [`receive`](Self::receive), it counts when the subscriber is done with it.
+    ///
     /// # Errors
     ///
     /// [`SubscribeError`]; nothing changed.
@@ -414,6 +437,24 @@ impl PubSub {
         &self,
         pattern: &Pattern,
         options: &SubscribeOptions,
+    ) -> Result<Subscription, SubscribeError> {
+        self.add_subscription(pattern, options, options.group.is_some())
+    }
+
+    /// Adds a subscription whose reader acknowledges all at-least-once messages.
+    pub(super) fn subscribe_acknowledging(
+        &self,
+        pattern: &Pattern,
+        options: &SubscribeOptions,
+    ) -> Result<Subscription, SubscribeError> {
+        self.add_subscription(pattern, options, true)
+    }
+
+    fn add_subscription(
+        &self,
+        pattern: &Pattern,
+        options: &SubscribeOptions,
+        acknowledges: bool,
     ) -> Result<Subscription, SubscribeError> {
         self.check_subscription(pattern, options)?;
         let shared = &self.0;
@@ -425,6 +466,7 @@ impl PubSub {
         let prefix = shared.announce(pattern.prefix());
         let state =
             Arc::new(SubscriberState::new(id, pattern.clone(), options, (prefix, &shared.config)));
+        state.acknowledges.store(acknowledges, Ordering::Relaxed);
         subscribers.insert(id, Arc::clone(&state));
         // Sent under the lock, so that each incarnation of the actor gets the subscription once.
         state.register(&shared.actor);
@@ -466,7 +508,7 @@ impl PubSub {
         handle: &Handle<M>,
         message: impl Fn(Event) -> M + Send + Sync + 'static,
     ) -> Result<ActorSubscription, SubscribeError> {
-        let mut subscription = self.subscribe(pattern, options)?;
+        let mut subscription = self.subscribe_acknowledging(pattern, options)?;
         let handle = handle.clone();
         let task = tokio::spawn(async move {
             while let Some(event) = subscription.next_unacknowledged().await {

@@ -76,6 +76,8 @@ fn is_followed(
         && is_plain
         && last.request.trace.is_none()
         && next.trace.is_none()
+        && last.request.group.is_none()
+        && next.group.is_none()
         && last.more.len() + 1 < RUN_LEN_MAX
 }
 
@@ -171,7 +173,7 @@ mod tests {
         let options = PublishOptions::default();
         let kept = PublishOptions { keep: true, ..options };
         let push = |topic, options, payload: &'static str, weight| {
-            let mut request = PublishRequest { payload: payload.into(), options, trace: None };
+            let mut request = PublishRequest { payload: payload.into(), options, ..<_>::default() };
             queue.push(TopicId(topic), &mut request, weight).unwrap();
         };
         for payload in ["a", "b", "c"] {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::{Bytes, BytesMut};
 use macula_core::clock::{Clock as _, TokioClock};
@@ -70,6 +71,8 @@ pub(super) struct SubscriberState {
     pub(super) announced: Arc<str>,
     /// Set for a member of a queue group.
     pub(super) is_member: bool,
+    /// Set if the reader acknowledges messages. Otherwise a message is acknowledged when it is queued.
+    pub(super) acknowledges: AtomicBool,
     capacity: SubscriberCapacity,
     /// Request and progress for the next incarnation of the actor.
     spec: Mutex<SubscriptionSpec>,
@@ -117,6 +120,7 @@ impl SubscriberState {
             pattern,
             announced,
             is_member: options.group.is_some(),
+            acknowledges: AtomicBool::new(true),
             capacity,
             spec: Mutex::new(spec),
             queue: Mutex::new(queue),

@@ -1,6 +1,7 @@
 //! Handles of subscriptions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use macula_core::topic::Pattern;
 use serde::de::DeserializeOwned;
@@ -55,6 +56,11 @@ impl Subscription {
         Self { shared, state, buffer: SubscriberReadBuffer::default(), current: None }
     }
 
+    /// Makes further at-least-once messages count as delivered only when the subscriber is done with them.
+    pub(super) fn begin_acknowledging(&self) {
+        self.state.acknowledges.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the pattern.
     #[must_use]
     pub fn pattern(&self) -> &Pattern {
@@ -84,6 +90,7 @@ impl Subscription {
     ///
     /// If the future is dropped, no message is lost.
     pub async fn next_message(&mut self) -> Option<Message> {
+        self.begin_acknowledging();
         loop {
             match self.next_unacknowledged().await? {
                 Event::Message(message) => return Some(message),

@@ -179,7 +179,8 @@ pub(super) fn subscribe(
     options: &SubscribeOptions,
 ) -> Result<(Value, Subscription), RequestFailure> {
     let pattern: Pattern = pattern.parse().map_err(RequestFailure::wrong)?;
-    let subscription = mesh.pubsub().subscribe(&pattern, options).map_err(|error| match error {
+    let builder = mesh.pubsub().receive(pattern.as_str()).options(options.clone());
+    let subscription = builder.into_future().into_inner().map_err(|error| match error {
         SubscribeError::Group { .. } | SubscribeError::Queue { .. } => RequestFailure::wrong(error),
         _ => RequestFailure::failed(error),
     })?;

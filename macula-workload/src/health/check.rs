@@ -11,6 +11,7 @@ use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
 use super::finding::{Health, NodeFinding, ReportedFindings};
 use super::kind::FindingKind;
 use super::{certificates, metrics};
+use crate::drain::is_stopped_by_drain;
 
 /// The tiers without which a node does not do its work. A workload may fail alone.
 const NEEDED: [&str; 2] = ["infrastructure", "platform"];
@@ -65,13 +66,14 @@ impl HealthCheck {
 
     fn findings(&self, tree: &TreeNode) -> Vec<NodeFinding> {
         let mut findings = self.reported.all();
-        if self.mesh.is_draining() {
+        let is_draining = self.mesh.is_draining();
+        if is_draining {
             let reason = "the node is drained and refuses new calls";
             findings.push(NodeFinding::new(FindingKind::Draining, reason));
         }
         for tier in &tree.children {
             match NEEDED.contains(&tier.path.name()) {
-                true => add_stopped_actors(tier, &mut findings),
+                true => add_stopped_actors(tier, is_draining, &mut findings),
                 false => findings.extend(failing_workload(tier)),
             }
         }
@@ -122,14 +124,17 @@ fn voter_warnings(voter: &VoterHandles) -> impl Iterator<Item = NodeFinding> {
     unconfigured.into_iter().chain(second)
 }
 
-/// Adds the actors at and below a node of the tree that do not run.
-fn add_stopped_actors(node: &TreeNode, findings: &mut Vec<NodeFinding>) {
+/// Adds the actors at and below a node of the tree that do not run, unless a drain has stopped them.
+fn add_stopped_actors(node: &TreeNode, is_draining: bool, findings: &mut Vec<NodeFinding>) {
+    if is_draining && is_stopped_by_drain(&node.path) {
+        return;
+    }
     if node.state != ChildState::Running {
         let finding = NodeFinding::new(FindingKind::SubsystemDown, state_of(node));
         findings.push(NodeFinding { subsystem: node.path.name().to_owned(), ..finding });
     } else if !node.dynamic {
         // The children of dynamic supervisors are connections and calls, which come and go.
-        node.children.iter().for_each(|child| add_stopped_actors(child, findings));
+        node.children.iter().for_each(|child| add_stopped_actors(child, is_draining, findings));
     }
 }
 

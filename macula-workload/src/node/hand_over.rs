@@ -1,7 +1,6 @@
 //! Steps of an orderly stop for which the node has to be a member of the mesh.
 //!
-//! Each step ends by a fixed share of `node.shutdown`. So a step that waits in vain leaves time for the others, and
-//! for the stop of the tree.
+//! Each step ends by a fixed share of `node.shutdown`. So a step that waits in vain leaves time for the others.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,10 @@ use tokio::time::timeout;
 
 use super::Node;
 
-/// Ends of the steps, in thirtieths of `node.shutdown`: with the default, in seconds.
+/// Time that is reserved for the stop of the tree, unless that is more than half of `node.shutdown`.
+const TREE_WITHIN: Duration = Duration::from_secs(2);
+
+/// Ends of the steps, as shares of the other time: with the default `node.shutdown`, in seconds.
 const MAILBOXES_END: u32 = 10;
 const SUBSCRIBERS_END: u32 = 12;
 const WORKLOAD_END: u32 = 22;
@@ -19,7 +21,6 @@ const MESSAGES_END: u32 = 23;
 const BUCKETS_END: u32 = 26;
 const VOTE_END: u32 = 27;
 const DIRECTORY_END: u32 = 28;
-const STOP_END: u32 = 30;
 
 /// Time limit of the handover of replicated data.
 const BUCKETS_WITHIN: Duration = Duration::from_secs(5);
@@ -28,9 +29,9 @@ impl Node {
     /// Stops the workload, and hands over what the node holds for others. The whole stop may take `bound`.
     pub(super) async fn hand_over(&self, began: Instant, bound: Duration) {
         let root = &self.0.root;
+        let share = (bound - TREE_WITHIN.min(bound / 2)) / DIRECTORY_END;
         let until = |end: u32| {
-            deadline_after(began, bound / STOP_END * end)
-                .saturating_duration_since(TokioClock.now())
+            deadline_after(began, share * end).saturating_duration_since(TokioClock.now())
         };
         // Each actor logs the messages that are left at its end.
         drop(timeout(until(MAILBOXES_END), root.flush_mailboxes()).await);

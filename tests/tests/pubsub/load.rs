@@ -123,7 +123,7 @@ impl Scenario for Load {
         let queue_len = if slow_until.is_some() { QUEUE_LEN } else { 8_192 };
         let group = self.cast.is_team.then(|| TEAM.to_owned());
         let options = SubscribeOptions { queue_len, group, ..SubscribeOptions::default() };
-        let subscription = life.node.mesh().pubsub().subscribe(&pattern, &options).unwrap();
+        let subscription = subscribe(&life, &pattern, &options);
         let entropy = life.entropy.split();
         if self.stops {
             let reading = read_with_stops(life.clone(), subscription, options, self.storm);
@@ -211,6 +211,12 @@ async fn read(
     }
 }
 
+/// Subscribes so that a message counts as delivered only when it is read.
+fn subscribe(life: &Life<Seen>, pattern: &Pattern, options: &SubscribeOptions) -> Subscription {
+    let builder = life.node.mesh().pubsub().receive(pattern.as_str()).options(options.clone());
+    builder.into_future().into_inner().unwrap()
+}
+
 /// Reads slowly. Until the end of the storm the node drains now and then, and the subscriber stops
 /// and subscribes again.
 async fn read_with_stops(
@@ -236,7 +242,7 @@ async fn read_with_stops(
             () = reading => return,
             () = stop => life.node.mesh().cancel_drain(),
         }
-        subscription = life.node.mesh().pubsub().subscribe(&pattern, &options).unwrap();
+        subscription = subscribe(&life, &pattern, &options);
     }
     read(life.clone(), subscription, life.entropy.split(), None).await;
 }

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::topic::Topic;
 
-use super::super::message::{DeadLetter, DeliveryReport, Doubt, Gap, PublishOptions, Qos};
+use super::super::message::{
+    DeadLetter, DeliveryReport, Doubt, Gap, Priority, PublishOptions, Qos,
+};
 use super::broadcast::TreeId;
 use super::config::Config;
 use super::event_run::EventRun;
@@ -121,6 +123,17 @@ pub(crate) struct PublishRequest {
     pub(crate) options: PublishOptions,
     /// Trace context (`traceparent`), if a trace is recorded.
     pub(crate) trace: Option<Arc<str>>,
+    /// The only recipient, if the message is a job that this node has taken over.
+    pub(crate) group: Option<Arc<str>>,
+}
+
+/// Job of another node that a member here has queued.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct ReceivedJob {
+    pub(crate) topic: Topic,
+    pub(crate) payload: Bytes,
+    pub(crate) priority: Priority,
+    pub(crate) group: Arc<str>,
 }
 
 /// Message in the publish queue, or a run of messages.
@@ -206,6 +219,8 @@ pub(crate) enum Output {
     Adopted { topic: Topic },
     /// Give back the queued messages of a subscription that have one of these ascending tickets.
     Recall { from: SubId, tickets: Vec<Ticket> },
+    /// Publish a job again that its member has not handled, and whose publisher has stopped in order.
+    Orphan(ReceivedJob),
     /// Message that no subscriber could handle.
     DeadLetter(Box<DeadLetter>),
     /// Outcomes of a topic's messages since the last such output, and the released capacity.

@@ -28,6 +28,14 @@ const WINDOW_MAX: u32 = 2_048;
 /// Time from assignment to receipt below which a member gets more jobs at a time.
 const QUICK_WITHIN: Duration = Duration::from_millis(500);
 
+/// Number of lost members after which a job may be the cause. A node gets one such job at a time, so that the others
+/// do not share its end.
+const SUSPECT_MOVES: u32 = 4;
+
+fn is_suspect(job: &QueuedDelivery) -> bool {
+    job.attempts.as_ref().is_some_and(|attempts| attempts.moves >= SUSPECT_MOVES)
+}
+
 /// Number and length of waiting jobs.
 #[derive(Debug, Clone, Copy, Default)]
 struct JobBacklog {
@@ -174,11 +182,13 @@ struct MemberLoad {
     open: u32,
     /// Number of unfinished jobs that each member may have.
     window: u32,
+    /// Number of unfinished jobs that may have crashed other members.
+    suspects: u32,
 }
 
 impl Default for MemberLoad {
     fn default() -> Self {
-        Self { open: 0, window: WINDOW_MIN }
+        Self { open: 0, window: WINDOW_MIN, suspects: 0 }
     }
 }
 
@@ -188,17 +198,26 @@ pub(crate) struct MemberLoads(BTreeMap<(NodeId, Arc<str>), MemberLoad>);
 
 impl MemberLoads {
     /// Returns the load of a node with some members in thousandths of a job for each, and whether
-    /// the node may get another job.
-    pub(crate) fn load(&self, node: NodeId, group: &Arc<str>, members: u32) -> (u64, bool) {
+    /// the node may get a job.
+    pub(crate) fn load(
+        &self,
+        node: NodeId,
+        group: &Arc<str>,
+        members: u32,
+        job: &QueuedDelivery,
+    ) -> (u64, bool) {
         let load = self.0.get(&(node, Arc::clone(group))).copied().unwrap_or_default();
         let (open, members) = (u64::from(load.open), u64::from(members.max(1)));
-        (open * 1_000 / members, open < u64::from(load.window) * members)
+        let has_capacity = open < u64::from(load.window) * members;
+        (open * 1_000 / members, has_capacity && (load.suspects == 0 || !is_suspect(job)))
     }
 
     /// Records that a node gets a job.
     pub(crate) fn assign(&mut self, now: Instant, node: NodeId, job: &mut QueuedDelivery) {
         let Some(group) = job.target.groups.first() else { return };
-        self.0.entry((node, Arc::clone(group))).or_default().open += 1;
+        let load = self.0.entry((node, Arc::clone(group))).or_default();
+        load.open += 1;
+        load.suspects += u32::from(is_suspect(job));
         job.attempts.get_or_insert_default().assigned = Some((node, now));
     }
 
@@ -213,7 +232,9 @@ impl MemberLoads {
         let load = self.0.get_mut(&(node, Arc::clone(job.target.groups.first()?)))?;
         let is_quick = handled_at.is_some_and(|at| at < since + QUICK_WITHIN);
         let window = if is_quick { load.window + 1 } else { load.window - 1 };
-        *load = MemberLoad { open: load.open - 1, window: window.clamp(WINDOW_MIN, WINDOW_MAX) };
+        load.open -= 1;
+        load.window = window.clamp(WINDOW_MIN, WINDOW_MAX);
+        load.suspects -= u32::from(is_suspect(job));
         Some(node)
     }
 

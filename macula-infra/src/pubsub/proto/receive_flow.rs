@@ -161,7 +161,7 @@ impl SessionReceiveQueue {
     }
 
     /// Returns `true` if the publisher waits for the messages of a ticket.
-    pub(crate) fn awaits(&self, ticket: Ticket) -> bool {
+    pub(crate) fn expects(&self, ticket: Ticket) -> bool {
         self.receipts.is_open(ticket)
     }
 

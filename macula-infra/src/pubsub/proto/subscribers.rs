@@ -76,7 +76,7 @@ struct LocalSubscription {
     /// Messages of broadcasts that wait for the end of a replay.
     held: HeldMessages,
     /// Number of messages that the subscriber has not reported as done.
-    awaited: u64,
+    unfinished: u64,
 }
 
 /// All subscriptions with the same pattern and group.
@@ -111,7 +111,7 @@ pub(crate) struct Subscribers {
     changes: VecDeque<(InterestKey, InterestState)>,
     /// Prefixes that have got their first pattern.
     new_prefixes: Vec<Arc<str>>,
-    awaited: AwaitedMessages,
+    unfinished: AwaitedMessages,
     /// Number of subscriptions in queue groups.
     members: usize,
     is_draining: bool,
@@ -121,7 +121,7 @@ impl Subscribers {
     /// Creates the table of an actor whose tickets begin with `first`.
     pub(crate) fn new(first: Ticket) -> Self {
         let mut subscribers = Self::default();
-        subscribers.awaited.next = first;
+        subscribers.unfinished.next = first;
         subscribers
     }
 
@@ -188,7 +188,7 @@ impl Subscribers {
             refusals: BTreeMap::new(),
             latest: spec.replay.is_latest().then(Box::default),
             held: HeldMessages::default(),
-            awaited: 0,
+            unfinished: 0,
             spec,
         };
         let is_short = sub.is_short;
@@ -368,10 +368,10 @@ impl Subscribers {
             let members = members.iter().filter_map(live);
             // Members with equal load take turns, also between the attempts of one message.
             let is_job = origin.flow.qos() == Qos::AtLeastOnce;
-            let turn = if is_job { self.awaited.next.0 } else { message.sequence };
+            let turn = if is_job { self.unfinished.next.0 } else { message.sequence };
             let by_capacity = members.zip(0_u64..).map(|(sub, index)| {
                 let free = sub.spec.free.messages.min(sub.spec.free.bytes);
-                (free > 0, Reverse(sub.awaited), free, index.wrapping_add(turn) % count, sub.id)
+                (free > 0, Reverse(sub.unfinished), free, index.wrapping_add(turn) % count, sub.id)
             });
             targets.extend(by_capacity.max().map(|(.., id)| id));
         }
@@ -418,7 +418,7 @@ impl Subscribers {
         }
         let failed = self.deliver_one(origin, message, *last, is_awaited);
         let failure = failure.or(failed);
-        let ticket = is_awaited.then(|| self.await_receipts(origin, targets, 1, failure));
+        let ticket = is_awaited.then(|| self.expect_receipts(origin, targets, 1, failure));
         ticket.flatten().map_or(HandOff::Ended(failure), HandOff::Queued)
     }
 
@@ -431,7 +431,7 @@ impl Subscribers {
         is_awaited: bool,
     ) -> Option<DeliveryFailure> {
         let sub = self.subs.get_mut(&id)?;
-        let ticket = sub.ticket_for(origin, self.awaited.next).filter(|_| is_awaited);
+        let ticket = sub.ticket_for(origin, self.unfinished.next).filter(|_| is_awaited);
         let is_replayed = message.target.only.is_some();
         if is_replayed {
             if !sub.is_new(origin, message.sequence) {

@@ -117,20 +117,21 @@ async fn wildcard_subscriptions_work_over_three_nodes() {
         let published = of(one).publish(&topic(name), name, options).await;
         assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers: count }));
     }
-    let got = async |subscription: &mut Subscription, expected: &[&str]| {
-        for name in expected {
-            let message = next(subscription).await;
-            assert_eq!((message.topic.as_str(), &*message.payload), (*name, name.as_bytes()));
-            assert_eq!(message.publisher, one.infra.mesh.node());
-        }
-    };
-    got(&mut exact, &["sensor.temp.room1"]).await;
-    got(&mut star, &["sensor.temp.room1", "sensor.humidity.room1"]).await;
-    let all = topics.map(|(name, _)| name);
-    got(&mut rest, &all).await;
-    got(&mut own, &all).await;
     all_ended(one).await;
-    assert!([exact, star, rest, own].iter().all(Subscription::is_empty));
+    let got = |subscription: &mut Subscription| {
+        let mut got = Vec::new();
+        while let Some(Event::Message(message)) = subscription.try_next() {
+            assert_eq!(message.payload, message.topic.as_str());
+            assert_eq!(message.publisher, one.infra.mesh.node());
+            got.push(message.topic.to_string());
+        }
+        got
+    };
+    assert_eq!(got(&mut exact), ["sensor.temp.room1"]);
+    assert_eq!(got(&mut star), ["sensor.temp.room1", "sensor.humidity.room1"]);
+    let all = topics.map(|(name, _)| name);
+    assert_eq!(got(&mut rest), all);
+    assert_eq!(got(&mut own), all);
     let report = of(one).delivery_report(&topic("sensor.temp.room1"));
     assert_eq!((report.delivered, report.dropped()), (report.accepted, 0), "{report:?}");
     stop(nodes).await;

@@ -230,6 +230,8 @@ async fn first_read_waits_for_data_of_other_nodes_or_fails() {
         let sum = fleet.sum(number, "cart").within(SOON);
         assert_eq!(sum.value().await, Err(Error::Failed(UpdateFailure::NotLoaded)));
         assert_eq!(sum.remove().await, Err(Error::Failed(UpdateFailure::NotLoaded)));
+        let set = fleet.nodes[&number].crdts.lww_set("cart/set").within(SOON);
+        assert_eq!(set.take(&1).await, Err(Error::Failed(UpdateFailure::NotLoaded)));
     }
     fleet.wires.cut.lock().clear();
     assert_eq!(fleet.sum(12, "cart").within(Duration::MAX).value().await, Ok(1));
@@ -273,6 +275,7 @@ async fn tables_stay_flat_while_nodes_come_and_go() {
     let nodes = std::env::var("MACULA_CRDT_NODES").map_or(100, |nodes| nodes.parse().unwrap());
     let mut fleet = Fleet::default();
     fleet.start_counting(10..15, "cart").await;
+    let mut spans = Vec::new();
     for number in 15..10 + nodes {
         fleet.start(number).await;
         let sum = fleet.sum(number, "cart");
@@ -285,10 +288,13 @@ async fn tables_stay_flat_while_nodes_come_and_go() {
         let bucket = fleet.nodes[&number].crdts.0.get("cart").unwrap();
         let (stats, tables) =
             (bucket.look(Replica::stats).unwrap(), bucket.look(Replica::table_lens).unwrap());
+        spans.push(stats.spans);
         // Garbage collection may be some departures behind.
         assert!(stats.spans <= 16 && stats.weight < 1_200, "node {number}: {stats:?}");
         assert!(tables.0 <= 32 && tables.1 <= 6, "node {number}: {tables:?}");
     }
+    let is_flat = spans.chunks_exact(40).all(|spans| spans.iter().sum::<usize>() <= 8 * 40);
+    assert!(is_flat, "garbage collection is more than one departure behind on average: {spans:?}");
     let sum = fleet.sum(9 + nodes, "cart").with_level(ConsistencyLevel::All);
     assert_eq!(sum.value().await, Ok(nodes.into()));
     // Five members remain, and one total of all that have left.

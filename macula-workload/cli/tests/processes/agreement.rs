@@ -230,7 +230,10 @@ fn forbidden_raft_changes_are_refused_and_audited_while_reads_and_writes_work() 
 #[test]
 fn voter_without_role_to_join_does_not_allow_its_removal_at_its_stop() {
     let folders = Folders::new("no-return");
-    let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
+    let [a, b] = [folders.init("a", None), folders.init("b", Some("a"))];
+    let (folder, join) = (folders.at("c"), folders.at("a"));
+    let c = told(&["init", &folder, "--json", "--listen", "127.0.0.1:0", "--join", &join]);
+    let ids = [a, b, c["node"].as_str().unwrap().to_owned()];
     let [first, second, third] = start_with(&folders, &ids, &["consensus.join=true"]);
     for id in &ids[1..] {
         until_done(&folders, "a", &["raft", "add-voter", id]);

@@ -9,7 +9,10 @@ use macula_core::random::SeededRng;
 use macula_core::sim::Address;
 
 use super::super::super::event::{DepartureKind, Event};
-use super::super::super::update::{Accusation, AccusedStatus, MemberStatus, RecordVersion, Update};
+use super::super::super::update::{
+    Accusation, AccusedStatus, MemberState, MemberStatus, RecordVersion, Update,
+};
+use super::super::table::{Departed, DepartedMember};
 use super::super::{BUCKETS, DigestEntry, GossipBody, Message, ViewPage};
 use super::{
     Config, Input, MembershipViolation, Output, Swim, acquaint, contact, machine, ms, node, secs,
@@ -408,6 +411,20 @@ fn departed_members_are_forgotten_after_an_hour_except_the_latest() {
     let remembered: Vec<u32> =
         (1..=30).filter(|number| swim.seen(node(Address(*number))).is_some()).collect();
     assert_eq!(remembered, Vec::from_iter(23..=30));
+}
+
+#[test]
+fn lost_members_are_remembered_before_those_that_others_have_reported() {
+    let (mut departed, start) = (Departed::default(), TokioClock.now());
+    for number in 1..=16 {
+        let state = MemberState { seen: seen(Address(number), 1, 0), status: MemberStatus::Down };
+        let (was_member, since) = (number <= 8, start + secs(number.into()));
+        let gone =
+            DepartedMember { state, accuser: node(ME), was_member, notified_at: None, since };
+        departed.insert(gone, 100, &mut SeededRng::from_seed(1));
+    }
+    assert_eq!(departed.remove_old(start + secs(7_200)).len(), 8);
+    assert!(departed.iter().all(|gone| gone.was_member));
 }
 
 #[test]

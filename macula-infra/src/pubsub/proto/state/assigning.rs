@@ -13,8 +13,9 @@ use macula_core::identity::NodeId;
 use super::super::super::message::{DeadLetter, DeliveryOutcome, DropReason, Message};
 use super::super::api::Output;
 use super::super::flow::QueuedDelivery;
-use super::super::message::{DeliveryFailure, InterestKey};
+use super::super::message::{DeliveryFailure, DeliveryTarget, InterestKey};
 use super::super::sender::SessionState;
+use super::super::stored::MessageRun;
 use super::super::subscribers::HandOff;
 use super::super::topics::Recipients;
 use super::{PubSubState, Timer};
@@ -158,13 +159,15 @@ impl PubSubState {
         self.ended([(delivery, outcome)]);
     }
 
+    /// Accepts a message as a job of a group.
+    pub(super) fn add_job(&mut self, now: Instant, run: MessageRun, group: Arc<str>) {
+        self.report(run.stored.topic_id).accepted += 1;
+        let target = DeliveryTarget { groups: vec![group], ..<_>::default() };
+        self.wait_for_member(now, QueuedDelivery::new(run, target), Duration::ZERO);
+    }
+
     /// Queues an accepted job, which is assigned to a member after a delay.
-    pub(super) fn wait_for_member(
-        &mut self,
-        now: Instant,
-        mut job: QueuedDelivery,
-        delay: Duration,
-    ) {
+    fn wait_for_member(&mut self, now: Instant, mut job: QueuedDelivery, delay: Duration) {
         if std::mem::take(&mut job.may_be_delivered) {
             let lost = DeliveryOutcome::Dropped(DropReason::NodeLost);
             self.report(job.run.stored.topic_id).accepted_and_ended(lost, 1);
@@ -250,7 +253,7 @@ impl PubSubState {
                 Some(sender) if sender.state == SessionState::Open => sender.members(group),
                 Some(_) => return None,
             };
-            let (load, is_free) = self.loads.load(*node, group, members);
+            let (load, is_free) = self.loads.load(*node, group, members, job);
             // A node that stops hands out all its jobs, which would be lost with it.
             let is_selectable = (is_free || self.is_leaving)
                 && !(has_other && is_last_resort(node))

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use macula_core::identity::NodeId;
+
 use super::super::api::Output;
 use super::super::ids::{SubId, Ticket};
 use super::super::sender::{SenderSession, SessionState};
@@ -40,13 +42,23 @@ impl PubSubState {
         self.timers.clear(Timer::Drained);
     }
 
-    /// Gives back the queued jobs whose publishers can assign them to another member.
+    /// Takes over the jobs of a publisher that has stopped in order. This node passes on those that it does not handle.
+    pub(super) fn take_over_jobs(&mut self, publisher: NodeId) {
+        self.subscribers.orphan_jobs(publisher);
+        if self.subscribers.is_draining() {
+            self.recall_jobs();
+        }
+    }
+
+    /// Gives back the queued jobs that their publishers, or this node, can assign to another member.
     fn recall_jobs(&mut self) {
         let mut recalled: BTreeMap<SubId, Vec<Ticket>> = BTreeMap::new();
-        for (sub, ticket, origin) in self.subscribers.awaited_jobs() {
+        for (sub, ticket, origin) in self.subscribers.unfinished_jobs() {
             let receiver = self.receivers.get_mut(&origin.publisher);
             let flow = receiver.and_then(|receiver| receiver.flow(origin.flow));
-            if flow.is_some_and(|flow| flow.awaits(ticket)) || self.unsettled.contains_key(&ticket)
+            if flow.is_some_and(|flow| flow.expects(ticket))
+                || self.subscribers.is_orphan(ticket)
+                || self.unsettled.contains_key(&ticket)
             {
                 recalled.entry(sub).or_default().push(ticket);
             }

@@ -135,6 +135,7 @@ impl PubSubState {
     pub(super) fn departed(&mut self, now: Instant, node: NodeId, has_left: bool) {
         if has_left {
             self.publisher_left(node);
+            self.take_over_jobs(node);
         }
         self.forget_later(now, node);
         *self.departed.entry(node).or_default() |= has_left;

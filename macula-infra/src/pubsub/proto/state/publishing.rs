@@ -56,16 +56,20 @@ impl PubSubState {
         self.update_local_recipients(now);
         // Most messages are of the topic of the one before.
         let mut last: Option<(TopicId, Option<Topic>)> = None;
-        for QueuedMessage { topic: id, request, more, weight } in messages {
+        for QueuedMessage { topic: id, mut request, more, weight } in messages {
             if last.as_ref().is_none_or(|(of, _)| *of != id) {
                 last = Some((id, self.use_topic(now, id)));
             }
             if let Some(name) = last.as_ref().and_then(|(_, name)| name.clone()) {
+                let group = request.group.take();
                 let stored = self.store(now, (id, name), request);
                 self.identity.sequence += u64::try_from(more.len()).unwrap_or_default();
                 // A message without weight is only stored, because the topic has no subscribers.
                 let run = MessageRun::new(stored, more.into());
-                if weight == Weight::default() {
+                if let Some(group) = group {
+                    self.add_job(now, run, group);
+                    self.release(id, weight);
+                } else if weight == Weight::default() {
                     self.count_published(now, &run, 1);
                 } else {
                     self.send_or_park(now, run, weight);
@@ -97,7 +101,7 @@ impl PubSubState {
         (topic_id, topic): (TopicId, Topic),
         request: PublishRequest,
     ) -> Arc<StoredMessage> {
-        let PublishRequest { payload, options, trace } = request;
+        let PublishRequest { payload, options, trace, .. } = request;
         let PublishOptions { qos, priority, expiry, retain, keep } = options;
         self.identity.sequence += 1;
         let version = retain.then(|| Box::new(self.next_version(now, &topic)));
@@ -346,13 +350,7 @@ impl PubSubState {
         self.targets = targets;
         if is_sent && is_promised {
             for group in recipients.group_names() {
-                let target = DeliveryTarget { groups: vec![Arc::clone(group)], ..<_>::default() };
-                self.report(id).accepted += 1;
-                self.wait_for_member(
-                    now,
-                    QueuedDelivery::new(part.clone(), target),
-                    Duration::ZERO,
-                );
+                self.add_job(now, part.clone(), Arc::clone(group));
             }
         }
         if is_sent { count } else { 0 }

@@ -7,7 +7,7 @@ use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 
 use super::super::super::message::Qos;
-use super::super::api::Output;
+use super::super::api::{Output, ReceivedJob};
 use super::super::ids::{FlowId, PublisherIncarnation, SessionId};
 use super::super::message::{
     DeliveryFailure, FlowBatch, FlowEntry, RoutedMessage, SessionMessage, Window,
@@ -346,9 +346,13 @@ fn deliver_front(
         flow.complete(Some(DeliveryFailure::Unsubscribed));
         return true;
     }
+    let job = is_job.then(|| received_job(origin, &message)).flatten();
     match subscribers.deliver(origin, message, recipients) {
         HandOff::Ended(failure) => flow.complete(failure),
-        HandOff::Queued(ticket) if is_job => flow.complete_job(ticket),
+        HandOff::Queued(ticket) if is_job => {
+            flow.complete_job(ticket);
+            job.into_iter().for_each(|job| subscribers.keep_job(ticket, job));
+        }
         HandOff::Queued(ticket) => flow.complete_many(1, Some(ticket)),
         HandOff::Waiting(message) => {
             flow.put_back(FlowEntry::Message(message));
@@ -356,4 +360,13 @@ fn deliver_front(
         }
     }
     true
+}
+
+/// Returns the copy of a job. Returns `None` if an earlier release has sent the message for several recipients.
+fn received_job(origin: MessageOrigin, message: &RoutedMessage) -> Option<ReceivedJob> {
+    let ([group], false) = (message.target.groups.as_slice(), message.target.plain) else {
+        return None;
+    };
+    let (topic, payload) = (message.topic.clone(), message.payload.clone());
+    Some(ReceivedJob { topic, payload, priority: origin.flow.priority(), group: Arc::clone(group) })
 }

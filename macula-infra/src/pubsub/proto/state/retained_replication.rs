@@ -33,8 +33,8 @@ const DELIVER_EVERY: Duration = Duration::from_millis(150);
 /// Interval at which a draining node offers the values that no other node has confirmed.
 const OFFER_EVERY: Duration = Duration::from_millis(200);
 
-/// Maximum number of offers in a row that no node takes a value from.
-const OFFERS_MAX: usize = 5;
+/// Maximum number of offers in a row that no node takes a value from: five seconds.
+const OFFERS_MAX: usize = 25;
 
 /// Number of nodes that get each offer.
 const OFFERED_NODES: usize = 2;
@@ -261,7 +261,11 @@ impl PubSubState {
             return;
         }
         if offers >= OFFERS_MAX || self.connected.is_empty() {
-            tracing::info!(count, "no other node took over retained values");
+            if self.connected.is_empty() {
+                tracing::info!(count, "retained values end with this node, which has no peer");
+            } else {
+                tracing::warn!(count, "no other node took over retained values");
+            }
             return self.replicas.offered.clear();
         }
         self.replicas.offers += 1;

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use super::super::api::Output;
 use super::super::ids::{FlowId, SubId};
 use super::super::message::{
     DeliveryFailure, DeliveryTarget, InterestKey, InterestState, PREFIXES_MAX,
@@ -85,6 +86,8 @@ impl PubSubState {
         let mut has_broadcast = false;
         while let Some(settlement) = self.subscribers.poll_settlement() {
             let Settlement { origin, ticket, count, failure } = settlement;
+            let orphan = self.subscribers.take_orphan(ticket).filter(|_| failure.is_some());
+            self.out.extend(orphan.map(Output::Orphan));
             let receiver = self.receivers.get_mut(&origin.publisher);
             let flow = receiver.and_then(|receiver| receiver.flow(origin.flow));
             if flow.is_some_and(|flow| flow.settle(ticket, count, failure)) {

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use macula_core::identity::NodeId;
+
 use super::super::super::message::Qos;
+use super::super::api::ReceivedJob;
 use super::super::ids::{SubId, Ticket};
 use super::super::message::DeliveryFailure;
 use super::super::receipt::ReaderReceipt;
@@ -35,6 +38,8 @@ struct AwaitedRun {
 pub(super) struct AwaitedMessages {
     pub(super) next: Ticket,
     runs: BTreeMap<Ticket, AwaitedRun>,
+    /// Jobs of other nodes among them, each with `true` once its publisher has stopped in order.
+    jobs: BTreeMap<Ticket, (ReceivedJob, bool)>,
     settlements: VecDeque<Settlement>,
 }
 
@@ -49,18 +54,18 @@ impl LocalSubscription {
 impl Subscribers {
     /// Waits for the receipts of messages that were queued with the next ticket. Returns that
     /// ticket, unless no subscription reports. `failure` is that of another subscription.
-    pub(super) fn await_receipts(
+    pub(super) fn expect_receipts(
         &mut self,
         origin: MessageOrigin,
         targets: &[SubId],
         count: u64,
         failure: Option<DeliveryFailure>,
     ) -> Option<Ticket> {
-        let (ticket, mut readers) = (self.awaited.next, Vec::new());
+        let (ticket, mut readers) = (self.unfinished.next, Vec::new());
         for id in targets.iter().filter(|_| origin.flow.qos() == Qos::AtLeastOnce) {
             let sub = self.subs.get_mut(id);
             if let Some(sub) = sub.filter(|sub| sub.ticket_for(origin, ticket).is_some()) {
-                sub.awaited += count;
+                sub.unfinished += count;
                 readers.push((*id, 0));
             }
         }
@@ -69,15 +74,15 @@ impl Subscribers {
         }
         let failures = failure.map(|failure| (0, failure)).into_iter().collect();
         let run = AwaitedRun { origin, count, settled: 0, readers, failures };
-        self.awaited.runs.insert(ticket, run);
-        self.awaited.next.0 += 1;
+        self.unfinished.runs.insert(ticket, run);
+        self.unfinished.next.0 += 1;
         Some(ticket)
     }
 
     /// Processes a receipt. Tickets of an earlier incarnation of the actor are ignored.
     pub(crate) fn receipt(&mut self, receipt: ReaderReceipt) {
         let ReaderReceipt { sub, ticket, count, failure } = receipt;
-        let Some(run) = self.awaited.runs.get_mut(&ticket) else { return };
+        let Some(run) = self.unfinished.runs.get_mut(&ticket) else { return };
         let Some((_, done)) = run.readers.iter_mut().find(|(id, _)| *id == sub) else { return };
         let (first, end) = (*done, done.saturating_add(count).min(run.count));
         *done = end;
@@ -87,7 +92,7 @@ impl Subscribers {
             }
         }
         if let Some(sub) = self.subs.get_mut(&sub) {
-            sub.awaited -= end - first;
+            sub.unfinished -= end - first;
         }
         let done = run.readers.iter().map(|(_, done)| *done).min().unwrap_or(run.count);
         while run.settled < done {
@@ -96,43 +101,67 @@ impl Subscribers {
             let count = if failure.is_some() { 1 } else { next_failed - run.settled };
             run.settled += count;
             let origin = run.origin;
-            self.awaited.settlements.push_back(Settlement { origin, ticket, count, failure });
+            self.unfinished.settlements.push_back(Settlement { origin, ticket, count, failure });
         }
         if run.settled == run.count {
-            self.awaited.runs.remove(&ticket);
+            self.unfinished.runs.remove(&ticket);
         }
     }
 
     /// Ends all messages that a subscription is not done with.
     pub(crate) fn give_back(&mut self, sub: SubId, failure: Option<DeliveryFailure>) {
-        if self.subs.get(&sub).is_none_or(|sub| sub.awaited == 0) {
+        if self.subs.get(&sub).is_none_or(|sub| sub.unfinished == 0) {
             return;
         }
         let has_sub = |run: &AwaitedRun| run.readers.iter().any(|(id, _)| *id == sub);
-        let runs = self.awaited.runs.iter().filter(|(_, run)| has_sub(run));
+        let runs = self.unfinished.runs.iter().filter(|(_, run)| has_sub(run));
         for ticket in runs.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
             self.receipt(ReaderReceipt { sub, ticket, count: u64::MAX, failure });
         }
     }
 
+    /// Keeps a copy of a queued job until its settlement, in case its publisher stops.
+    pub(crate) fn keep_job(&mut self, ticket: Ticket, job: ReceivedJob) {
+        self.unfinished.jobs.insert(ticket, (job, false));
+    }
+
+    /// Marks the unfinished jobs of a publisher that has stopped in order.
+    pub(crate) fn orphan_jobs(&mut self, publisher: NodeId) {
+        let AwaitedMessages { runs, jobs, .. } = &mut self.unfinished;
+        for (ticket, (_, is_orphan)) in jobs {
+            *is_orphan |= runs.get(ticket).is_some_and(|run| run.origin.publisher == publisher);
+        }
+    }
+
+    /// Returns true if the publisher of a job has stopped in order.
+    pub(crate) fn is_orphan(&self, ticket: Ticket) -> bool {
+        self.unfinished.jobs.get(&ticket).is_some_and(|(_, is_orphan)| *is_orphan)
+    }
+
+    /// Removes the copy of a settled job, and returns it if its publisher has stopped in order.
+    pub(crate) fn take_orphan(&mut self, ticket: Ticket) -> Option<ReceivedJob> {
+        let (job, is_orphan) = self.unfinished.jobs.remove(&ticket)?;
+        is_orphan.then_some(job)
+    }
+
     /// Takes the next settlement.
     pub(crate) fn poll_settlement(&mut self) -> Option<Settlement> {
-        self.awaited.settlements.pop_front()
+        self.unfinished.settlements.pop_front()
     }
 
     /// Returns the ticket of the next queued messages.
     pub(crate) const fn next_ticket(&self) -> Ticket {
-        self.awaited.next
+        self.unfinished.next
     }
 
     /// Returns the oldest ticket that a subscriber is not done with.
     pub(crate) fn first_awaited(&self) -> Option<Ticket> {
-        self.awaited.runs.keys().next().copied()
+        self.unfinished.runs.keys().next().copied()
     }
 
     /// Returns the messages that members of queue groups are not done with, in ascending order.
-    pub(crate) fn awaited_jobs(&self) -> impl Iterator<Item = (SubId, Ticket, MessageOrigin)> {
-        self.awaited.runs.iter().filter_map(|(ticket, run)| {
+    pub(crate) fn unfinished_jobs(&self) -> impl Iterator<Item = (SubId, Ticket, MessageOrigin)> {
+        self.unfinished.runs.iter().filter_map(|(ticket, run)| {
             let (id, _) = run.readers.first()?;
             self.subs.get(id)?.spec.interest.group.as_ref()?;
             Some((*id, *ticket, run.origin))

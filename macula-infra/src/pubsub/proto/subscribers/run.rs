@@ -33,14 +33,14 @@ impl Subscribers {
         let count = targets.iter().map(free).min().unwrap_or(0);
         for id in targets.iter().filter(|_| count > 0) {
             let Some(sub) = self.subs.get_mut(id) else { continue };
-            let ticket = sub.ticket_for(origin, self.awaited.next);
+            let ticket = sub.ticket_for(origin, self.unfinished.next);
             sub.receive_run(origin, run, count, ticket, &mut self.events);
             if sub.is_short != sub.is_short_now() {
                 self.update_short(*id);
             }
         }
         let awaited = u64::try_from(count).ok().filter(|count| *count > 0);
-        let ticket = awaited.and_then(|count| self.await_receipts(origin, &targets, count, None));
+        let ticket = awaited.and_then(|count| self.expect_receipts(origin, &targets, count, None));
         self.targets = targets;
         (count, ticket)
     }

@@ -113,6 +113,24 @@ fn undecodable_job_waits_for_member_that_can_decode_it() {
 }
 
 #[test]
+fn job_that_crashes_its_members_ends_without_the_jobs_behind_it() {
+    let (mut world, [mut member]) = group([TWO]);
+    publish(&mut world, 2);
+    for _ in 0..100 {
+        world.idle(ms(6_000));
+        if world.report(ONE).dropped() > 0 {
+            break;
+        }
+        // The member ends with the oldest job that it has, and has not read the other one.
+        world.unsubscribe(TWO, member);
+        member = join(&mut world, TWO);
+    }
+    world.run(ms(6_000));
+    let report = world.report(ONE);
+    assert_eq!((report.dropped(), report.delivered), (1, 1), "{report:?}");
+}
+
+#[test]
 fn draining_member_gives_back_jobs_and_rejoins_after_cancellation() {
     let (mut world, [draining, other]) = group([TWO, THREE]);
     publish(&mut world, 20);

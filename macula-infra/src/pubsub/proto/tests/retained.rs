@@ -162,3 +162,17 @@ fn value_outlives_deploy_that_replaces_its_only_replica() {
     }
     assert_eq!(values(&mut world, THREE), ["20"]);
 }
+
+#[test]
+fn draining_node_offers_value_until_silent_peer_responds() {
+    let mut world = World::new(7, 2, Faults::NONE);
+    retain(&mut world, ONE, "20");
+    world.sim.partition(&[&[TWO]]);
+    world.set_draining(ONE, true);
+    world.run(ms(3_000));
+    assert!(world.sim.machine(ONE).unwrap().holds_drain(), "the value was given up");
+    world.sim.heal();
+    world.run(ms(1_000));
+    world.restart(ONE, true);
+    assert_eq!(values(&mut world, TWO), ["20"]);
+}

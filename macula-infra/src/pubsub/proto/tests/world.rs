@@ -429,7 +429,7 @@ impl World {
         record.waiting += weight.messages;
         drop(records);
         let (payload, more) = payloads.split_first().unwrap();
-        let request = PublishRequest { payload: payload.clone(), options, trace: None };
+        let request = PublishRequest { payload: payload.clone(), options, ..<_>::default() };
         let messages = vec![QueuedMessage { topic: id, request, more: more.to_vec(), weight }];
         self.sim.input(address, |_| Input::Publish { messages });
         true
@@ -495,6 +495,7 @@ impl World {
                 self.open(address, topic.as_str());
             }
             Output::Announce { .. } | Output::Tree { .. } | Output::Dormant { .. } => {}
+            Output::Orphan(job) => panic!("no publisher has left with {job:?}"),
             Output::DeadLetter(letter) => record.dead_letters.push(*letter),
             Output::Subscribers { topic, audience } => {
                 record.doubts.insert(topic, audience.doubt);

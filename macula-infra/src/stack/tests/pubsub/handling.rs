@@ -235,6 +235,43 @@ async fn publisher_that_stops_hands_its_jobs_to_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn member_that_drains_passes_on_jobs_of_stopped_publisher() {
+    let [one, two, three] = mesh::<3>().await;
+    let idle = member(&two).await;
+    let observer = of(&three).receive("jobs").await.unwrap();
+    has_subscribers(&one, &topic("jobs"), 2).await;
+    for job in 0..100 {
+        of(&one).send("jobs", &job).at_least_once().await.unwrap();
+    }
+    of(&one).leave().await;
+    one.infra.mesh.membership().leave().await;
+    stop([one]).await;
+    let handled = Handled::default();
+    worker(&three, &handled).await;
+    two.infra.mesh.drain();
+    until("the jobs are passed on", || handled.lock().len() >= 98).await;
+    drop(idle);
+    until("all jobs are handled", || handled.lock().len() == 100).await;
+    assert_eq!(observer.len(), 100, "a job has reached a subscriber outside of its group again");
+    stop([two, three]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_counts_when_queued_only_for_subscribe_without_next_message() {
+    let [one] = mesh::<1>().await;
+    let mut messages = super::subscribe(&one, "jobs", &SubscribeOptions::default());
+    publish(&one, 0..1).await;
+    assert_all_delivered(&one, 1).await;
+    assert_eq!(next_job(&mut messages).await, 0);
+    publish(&one, 1..3).await;
+    assert_eq!((next_job(&mut messages).await, next_job(&mut messages).await), (1, 2));
+    drop(messages);
+    all_ended(&one).await;
+    assert_eq!(of(&one).delivery_report(&topic("jobs")).delivered, 2);
+    stop([one]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn options_of_builders_keep_earlier_options_and_take_any_duration() {
     let [one] = mesh::<1>().await;
     let mut short = SubscribeOptions { queue_len: 10, ..SubscribeOptions::default() };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::driver::InputQueue;
 use serde::{Deserialize, Serialize};
 
 use super::super::discovery::{WITHIN, joining};
@@ -170,6 +171,19 @@ async fn request_after_panic_of_actor_waits_for_its_restart() {
     }
     assert_eq!(call(&one, "add", &3_u64).await, Ok(3_u64));
     stop([one, two, three]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn provider_waits_for_slow_directory_before_it_lists_only_itself() {
+    let node = super::super::node(&authority(), 1).await;
+    let mesh = &node.infra.mesh;
+    serve_number(&node, "who", 1).await;
+    let _silent = mesh.dht().actor().attach(&InputQueue::new(100));
+    let began = TokioClock.now();
+    let (found, doubt) = mesh.rpc().known_providers(&topic("who")).await;
+    assert_eq!((found.len(), doubt.is_some()), (1, true));
+    assert!(TokioClock.now() >= began + joining(None).dht.query_timeout, "the wait ended early");
+    node.root.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

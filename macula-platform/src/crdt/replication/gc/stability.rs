@@ -121,7 +121,7 @@ pub(super) struct Compaction {
     pub(super) is_settled: bool,
     /// Context that was surveyed.
     pub(super) surveyed: DotSet,
-    /// That context, with a marker for each replica whose node has left.
+    /// Surveyed context, with a marker for each replica whose node has left.
     pub(super) stable: DotSet,
     pub(super) departed: Vec<ReplicaId>,
     /// The last scanned key.

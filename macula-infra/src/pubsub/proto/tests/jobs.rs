@@ -114,20 +114,20 @@ fn undecodable_job_waits_for_member_that_can_decode_it() {
 
 #[test]
 fn job_that_crashes_its_members_ends_without_the_jobs_behind_it() {
-    let (mut world, [mut member]) = group([TWO]);
+    let (mut world, _) = group([TWO]);
     publish(&mut world, 2);
-    for _ in 0..100 {
-        world.idle(ms(6_000));
-        if world.report(ONE).dropped() > 0 {
-            break;
-        }
-        // The member ends with the oldest job that it has, and has not read the other one.
-        world.unsubscribe(TWO, member);
-        member = join(&mut world, TWO);
+    // The member crashes with the first job, until that is given up.
+    for _crash in 0..17 {
+        world.idle(ms(1_000));
+        world.restart(TWO, true);
+        world.idle(ms(100));
+        join(&mut world, TWO);
+        world.reconnect(ONE, TWO);
+        world.sim.input(ONE, |_| Input::Returned { node: node(TWO) });
     }
     world.run(ms(6_000));
     let report = world.report(ONE);
-    assert_eq!((report.dropped(), report.delivered), (1, 1), "{report:?}");
+    assert_eq!((report.delivered, report.pending()), (1, 0), "{report:?}");
 }
 
 #[test]

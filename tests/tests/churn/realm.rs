@@ -23,6 +23,9 @@ const VALID: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Maximum time of a wait for a state.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
+/// Interval at which a node probes one of its members.
+const PROBE_EVERY: Duration = Duration::from_secs(30);
+
 /// Held by the test that runs, because all tests share the heap.
 static TURN: Mutex<()> = Mutex::new(());
 
@@ -87,7 +90,7 @@ fn long_intervals() -> Config {
     (config.transport.keep_alive, config.transport.idle_timeout) = (secs(120), secs(300));
     config.mesh.bootstrap.retry_max = secs(600);
     config.pool.idle_ttl = secs(600);
-    config.membership.probe_interval = secs(30);
+    config.membership.probe_interval = PROBE_EVERY;
     config.membership.sync_interval = secs(300);
     config.membership.reconnect_interval = secs(300);
     let cluster = &mut config.consensus.group;
@@ -154,8 +157,12 @@ pub(crate) async fn within<F: Future>(limit: Duration, future: F) -> Result<F::O
 }
 
 /// Waits for a state.
-pub(crate) async fn until(mut is_reached: impl FnMut() -> bool) -> Result<()> {
-    within(WAIT_MAX, async {
+pub(crate) async fn until(is_reached: impl FnMut() -> bool) -> Result<()> {
+    until_within(WAIT_MAX, is_reached).await
+}
+
+async fn until_within(limit: Duration, mut is_reached: impl FnMut() -> bool) -> Result<()> {
+    within(limit, async {
         let mut pause = Duration::from_millis(1);
         while !is_reached() {
             tokio::time::sleep(pause).await;
@@ -169,9 +176,13 @@ pub(crate) async fn until(mut is_reached: impl FnMut() -> bool) -> Result<()> {
 pub(crate) async fn until_whole(nodes: &[&Node]) -> Result<()> {
     let is_whole = |node: &&Node| {
         let (mesh, membership) = (node.mesh(), node.mesh().membership());
-        membership.members().len() + 1 == nodes.len()
-            && nodes.iter().all(|other| other.id() == node.id() || membership.is_member(other.id()))
+        nodes.iter().all(|other| other.id() == node.id() || membership.is_member(other.id()))
             && !(mesh.listening().is_empty() && mesh.relay().places().is_empty())
     };
-    until(|| nodes.iter().all(is_whole)).await.context("the nodes do not find each other")
+    until(|| nodes.iter().all(is_whole)).await.context("the nodes do not find each other")?;
+    // Probes have a new order in each turn, so a crashed member may be first in one turn and last in the next.
+    let probed_within = PROBE_EVERY * 2 * u32::try_from(nodes.len())?;
+    let has_no_other = |node: &&Node| node.mesh().membership().members().len() + 1 == nodes.len();
+    let is_exact = || nodes.iter().all(|node| is_whole(node) && has_no_other(node));
+    until_within(probed_within, is_exact).await.context("a node that has ended is still a member")
 }

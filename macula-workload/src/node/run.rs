@@ -151,7 +151,7 @@ impl Node {
     /// Stops the node in order: the workload first, then the platform, then the infrastructure. The
     /// node stops for all clones of this handle.
     ///
-    /// Actors of the workload first handle their queued messages, within a third of `node.shutdown`. Running jobs
+    /// Actors of the workload first handle their queued messages, within 10 s by default. Running jobs
     /// are dropped: [`drain`](Self::drain) waits for them.
     ///
     /// # Errors

@@ -17,8 +17,9 @@
 //! day and at the end, while the node that stays is alone.
 //!
 //! Three tables keep their latest entries up to a limit, and take longer than a day to reach it. The test fills the
-//! event log first, and shortens the Raft log. It adds nothing to the sessions of the key-value store, of which each
-//! node that writes leaves one: only the node that stays grants leases, and the others renew them.
+//! event log first. It shortens the Raft log, and lets its file, which is on the heap here, reach the full length. It
+//! adds nothing to the sessions of the key-value store, of which each node that writes leaves one: only the node that
+//! stays grants leases, and the others renew them.
 
 #[path = "churn/deploy.rs"]
 mod deploy;
@@ -37,6 +38,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::Topic;
 use macula_infra::pubsub::SubscribeOptions;
 use macula_infra::rpc::Options;
+use macula_workload::kv::command::Compare;
 use macula_workload::{Config, Node};
 
 use realm::{Host, Realm, within};
@@ -125,6 +127,7 @@ fn churn(size: Size, also: fn(&Node) -> Result<()>) -> Result<Vec<String>> {
         let stays = realm.start(seed, |config| config.relay.gives.serve = true).await?;
         realm.seeds = vec![seed];
         fill_event_log(&stays).await?;
+        fill_raft_log(&stays).await?;
         for rounds in [0..size.filling, size.filling..size.rounds] {
             let mut others = VecDeque::new();
             for _ in 0..TRANSIENT {
@@ -167,6 +170,17 @@ async fn play(nodes: &[&Node], round: usize, each: usize) -> Result<()> {
 async fn fill_event_log(node: &Node) -> Result<()> {
     for number in 0..1_100 {
         node.spawn_task(format!("short-{number}"), async || Ok::<_, std::io::Error>(())).await?;
+    }
+    Ok(())
+}
+
+/// Writes more than 16 MiB to the Raft log, and stores nothing. Each file of the log is twice as long as the one
+/// before, up to that length.
+async fn fill_raft_log(node: &Node) -> Result<()> {
+    for _ in 0..300 {
+        let stored =
+            node.kv().compare_and_set("absent", Compare::Exists, vec![0; 64 << 10]).await?;
+        ensure!(stored.is_err(), "the store has taken a value whose condition is false");
     }
     Ok(())
 }

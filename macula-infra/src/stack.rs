@@ -450,7 +450,7 @@ fn on_members(mesh: &Mesh) -> membership::Listener {
         mesh.clone();
     Arc::new(move |event: &Event, contact: Option<&Contact>| match (event, contact) {
         (Event::Joined { .. } | Event::Returned { .. } | Event::Updated { .. }, Some(contact)) => {
-            pool.book().add_member(contact.node, &contact.addresses);
+            pool.add_member(contact.node, &contact.addresses);
             dht.heard(vec![contact.without_relayed()]);
             relay.changed();
             if matches!(event, Event::Returned { .. }) {

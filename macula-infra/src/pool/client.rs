@@ -316,6 +316,13 @@ impl Pool {
     /// Adds addresses at which a peer can be dialled.
     pub fn introduce(&self, peer: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
         self.0.book.add(peer, addresses);
+        self.0.registry.learned(peer, self.0.book.addresses(peer));
+    }
+
+    /// Adds the addresses that a member of the mesh has signed.
+    pub(crate) fn add_member(&self, peer: NodeId, addresses: &[SocketAddr]) {
+        self.0.book.add_member(peer, addresses);
+        self.0.registry.learned(peer, self.0.book.addresses(peer));
     }
 }
 

@@ -95,6 +95,15 @@ impl ConnectionRegistry {
         inner.send(Input::Protect { peer, class, addresses });
     }
 
+    /// Reports the current addresses of a peer, to this incarnation of the policy and later ones.
+    pub(super) fn learned(&self, peer: NodeId, addresses: Vec<SocketAddr>) {
+        let mut inner = self.inner.lock();
+        for (_, known) in inner.protected.iter_mut().filter(|((node, _), _)| *node == peer) {
+            known.clone_from(&addresses);
+        }
+        inner.send(Input::Learned { peer, addresses });
+    }
+
     /// Removes one reason to protect the connection to a peer.
     pub(super) fn unprotect(&self, peer: NodeId, class: ProtectReason) {
         let mut inner = self.inner.lock();

@@ -116,6 +116,13 @@ pub enum Input {
         /// Addresses of the peer.
         addresses: Vec<SocketAddr>,
     },
+    /// Addresses of a peer have become known.
+    Learned {
+        /// Node id of the peer.
+        peer: NodeId,
+        /// All known addresses of the peer.
+        addresses: Vec<SocketAddr>,
+    },
     /// End of a connection.
     Closed {
         /// Connection id.

@@ -34,12 +34,14 @@ impl Policy {
         &mut self,
         now: Instant,
         id: NodeId,
-        addresses: Vec<SocketAddr>,
+        mut addresses: Vec<SocketAddr>,
         is_upgrade: bool,
     ) {
+        addresses.truncate(ADDRESSES_MAX);
         let peer = self.peer(now, id);
         peer.dial = Some(Dial {
-            todo: addresses.into_iter().take(ADDRESSES_MAX).collect(),
+            todo: addresses.iter().copied().collect(),
+            addresses,
             attempts: BTreeSet::new(),
             has_begun: false,
             is_exempt: peer.is_protected(),
@@ -49,6 +51,22 @@ impl Policy {
         self.waiting.push_back(CapacityWaiter::Dial(id));
         self.timers.set(Timer::DialCapacity(id), now + self.config.room_wait);
         self.admit(now);
+    }
+
+    /// Adds addresses to the dial of a peer, so that they need not wait until the others have timed out.
+    pub(super) fn extend_dial(&mut self, now: Instant, id: NodeId, addresses: &[SocketAddr]) {
+        let dial = self.peers.get_mut(&id).and_then(|peer| peer.dial.as_mut());
+        let Some(dial) = dial.filter(|dial| !dial.is_upgrade) else { return };
+        let was_exhausted = dial.todo.is_empty();
+        for address in addresses {
+            if dial.addresses.len() < ADDRESSES_MAX && !dial.addresses.contains(address) {
+                dial.addresses.push(*address);
+                dial.todo.push_back(*address);
+            }
+        }
+        if was_exhausted && !dial.todo.is_empty() {
+            self.timers.set(Timer::Race(id), now + self.config.race_delay);
+        }
     }
 
     /// Dials the first address, now that there is capacity.

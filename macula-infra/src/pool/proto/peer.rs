@@ -124,6 +124,8 @@ pub(super) fn jittered(delay: Duration, fraction: f64, entropy: &mut SeededRng) 
 /// Dial of a peer, at one or more of its addresses.
 #[derive(Debug)]
 pub(super) struct Dial {
+    /// All addresses of the dial.
+    pub(super) addresses: Vec<SocketAddr>,
     /// Addresses that have not been dialled.
     pub(super) todo: VecDeque<SocketAddr>,
     /// Attempts in progress.

@@ -225,6 +225,7 @@ impl Policy {
         if self.is_stopping {
             return self.deny(request, AcquireError::Stopping);
         }
+        self.extend_dial(now, id, &addresses);
         let peer = self.peer(now, id);
         peer.is_hearsay = is_hearsay;
         if !addresses.is_empty() {
@@ -253,6 +254,15 @@ impl Policy {
         }
     }
 
+    /// Uses the current addresses of a known peer: in its dial, and to dial it again if it is protected.
+    fn learned(&mut self, now: Instant, id: NodeId, addresses: Vec<SocketAddr>) {
+        self.extend_dial(now, id, &addresses);
+        if let Some(peer) = self.peers.get_mut(&id).filter(|_| !addresses.is_empty()) {
+            peer.addresses = addresses;
+            self.restore(now, id);
+        }
+    }
+
     fn cancel(&mut self, request: AcquireId) {
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(peer) = self.peers.get_mut(&id) else { return };
@@ -270,6 +280,7 @@ impl Policy {
         reason: ProtectReason,
         addresses: Vec<SocketAddr>,
     ) {
+        self.extend_dial(now, id, &addresses);
         let peer = self.peer(now, id);
         peer.protected.insert(reason);
         if !addresses.is_empty() {
@@ -366,6 +377,7 @@ impl Machine for Policy {
                 self.accepted(now, conn, Conn::new(now, (peer, incarnation), false, relayed));
             }
             Input::Found { peer, addresses } => self.dial_directly(now, peer, addresses),
+            Input::Learned { peer, addresses } => self.learned(now, peer, addresses),
             Input::Closed { conn, clean } => self.closed(now, conn, clean),
             Input::Retired { conn } => self.retired(now, conn),
             Input::Busy { conn, last_used } => self.busy(now, conn, last_used),

@@ -1,5 +1,6 @@
 //! The policy alone: directed scenarios, random inputs, and several of them in a faulty world.
 
+mod addresses;
 mod directed;
 mod model;
 mod shares;

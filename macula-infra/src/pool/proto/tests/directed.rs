@@ -14,7 +14,7 @@ use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 
-fn want(ticket: u64, peer: NodeId, addresses: &[u16]) -> Input {
+pub(super) fn want(ticket: u64, peer: NodeId, addresses: &[u16]) -> Input {
     let addresses = addresses.iter().map(|port| address(*port)).collect();
     Input::Want { ticket: AcquireId(ticket), peer, addresses, is_hearsay: false }
 }
@@ -28,7 +28,7 @@ fn accepted(conn: u64, peer: NodeId, incarnation: u64) -> Input {
     Input::Accepted { peer, conn: ConnId(conn), incarnation, relayed: false }
 }
 
-fn dial(attempt: u64, peer: NodeId, port: u16) -> Output {
+pub(super) fn dial(attempt: u64, peer: NodeId, port: u16) -> Output {
     Output::Dial { attempt: AttemptId(attempt), peer, address: address(port) }
 }
 

@@ -19,6 +19,7 @@ use crate::transport::overlay::Overlay;
 #[derive(Debug, Clone)]
 enum Op {
     Want(u8),
+    Learned(u8, u16),
     Forget(u64),
     Protect(u8, bool),
     Dialed(usize, u64),
@@ -36,6 +37,7 @@ enum Op {
 fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         6 => (0..6_u8).prop_map(Op::Want),
+        1 => (0..6_u8, 1..12_u16).prop_map(|(peer, port)| Op::Learned(peer, port)),
         1 => (0..60_u64).prop_map(Op::Forget),
         1 => (0..6_u8, any::<bool>()).prop_map(|(peer, on)| Op::Protect(peer, on)),
         5 => (any::<usize>(), 0..3_u64).prop_map(|(at, life)| Op::Dialed(at, life)),
@@ -118,6 +120,10 @@ impl Model {
                 let is_hearsay = peer % 3 == 0;
                 Input::Want { ticket, peer: self.peers[usize::from(peer)], addresses, is_hearsay }
             }
+            Op::Learned(peer, port) => Input::Learned {
+                peer: self.peers[usize::from(peer)],
+                addresses: vec![address(port)],
+            },
             Op::Forget(ticket) => {
                 self.open.remove(&AcquireId(ticket));
                 Input::Forget { ticket: AcquireId(ticket) }
@@ -172,14 +178,19 @@ impl Model {
                 self.wait(Duration::from_millis(millis));
                 return None;
             }
-            Op::Nonsense(number) => match number % 5 {
-                0 => Input::Closed { conn: ConnId(number), clean: true },
-                1 => Input::Retired { conn: ConnId(number) },
-                2 => Input::Busy { conn: ConnId(number), last_used: self.now },
-                3 => Input::DialFailed { attempt: AttemptId(number), fault: DialFailure::Busy },
-                _ => Input::Leaving { conn: ConnId(number) },
-            },
+            Op::Nonsense(number) => self.nonsense(number),
         })
+    }
+
+    /// Returns an input about a connection or an attempt that hardly exists.
+    fn nonsense(&self, number: u64) -> Input {
+        match number % 5 {
+            0 => Input::Closed { conn: ConnId(number), clean: true },
+            1 => Input::Retired { conn: ConnId(number) },
+            2 => Input::Busy { conn: ConnId(number), last_used: self.now },
+            3 => Input::DialFailed { attempt: AttemptId(number), fault: DialFailure::Busy },
+            _ => Input::Leaving { conn: ConnId(number) },
+        }
     }
 
     /// Time passes, and the policy is woken whenever it wanted to be.

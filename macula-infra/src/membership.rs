@@ -10,6 +10,11 @@
 //! The more members suspect it independently, the shorter the timeout. A node that misses responses
 //! which others receive considers itself unhealthy, and waits longer.
 //!
+//! While a member does not respond, a node checks its connections to it ten times a second. A new
+//! packet counts as a response, and begins the timeout of a suspect again. Timeouts follow the round
+//! trip of the member's connection. A node that was itself stalled accuses no member until it has
+//! had time to read what has arrived.
+//!
 //! A node pushes updates to a few members at once. It also piggybacks them on all other messages,
 //! until it has sent each a logarithmic number of times. Anti-entropy repairs what gossip misses:
 //! two nodes compare checksums of their whole views, and exchange the differences.

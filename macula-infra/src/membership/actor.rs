@@ -1,11 +1,13 @@
 //! Supervised actor that runs the state machine of the membership and carries out its outputs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
@@ -125,7 +127,7 @@ pub(crate) struct MembershipEffects {
 }
 
 impl Effects<Swim> for MembershipEffects {
-    fn apply(&mut self, _now: Instant, output: Output, _inbox: &InputQueue<Input>) {
+    fn apply(&mut self, _now: Instant, output: Output, inbox: &InputQueue<Input>) {
         match output {
             Output::Send { to, message } => match encode(&message, MESSAGE_LEN_MAX) {
                 Ok(body) => {
@@ -139,6 +141,7 @@ impl Effects<Swim> for MembershipEffects {
                 }
                 Err(error) => tracing::error!(%error, "failed to encode a membership message"),
             },
+            Output::CheckTraffic { nodes } => self.report_traffic(&nodes, inbox),
             Output::Event(event) => {
                 tracing::debug!(?event, "membership");
                 self.events.push(event);
@@ -200,6 +203,22 @@ impl Effects<Swim> for MembershipEffects {
 }
 
 impl MembershipEffects {
+    /// Reports the traffic on the connections to these nodes.
+    fn report_traffic(&self, nodes: &BTreeSet<NodeId>, inbox: &InputQueue<Input>) {
+        for link in self.frames.pool().links() {
+            let peer = link.peer();
+            let (node, life) = (peer.node, peer.incarnation);
+            // A peer that is only reported may have claimed the id of a member.
+            if nodes.contains(&node)
+                && peer.trusted
+                && let (Some(received_at), Some(round_trip)) =
+                    (peer.received_at(), peer.round_trip())
+            {
+                inbox.push_unbounded(Input::Traffic { node, life, received_at, round_trip });
+            }
+        }
+    }
+
     /// Updates the shared state of a node, and reports an event about it.
     fn publish(&self, swim: &Swim, event: Event) {
         let (shared, node) = (&self.membership.0, event.node());

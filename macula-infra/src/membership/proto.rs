@@ -11,7 +11,8 @@
 //! | `probing` | direct and indirect pings |
 //! | `suspicion` | suspicion and removal of members |
 //! | `suspicion_timeout` | time in which a suspect can refute |
-//! | `health` | local health of this node (Lifeguard) |
+//! | `traffic` | packets and round trips of members that do not respond |
+//! | `health` | local health of this node (Lifeguard), and its stalls |
 //! | `broadcasts` | updates to piggyback, and how often each was sent |
 //! | `gossip` | composition of messages, and push of updates |
 //! | `anti_entropy` | exchange of whole views |
@@ -39,6 +40,7 @@ mod suspicion;
 mod suspicion_timeout;
 mod swim;
 mod table;
+mod traffic;
 mod unverified;
 
 pub use api::{

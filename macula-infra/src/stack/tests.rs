@@ -2,6 +2,7 @@
 
 mod access;
 mod discovery;
+mod liveness;
 mod memory;
 mod names;
 mod ports;

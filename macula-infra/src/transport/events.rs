@@ -1,14 +1,15 @@
-//! Subscriber to the QUIC library's events: captures the peer's certificates and the reasons of
-//! failed handshakes.
+//! Subscriber to the QUIC library's events: captures the peer's certificates, its traffic, and the
+//! reasons of failed handshakes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use macula_core::clock::{Clock as _, TokioClock};
 use s2n_quic::connection::Error as QuicError;
 use s2n_quic::provider::event::events::{
-    ConnectionClosed, ConnectionStarted, EndpointType, PacketLost, RecoveryMetrics,
-    TlsExporterReady,
+    ConnectionClosed, ConnectionStarted, EndpointType, PacketHeader, PacketLost, PacketReceived,
+    RecoveryMetrics, TlsExporterReady,
 };
 use s2n_quic::provider::event::{ConnectionInfo, ConnectionMeta, Location, Subscriber};
 use tokio::sync::mpsc;
@@ -78,6 +79,8 @@ pub(super) struct ConnectionFacts {
     dial: Option<DialCloseSender>,
     /// The smoothed round-trip time, after the first measurement.
     pub(super) round_trip: Option<Duration>,
+    /// Time of the last authenticated packet of the peer.
+    pub(super) received_at: Option<Instant>,
 }
 
 impl Subscriber for HandshakeSubscriber {
@@ -97,6 +100,7 @@ impl Subscriber for HandshakeSubscriber {
             unfinished,
             dial,
             round_trip: None,
+            received_at: None,
         }
     }
 
@@ -130,6 +134,18 @@ impl Subscriber for HandshakeSubscriber {
         event: &RecoveryMetrics<'_>,
     ) {
         facts.round_trip = Some(event.smoothed_rtt);
+    }
+
+    fn on_packet_received(
+        &mut self,
+        facts: &mut ConnectionFacts,
+        _meta: &ConnectionMeta,
+        event: &PacketReceived,
+    ) {
+        // The library reports some other types of packets without decrypting them.
+        if matches!(event.packet_header, PacketHeader::OneRtt { .. }) {
+            facts.received_at = Some(TokioClock.now());
+        }
     }
 
     fn on_packet_lost(

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use s2n_quic::connection::Handle;
@@ -75,6 +75,11 @@ impl PeerHandle {
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
         self.handle.query_event_context(|facts: &ConnectionFacts| facts.round_trip).ok().flatten()
+    }
+
+    /// Returns the time at which the last packet of the peer has arrived.
+    pub(crate) fn received_at(&self) -> Option<Instant> {
+        self.handle.query_event_context(|facts: &ConnectionFacts| facts.received_at).ok().flatten()
     }
 
     /// Closes the connection at once. Data in flight is lost.

@@ -1,7 +1,8 @@
 //! Messages between nodes, and the inputs and outputs of the state machine.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
@@ -184,6 +185,17 @@ pub enum Input {
         /// Disconnected node.
         node: NodeId,
     },
+    /// Traffic on one connection: a response to [`Output::CheckTraffic`].
+    Traffic {
+        /// Connected node.
+        node: NodeId,
+        /// Incarnation with which the node has connected.
+        life: u64,
+        /// Time at which the last packet of the node has arrived.
+        received_at: Instant,
+        /// Smoothed round-trip time of the connection.
+        round_trip: Duration,
+    },
     /// New addresses or new role of this node.
     Present {
         /// Addresses of this node, the best first.
@@ -221,6 +233,11 @@ pub enum Output {
         to: Contact,
         /// Message to send.
         message: Message,
+    },
+    /// Report the [traffic](Input::Traffic) on each connection to these nodes.
+    CheckTraffic {
+        /// Members that do not respond, or are suspected.
+        nodes: BTreeSet<NodeId>,
     },
     /// Change of a member.
     Event(Event),

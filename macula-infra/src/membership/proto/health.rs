@@ -1,9 +1,15 @@
 //! Local health of this node.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Worst health score.
 const HEALTH_MAX: u32 = 8;
+
+/// Minimum delay of a deadline that counts as a stall of this node.
+const STALL_MIN: Duration = Duration::from_millis(250);
+
+/// Maximum time after a stall in which this node accuses no member.
+const RECOVERY_MAX: Duration = Duration::from_secs(1);
 
 /// Lifeguard's local health multiplier: 0 for a node that receives all responses, 8 at most.
 ///
@@ -28,6 +34,29 @@ impl Awareness {
 
     pub(super) fn scale_timeout(&self, span: Duration) -> Duration {
         span.saturating_mul(self.0 + 1)
+    }
+}
+
+/// Detector of stalls: times in which this node did not run, for lack of CPU or because it was suspended.
+///
+/// Responses that have arrived during a stall are still unread when the expired deadlines are handled.
+#[derive(Debug, Default)]
+pub(super) struct StallDetector {
+    recovered_at: Option<Instant>,
+}
+
+impl StallDetector {
+    /// Records that a deadline is handled now. After a stall, the node gets as much time to catch up.
+    pub(super) fn observe(&mut self, now: Instant, deadline: Instant) {
+        let delay = now.saturating_duration_since(deadline);
+        if delay >= STALL_MIN {
+            self.recovered_at = self.recovered_at.max(Some(now + delay.min(RECOVERY_MAX)));
+        }
+    }
+
+    /// Returns the time until which the silence of a member means nothing, if that is in the future.
+    pub(super) fn recovering_until(&self, now: Instant) -> Option<Instant> {
+        self.recovered_at.filter(|at| *at > now)
     }
 }
 

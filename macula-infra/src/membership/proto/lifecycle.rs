@@ -324,6 +324,7 @@ impl Swim {
         self.timers.clear_all();
         self.probes.clear();
         self.probed.clear();
+        self.watched.clear();
         self.indirect_pings.clear();
         self.stage = Stage::Leaving(DEPARTURES);
         self.sign_record(now, |record| {

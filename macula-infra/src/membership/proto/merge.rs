@@ -141,7 +141,7 @@ impl Swim {
         let node = record.node();
         let state = MemberState::of(Arc::clone(&record));
         self.unverified.remove(node);
-        self.members.insert(node, MemberEntry { state, suspicion: None });
+        self.members.insert(node, MemberEntry::new(state));
         self.probe_list.insert(node, &mut self.entropy);
         self.checksums.toggle(node, record.stamp());
         self.timers.clear(Timer::Join);
@@ -177,7 +177,7 @@ impl Swim {
         let Accusation { node, verdict, by, .. } = accusation;
         // An unknown node cannot confirm a suspicion.
         let accuser = if self.members.contains_key(&by) { by } else { from };
-        let timeouts = self.refutation_timeouts();
+        let timeouts = self.refutation_timeouts(node);
         let Some(member) = self.members.get_mut(&node) else { return };
         let is_down = verdict == AccusedStatus::Down;
         let Some(suspicion) = &mut member.suspicion else {

@@ -19,14 +19,19 @@ const INDIRECT_PINGS_MAX: usize = 256;
 /// Timeout of an indirect ping, in timeouts of a direct one: the path is twice as long.
 const INDIRECT_TIMEOUTS: u32 = 2;
 
+/// Minimum response timeout of a member, in round trips of its connection.
+const ROUND_TRIPS: u32 = 2;
+
 /// Maximum time that this node waits before it reports a missing response to the requester.
 const NACK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl Swim {
-    /// Returns the time within which nearly all direct responses arrive.
-    pub(super) fn response_timeout(&self) -> Duration {
-        let measured = self.round_trip.within(4).unwrap_or(RTT_UNKNOWN);
-        measured.clamp(self.config.timeout_min, self.config.timeout_max)
+    /// Returns the time within which nearly all direct responses of a member arrive.
+    pub(super) fn response_timeout(&self, node: NodeId) -> Duration {
+        let of_all = self.round_trip.within(4).unwrap_or(RTT_UNKNOWN);
+        let own = self.members.get(&node).map_or(Duration::ZERO, |member| member.round_trip);
+        let timeout = of_all.max(own.saturating_mul(ROUND_TRIPS));
+        timeout.clamp(self.config.timeout_min, self.config.timeout_max)
     }
 
     /// Probes the next member.
@@ -53,7 +58,7 @@ impl Swim {
         let probe = Probe { target, version, sent_at: now, relays: None, nacks: Vec::new() };
         self.probes.insert(nonce, probe);
         self.stats.probes += 1;
-        let wait = self.health.scale_timeout(self.response_timeout());
+        let wait = self.health.scale_timeout(self.response_timeout(target));
         self.timers.set(Timer::Probe(nonce), now + wait);
         self.send(target, GossipBody::Ping { nonce });
     }
@@ -71,7 +76,7 @@ impl Swim {
     fn probe_indirectly(&mut self, now: Instant, nonce: u64, target: NodeId) {
         let relays = self.probe_list.pick(self.config.relays, Some(target), &mut self.entropy);
         self.stats.indirect += 1;
-        let wait = self.health.scale_timeout(self.response_timeout());
+        let wait = self.health.scale_timeout(self.response_timeout(target));
         for relay in &relays {
             self.send(*relay, GossipBody::PingReq { nonce, target, wait });
         }
@@ -79,6 +84,7 @@ impl Swim {
             probe.relays = Some(relays);
         }
         self.timers.set(Timer::Probe(nonce), now + wait * INDIRECT_TIMEOUTS);
+        self.watch_traffic(now, target);
         self.send(target, GossipBody::Ping { nonce });
     }
 
@@ -114,6 +120,20 @@ impl Swim {
         }
     }
 
+    /// Ends an indirect probe whose target has sent a packet since the first ping. Otherwise the probe lasts
+    /// at least as long as the round trip of the target requires.
+    pub(super) fn probe_traffic(&mut self, target: NodeId, received_at: Instant) {
+        let Some((nonce, true)) = self.probe_of(target) else { return };
+        let Some(sent_at) = self.probes.get(&nonce).map(|probe| probe.sent_at) else { return };
+        let (timer, wait) = (Timer::Probe(nonce), self.response_timeout(target));
+        let ends = sent_at + wait * (1 + INDIRECT_TIMEOUTS);
+        if received_at > sent_at {
+            self.end_probe(nonce);
+        } else if self.timers.get(timer).is_some_and(|at| at < ends) {
+            self.timers.set(timer, ends);
+        }
+    }
+
     fn end_probe(&mut self, nonce: u64) -> Option<Probe> {
         let probe = self.probes.remove(&nonce)?;
         self.probed.remove(&probe.target);
@@ -138,7 +158,11 @@ impl Swim {
         }
         // The second ping has the same number, so the round-trip time is unknown (Karn's algorithm).
         if probe.relays.is_none() {
-            self.round_trip.sample(now.saturating_duration_since(probe.sent_at));
+            let sample = now.saturating_duration_since(probe.sent_at);
+            self.round_trip.sample(sample);
+            if let Some(member) = self.members.get_mut(&from) {
+                member.round_trip = member.round_trip.min(sample);
+            }
         }
         self.end_probe(nonce);
         self.health.better();

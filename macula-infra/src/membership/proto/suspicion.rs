@@ -11,13 +11,13 @@ use super::suspicion_timeout::{RefutationTimeouts, Suspicion};
 use super::swim::{Swim, Timer};
 use super::table::{DepartedMember, MemberEntry};
 
-/// Minimum time that a suspect has to refute, in usual response times.
+/// Minimum time that a suspect has to refute, in its response timeouts.
 const REFUTE_ROUND_TRIPS: u32 = 4;
 
 impl Swim {
     /// Suspects a member, or adds an accuser to its suspicion.
     pub(super) fn suspect(&mut self, now: Instant, node: NodeId, accuser: NodeId, is_down: bool) {
-        let timeouts = self.refutation_timeouts();
+        let timeouts = self.refutation_timeouts(node);
         let Some(member) = self.members.get_mut(&node) else { return };
         if let Some(suspicion) = &mut member.suspicion {
             if !suspicion.confirm(accuser, timeouts) {
@@ -30,6 +30,7 @@ impl Swim {
             self.emit(Event::Suspected { node, life });
         }
         self.set_suspicion_timer(now, node);
+        self.watch_traffic(now, node);
         self.broadcast_suspicion(now, node);
     }
 
@@ -39,6 +40,7 @@ impl Swim {
         member.suspicion = Some(Box::new(Suspicion::new(now, self.local.node(), false)));
         member.state.status = MemberStatus::Suspect;
         self.set_suspicion_timer(now, node);
+        self.watch_traffic(now, node);
     }
 
     pub(super) fn broadcast_suspicion(&mut self, now: Instant, node: NodeId) {
@@ -58,15 +60,15 @@ impl Swim {
     }
 
     pub(super) fn set_suspicion_timer(&mut self, now: Instant, node: NodeId) {
-        let timeouts = self.refutation_timeouts();
+        let timeouts = self.refutation_timeouts(node);
         let suspicion = self.members.get(&node).and_then(|member| member.suspicion.as_ref());
         if let Some(suspicion) = suspicion {
             self.timers.set(Timer::Suspicion(node), suspicion.ends(timeouts).max(now));
         }
     }
 
-    pub(super) fn refutation_timeouts(&self) -> RefutationTimeouts {
-        let min = self.config.suspicion_min.max(self.response_timeout() * REFUTE_ROUND_TRIPS);
+    pub(super) fn refutation_timeouts(&self, node: NodeId) -> RefutationTimeouts {
+        let min = self.config.suspicion_min.max(self.response_timeout(node) * REFUTE_ROUND_TRIPS);
         let max = self.config.suspicion_max.max(min);
         // Neither this node nor the suspect can confirm the suspicion.
         let others = self.members.len().saturating_sub(1);

@@ -10,6 +10,7 @@ const ACCUSERS_MAX: usize = 17;
 /// Suspicion of a member.
 #[derive(Debug)]
 pub(super) struct Suspicion {
+    /// Beginning of the timeout.
     since: Instant,
     /// Independent accusers, the first one first.
     accusers: Vec<NodeId>,
@@ -54,6 +55,11 @@ impl Suspicion {
     /// Returns true on a change.
     pub(super) const fn expedite(&mut self) -> bool {
         !std::mem::replace(&mut self.is_expedited, true)
+    }
+
+    /// Begins the timeout again, because a packet of the suspect has arrived at this time.
+    pub(super) fn extend(&mut self, received_at: Instant) {
+        self.since = self.since.max(received_at);
     }
 
     /// Returns the end of the timeout, which shrinks from the maximum to the minimum with the

@@ -16,7 +16,7 @@ use super::super::wire::Seal;
 use super::api::{GossipBody, Input, MembershipViolation, Message, Output, UPDATES_MAX};
 use super::broadcasts::BroadcastQueue;
 use super::first_view::FirstView;
-use super::health::Awareness;
+use super::health::{Awareness, StallDetector};
 use super::probe_list::ProbeList;
 use super::table::{Departed, MemberEntry, ViewChecksums};
 use super::unverified::Unverified;
@@ -58,6 +58,8 @@ pub(super) enum Timer {
     Relay(u64),
     /// End of the time in which a suspect can refute.
     Suspicion(NodeId),
+    /// The next check of the traffic of members that do not respond.
+    Traffic,
     /// Push of updates.
     Push,
     /// The next comparison of views.
@@ -79,6 +81,7 @@ impl Timer {
             Self::Probe(_) => "answer",
             Self::Relay(_) => "indirect answer",
             Self::Suspicion(_) => "suspicion",
+            Self::Traffic => "traffic",
             Self::Push => "push",
             Self::Sync => "sync",
             Self::Reconnect => "reconnect",
@@ -168,7 +171,10 @@ pub struct Swim {
     /// Targets of the current probes.
     pub(super) probed: BTreeSet<NodeId>,
     pub(super) indirect_pings: BTreeMap<u64, IndirectPing>,
+    /// Members whose traffic is checked, until they respond or depart.
+    pub(super) watched: BTreeSet<NodeId>,
     pub(super) health: Awareness,
+    stalls: StallDetector,
     pub(super) round_trip: RttEstimator,
     pub(super) pushed_at: Option<Instant>,
     pub(super) refuted_at: Option<Instant>,
@@ -223,7 +229,9 @@ impl Swim {
             probes: BTreeMap::new(),
             probed: BTreeSet::new(),
             indirect_pings: BTreeMap::new(),
+            watched: BTreeSet::new(),
             health: Awareness::default(),
+            stalls: StallDetector::default(),
             round_trip: RttEstimator::default(),
             pushed_at: None,
             refuted_at: None,
@@ -386,6 +394,9 @@ impl Machine for Swim {
             Input::Undelivered { to } => self.undelivered(now, to),
             Input::Lost { node } => self.disconnected(now, node),
             Input::Met { node } => self.connected(now, node),
+            Input::Traffic { node, life, received_at, round_trip } => {
+                self.traffic(now, node, life, received_at, round_trip);
+            }
             Input::Present { addresses, role } => self.change_record(now, addresses, role),
             Input::Reconfigure(config) => self.reconfigure(now, config),
             Input::Leave => self.leave(now),
@@ -393,7 +404,15 @@ impl Machine for Swim {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
+        if let Some((deadline, _)) = self.timers.next() {
+            self.stalls.observe(now, deadline);
+        }
         while let Some(timer) = self.timers.due(now) {
+            let accuses = matches!(timer, Timer::Probe(_) | Timer::Suspicion(_));
+            if let Some(later) = self.stalls.recovering_until(now).filter(|_| accuses) {
+                self.timers.set(timer, later);
+                continue;
+            }
             match timer {
                 Timer::Tick => self.probe_next(now),
                 Timer::Probe(nonce) => self.probe_due(now, nonce),
@@ -401,6 +420,7 @@ impl Machine for Swim {
                 Timer::Suspicion(node) => {
                     self.remove_member(now, node, self.local.node(), DepartureKind::Crashed);
                 }
+                Timer::Traffic => self.check_traffic(now),
                 Timer::Push => self.push(now),
                 Timer::Sync => self.sync(now),
                 Timer::Reconnect => self.reconnect(now),

@@ -24,6 +24,8 @@ pub(super) struct MemberEntry {
     pub(super) state: MemberState,
     /// Present exactly if the status is suspect.
     pub(super) suspicion: Option<Box<Suspicion>>,
+    /// Round-trip time of its connection when its traffic was last checked, or that of a faster ping since then.
+    pub(super) round_trip: Duration,
 }
 
 /// Former member, here or at other nodes.
@@ -41,6 +43,10 @@ pub(super) struct DepartedMember {
 }
 
 impl MemberEntry {
+    pub(super) const fn new(state: MemberState) -> Self {
+        Self { state, suspicion: None, round_trip: Duration::ZERO }
+    }
+
     /// Returns the accusation against a suspected member, in the name of one of its accusers.
     pub(super) fn accusation(
         &self,

@@ -6,6 +6,7 @@ mod healing;
 mod mesh;
 mod model;
 mod storm;
+mod traffic;
 mod unverified;
 
 use std::cell::RefCell;
@@ -101,7 +102,7 @@ fn machine(address: Address, life: u64, config: Config, entropy: SeededRng) -> S
 fn acquaint(swim: &mut Swim, all: &[Arc<SignedNodeRecord>]) {
     for seen in all.iter().filter(|seen| seen.node() != swim.local.node()) {
         let state = MemberState::of(Arc::clone(seen));
-        swim.members.insert(seen.node(), MemberEntry { state, suspicion: None });
+        swim.members.insert(seen.node(), MemberEntry::new(state));
         swim.probe_list.insert(seen.node(), &mut swim.entropy);
         swim.checksums.toggle(seen.node(), seen.stamp());
     }
@@ -137,6 +138,7 @@ impl sim::MachineAdapter for Mesh {
     fn effect(output: Output) -> OutputEffect<Message, Saw> {
         match output {
             Output::Send { to, message } => OutputEffect::Send(place(to.node), message),
+            Output::CheckTraffic { .. } => OutputEffect::Nothing,
             Output::Event(event) => OutputEffect::Seen(Saw::Event(event)),
             Output::Misbehaved { peer, why } => OutputEffect::Seen(Saw::Misbehaved(peer, why)),
             Output::Exceeded { life } => OutputEffect::Seen(Saw::Exceeded(life)),

@@ -42,11 +42,18 @@ pub(super) fn wake(swim: &mut Swim, now: Instant) -> Vec<Output> {
     std::iter::from_fn(|| swim.poll_output()).collect()
 }
 
+/// Handles each deadline on time.
+fn run_until(swim: &mut Swim, end: Instant) {
+    while let Some((at, _)) = swim.poll_timeout().filter(|(at, _)| *at <= end) {
+        wake(swim, at);
+    }
+}
+
 pub(super) fn says(from: u32, updates: Vec<Update>, body: GossipBody) -> Input {
     Input::Message { from: node(Address(from)), message: Message { updates, body } }
 }
 
-fn claim(of: u32, version: u64, verdict: AccusedStatus, by: u32) -> Update {
+pub(super) fn claim(of: u32, version: u64, verdict: AccusedStatus, by: u32) -> Update {
     let stamp = RecordVersion { life: 1, version };
     Update::Claim(Accusation { node: node(Address(of)), stamp, verdict, by: node(Address(by)) })
 }
@@ -298,7 +305,7 @@ fn departed_members_are_limited_and_orderly_leavers_evicted_first() {
         let down = claim(number, 1, AccusedStatus::Down, 12);
         tell(&mut swim, now, says(12, vec![down], GossipBody::Gossip));
     }
-    wake(&mut swim, now + ms(10_000));
+    run_until(&mut swim, now + ms(10_000));
     let down = swim.departed().filter(|(_, status)| *status == MemberStatus::Down).count();
     assert_eq!((swim.departed().count(), down), (8, 6));
     assert_eq!(swim.stats().members, 0);
@@ -322,7 +329,7 @@ fn memory_stays_constant_under_churn() {
         wake(&mut swim, now);
         assert!(swim.members.len() <= 200 && swim.departed.len() <= 256);
     }
-    wake(&mut swim, now + ms(10_000));
+    run_until(&mut swim, now + ms(10_000));
     let stats = swim.stats();
     assert!(stats.departed <= 256 && stats.members <= 4, "{stats:?}");
     assert!(stats.rumours <= 262, "{stats:?}");

@@ -87,7 +87,7 @@ fn op() -> impl Strategy<Value = Op> {
             Op::Message(from, updates, body)
         }),
         6 => (0..8_usize).prop_map(Op::Answer),
-        2 => (address(), 0..3_u8).prop_map(|(address, kind)| Op::Hint(address, kind)),
+        2 => (address(), 0..4_u8).prop_map(|(address, kind)| Op::Hint(address, kind)),
         1 => (0..5_u32).prop_map(Op::Present),
         6 => (0..3_000_u64).prop_map(Op::Wait),
         1 => prop::bool::weighted(0.05).prop_map(|leave| if leave { Op::Leave } else { Op::Wait(1) }),
@@ -121,6 +121,10 @@ impl Model {
             }
             Op::Hint(address, 0) => Input::Lost { node: node(address) },
             Op::Hint(address, 1) => Input::Met { node: node(address) },
+            Op::Hint(address, 2) => {
+                let (received_at, round_trip) = (self.now, ms(300));
+                Input::Traffic { node: node(address), life: 2, received_at, round_trip }
+            }
             Op::Hint(address, _) => Input::Undelivered { to: node(address) },
             Op::Present(number) => {
                 let addresses = contact(Address(number)).addresses;

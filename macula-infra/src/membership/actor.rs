@@ -203,7 +203,8 @@ impl Effects<Swim> for MembershipEffects {
 }
 
 impl MembershipEffects {
-    /// Reports the traffic on the connections to these nodes.
+    /// Reports the traffic on the connections to these nodes: at most one input for each connection.
+    /// The actor handles them all before the deadline of the next check.
     fn report_traffic(&self, nodes: &BTreeSet<NodeId>, inbox: &InputQueue<Input>) {
         for link in self.frames.pool().links() {
             let peer = link.peer();

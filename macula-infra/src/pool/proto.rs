@@ -5,9 +5,9 @@
 //!
 //! There is at most one dial for each peer, however many callers wait. A dial races the peer's
 //! addresses: the next one starts after [`race_delay`](super::Config::race_delay), or as soon as those
-//! before have failed (RFC 8305). Addresses that become known meanwhile join the race. The first
-//! connection wins. A failed dial starts a backoff, which grows with each failure. An incoming
-//! connection from the peer ends the backoff.
+//! before have failed (RFC 8305). A running dial takes the addresses of further requests, and those
+//! from the membership or the program. The first connection wins. A failed dial starts a backoff,
+//! which grows with each failure. An incoming connection from the peer ends the backoff.
 //!
 //! # Capacity
 //!

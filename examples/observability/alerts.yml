@@ -117,7 +117,7 @@ groups:
           summary: "{{ $labels.instance }} cannot use the key-value store: {{ $labels.kind }}"
           action: "`macula raft status` names the voters that do not answer. Start them."
       - alert: MaculaMeshDegraded
-        expr: macula_node_finding{kind=~"voters_lost|no_peers|no_relay|names_unannounced|clock_skew|admin_endpoint_down"} == 1
+        expr: macula_node_finding{kind=~"voters_lost|no_peers|no_relay|members_unreachable|names_unannounced|clock_skew|admin_endpoint_down"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:

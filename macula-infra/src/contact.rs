@@ -51,6 +51,15 @@ impl AddressScope {
     }
 }
 
+/// Returns true for an address outside of private networks (RFC 1918, RFC 6598, RFC 4193), and of this machine.
+pub(crate) fn is_public(address: SocketAddr) -> bool {
+    let is_private = match address.ip().to_canonical() {
+        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    };
+    !is_private && AddressScope::of(address) == AddressScope::Network
+}
+
 /// Node id and addresses of a node, the best address first.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Contact {

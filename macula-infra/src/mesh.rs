@@ -18,6 +18,7 @@ use crate::entitlement::EntitledDirectory;
 use crate::link::PeerConnection;
 use crate::membership::Membership;
 use crate::names::{LocateError, NamedHandle, Resolver};
+use crate::nat::{Nat, PeerPath};
 use crate::pool::{ConnectError, ProtectReason, Stats};
 use crate::pubsub::PubSub;
 use crate::relay::Relay;
@@ -46,6 +47,7 @@ pub struct Mesh {
     pub(crate) membership: Membership,
     pub(crate) dht: Dht,
     pub(crate) names: Resolver,
+    pub(crate) nat: Nat,
     pub(crate) relay: Relay,
     pub(crate) rpc: Rpc,
     pub(crate) pubsub: PubSub,
@@ -289,6 +291,23 @@ impl Mesh {
     #[must_use]
     pub const fn relay(&self) -> &Relay {
         &self.relay
+    }
+
+    /// Returns how other nodes reach this one, and the members that it does not reach.
+    #[must_use]
+    pub const fn nat(&self) -> &Nat {
+        &self.nat
+    }
+
+    /// Returns the path that new calls take to each connected node.
+    #[must_use]
+    pub fn paths(&self) -> BTreeMap<NodeId, PeerPath> {
+        self.calling
+            .pool
+            .used_links()
+            .iter()
+            .map(|link| (link.node(), self.nat.path(link)))
+            .collect()
     }
 
     /// Returns the relay that carries the connection to a node. `None` if the connection is direct

@@ -3,7 +3,7 @@
 use macula_core::metrics::Metric;
 
 use crate::mesh::Mesh;
-use crate::{audit, dht, membership, names, pool, pubsub, relay, remote, rpc, transport};
+use crate::{audit, dht, membership, names, nat, pool, pubsub, relay, remote, rpc, transport};
 
 /// Returns the declarations of all metrics of this tier.
 pub fn all() -> impl Iterator<Item = &'static Metric> {
@@ -12,6 +12,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         dht::metrics::METRICS,
         membership::metrics::METRICS,
         names::metrics::METRICS,
+        nat::metrics::METRICS,
         pool::metrics::METRICS,
         pubsub::metrics::METRICS,
         relay::metrics::METRICS,
@@ -27,6 +28,8 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
 pub fn record(mesh: &Mesh) {
     pool::metrics::record(&mesh.pool_stats());
     transport::metrics::record(mesh.links().iter().filter_map(|link| link.peer().round_trip()));
+    let paths: Vec<_> = mesh.paths().values().map(|path| path.kind).collect();
+    nat::metrics::record(mesh.nat().reachability().nat, &paths);
     dht::metrics::record(&mesh.dht().stats());
     pubsub::metrics::record(&mesh.pubsub().delivery_report_of_all());
 }

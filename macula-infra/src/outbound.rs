@@ -117,7 +117,7 @@ impl FrameSender {
         if let Some(in_flight) = self.pool.try_acquire(to.node) {
             return frame.send_on(in_flight, &self.long_bodies);
         }
-        self.pool.book().add_hint(to.node, &to.addresses);
+        self.pool.add_hint(to.node, &to.addresses);
         let is_hearsay = self.pool.book().is_hearsay(to.node);
         let dials_max = if is_hearsay { HEARSAY_DIALS_MAX } else { DIALS_MAX };
         let mut waiting = self.waiting.lock();

@@ -15,6 +15,7 @@ pub mod config;
 mod dead_nodes;
 mod error;
 pub(crate) mod metrics;
+mod paths;
 pub mod proto;
 mod registry;
 

@@ -12,7 +12,7 @@
 //! limited ([`server`]).
 //!
 //! A node relays for others only if [`Config`] enables it. It uses relays automatically if it
-//! listens nowhere and advertises no address: then no other node can dial it.
+//! has no address, or if [NAT traversal](crate::nat) finds that some peers cannot dial it.
 //!
 //! `handle` has the handle for other code, `actor` the supervised actor, `session` the frames of one
 //! connection, and `wire` their encoding.
@@ -28,7 +28,7 @@ pub mod server;
 mod session;
 mod wire;
 
-pub(crate) use actor::{RelayActor, worker};
+pub(crate) use actor::worker;
 pub use bug::ForwardingDefect;
 pub use config::{ClientMode, Config};
 pub use handle::{ForwardingStats, Relay};

@@ -14,16 +14,19 @@
 //! │  ├─ topics                      announces what is subscribed to
 //! │  ├─ pubsub                      publishes and subscribes
 //! │  ├─ relay                       keeps this node in reach, and others, if it is to
+//! │  ├─ nat                         replaces relayed connections with direct ones
 //! │  └─ bootstrap                   finds the mesh
 //! ├─ peers          dynamic         an actor for each live connection
 //! └─ telemetry      one_for_one
 //! ```
 
+mod services;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macula_core::counters::{Counters, INCARNATION};
+use macula_core::counters::Counters;
 use macula_core::driver::Wake;
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
@@ -33,25 +36,24 @@ use macula_core::supervision::{
     ChildSpec, Handle, Strategy, Supervisor, SupervisorHandle, TaskSupervisor, Worker,
 };
 
+use services::MeshServices;
+
 use crate::access::{self, Authorizer};
 use crate::bootstrap;
 use crate::contact::Contact;
 use crate::dht::key::RealmId;
-use crate::dht::proto::node::DhtMode;
 use crate::dht::validation::{RecordPolicy, Validators, space};
 use crate::dht::{self, Dht, DhtService};
 use crate::link::{ConnectionLimits, ProtocolHandlers};
-use crate::membership::event::{DepartureKind, Event};
 use crate::membership::update::MemberRole;
 use crate::membership::{self, Membership, MembershipService};
 use crate::memory::MemoryBudget;
 use crate::mesh::Mesh;
 use crate::names::Resolver;
-use crate::outbound::FrameSender;
+use crate::nat::{self, Nat, NatService};
 use crate::pool::{self, AddressBook, Pool};
 use crate::pubsub::{self, PubSub, PubSubService};
-use crate::registration;
-use crate::relay::{self, Relay, RelayActor, RelayService};
+use crate::relay::{self, Relay, RelayService};
 use crate::remote::metrics::CallMetrics;
 use crate::remote::{self, CallContext, RemoteService, ServiceRegistry};
 use crate::rpc::{self, Rpc, StreamService};
@@ -59,7 +61,7 @@ use crate::transport::overlay::Overlay;
 use crate::transport::tls::Credentials;
 use crate::transport::{
     self, EndpointActor, EndpointFailed, EndpointParts, EndpointSlot, EndpointStartError,
-    LocalNode, Sockets,
+    LocalNode, Sockets, TunnelConfig,
 };
 
 /// Maximum number of restarts that each supervisor of the infrastructure allows in [`PERIOD`].
@@ -90,6 +92,9 @@ pub enum Error {
     /// The relay's configuration is invalid.
     #[error("relay: {0}")]
     Relay(InvalidValue),
+    /// The configuration of NAT traversal is invalid.
+    #[error("nat: {0}")]
+    Nat(InvalidValue),
     /// The configuration of pub/sub is invalid.
     #[error("pubsub: {0}")]
     PubSub(InvalidValue),
@@ -236,7 +241,20 @@ pub struct Infrastructure {
 /// # Errors
 ///
 /// [`Error`]; nothing was started.
-pub fn spec(mut config: Config) -> Result<(ChildSpec, Infrastructure), Error> {
+pub fn spec(config: Config) -> Result<(ChildSpec, Infrastructure), Error> {
+    spec_with(config, nat::Config::default())
+}
+
+/// Builds the child like [`spec`], with settings of NAT traversal.
+///
+/// # Errors
+///
+/// As [`spec`].
+pub fn spec_with(
+    mut config: Config,
+    nat: nat::Config,
+) -> Result<(ChildSpec, Infrastructure), Error> {
+    nat.check().map_err(Error::Nat)?;
     config.transport.check().map_err(EndpointStartError::from)?;
     config.pool.check().map_err(Error::Pool)?;
     config.discovery.bootstrap.check().map_err(Error::Bootstrap)?;
@@ -248,7 +266,7 @@ pub fn spec(mut config: Config) -> Result<(ChildSpec, Infrastructure), Error> {
     config.discovery.limits.check().map_err(Error::Dht)?;
     let exporters = std::mem::take(&mut config.telemetry);
     let (peers, peers_handle) = limited(Supervisor::dynamic("peers", PEERS_MAX)?).split();
-    let (mesh, endpoint, policy, services) = build(config, &peers_handle)?;
+    let (mesh, endpoint, policy, services) = build(config, nat, &peers_handle)?;
     let (endpoint, endpoint_handle) = endpoint.split();
     let policy_handle = mesh.calling.policy.clone();
     let (transport, transport_handle) =
@@ -286,6 +304,7 @@ pub fn spec(mut config: Config) -> Result<(ChildSpec, Infrastructure), Error> {
 /// Builds the mesh of a node, its endpoint, the policy of its pool, and its services.
 fn build(
     config: Config,
+    nat_config: nat::Config,
     peers: &SupervisorHandle,
 ) -> Result<(Mesh, Worker<EndpointActor>, ChildSpec, MeshServices), Error> {
     let Config { credentials, incarnation, counters, book, seed, mut discovery, .. } = config;
@@ -311,22 +330,20 @@ fn build(
     let drain = served.drain_signal().clone();
     let host = pubsub::SubscriberHost { tasks: tasks.clone(), drain, quota };
     let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub, host);
-    let overlay = Overlay::new(node);
-    if discovery.relay.is_on() {
-        // A node that can be dialled in other ways only dials over relays.
-        sockets.attach(overlay.clone(), reservations > 0);
-    }
-    let relay = Relay::new(overlay, dht.clone(), access.clone(), discovery.relay);
+    let overlay = attach_networks(node, &sockets, &discovery.relay, &nat_config, reservations > 0);
+    let relay = Relay::new(overlay, dht.clone(), access.clone(), discovery.relay, listens);
     book.set_own(&[sockets.listening(), own.addresses.clone()].concat());
     let known = saved_contacts(&discovery, &book);
     let membership = Membership::new(credentials.clone(), known, &discovery.membership);
     dht.wait_for_mesh(membership.is_known());
+    let nat = Nat::new(relay.clone(), membership.clone(), sockets.reach_other_machines());
     let services = ProtocolHandlers::default()
         .with(Arc::new(RemoteService(served.clone())))
         .with(Arc::new(StreamService(served.clone())))
         .with(Arc::new(MembershipService(membership.clone())))
         .with(Arc::new(PubSubService(pubsub.clone())))
         .with(Arc::new(RelayService(relay.clone())))
+        .with(Arc::new(NatService(nat.clone())))
         .with_memory(memory_budget(&transport))
         .with(Arc::new(DhtService { dht: dht.clone(), book: book.clone(), access }));
     let (limits, endpoint, peers) = (connection_limits(&transport), slot.clone(), peers.clone());
@@ -351,14 +368,34 @@ fn build(
     let calling = CallContext { pool, served, policy: handle, membership: members, metrics };
     let names = Resolver::new(calling.clone(), dht.clone(), membership.clone());
     let rpc = Rpc::new(names.clone(), tasks, entropy());
-    let mesh = Mesh { calling, credentials, sockets, membership, dht, names, relay, rpc, pubsub };
-    let is_relaying = reservations > 0 || discovery.relay.gives.serve;
-    let relay = is_relaying.then(|| relay::worker(mesh.relay.clone(), reservations, entropy));
-    let relay = relay.transpose()?;
+    let mesh =
+        Mesh { calling, credentials, sockets, membership, dht, names, nat, relay, rpc, pubsub };
     let mut services =
-        build_services(&mesh, own, relay, (incarnation, counters), discovery, entropy)?;
+        services::build(&mesh, own, nat_config, (incarnation, counters), discovery, entropy)?;
     services.services = services.services.child(handlers.on_program_runtime());
     Ok((mesh, endpoint, policy, services))
+}
+
+/// Connects the sockets to the overlay and to TCP, as far as the node uses them. Returns the overlay.
+fn attach_networks(
+    node: NodeId,
+    sockets: &Sockets,
+    relay: &relay::Config,
+    nat: &nat::Config,
+    is_relayed: bool,
+) -> Overlay {
+    let (overlay, is_remote) = (Overlay::new(node), sockets.reach_other_machines());
+    if relay.is_on() {
+        // A node with peers on other machines may find later that it needs relays.
+        sockets.attach(overlay.clone(), is_relayed || is_remote);
+    }
+    if nat.tcp && is_remote {
+        sockets.enable_tunnels(TunnelConfig {
+            accepts: relay.gives.serve,
+            ports: nat.tcp_ports.clone(),
+        });
+    }
+    overlay
 }
 
 /// Returns the memory budget for data of other nodes.
@@ -425,7 +462,11 @@ fn listening(
     // A client has no addresses, so that no peer takes it for a node that stores records.
     let is_client = discovery.role == MemberRole::Client;
     let mut listen = if is_client { Vec::new() } else { sockets.listening() };
-    if own.without_relayed().addresses.is_empty() && !listen.is_empty() {
+    // Otherwise the node announces the addresses at which peers reach it.
+    if own.without_relayed().addresses.is_empty()
+        && !listen.is_empty()
+        && !sockets.reach_other_machines()
+    {
         tracing::warn!(
             ?listen,
             "this node announces no address, so only connected nodes can reach it: set `mesh.advertise`"
@@ -433,123 +474,6 @@ fn listening(
     }
     listen.extend(is_relayed.then(|| Overlay::address_of(own.node)));
     listen
-}
-
-/// Supervisor of the services, and the handles to some of its children.
-struct MeshServices {
-    services: Supervisor,
-    membership: Handle<Wake>,
-    dht: Handle<Wake>,
-    pubsub: Handle<Wake>,
-    relay: Option<Handle<Wake>>,
-}
-
-/// Returns the listener that passes membership events to the other services.
-fn on_members(mesh: &Mesh) -> membership::Listener {
-    let Mesh { calling: CallContext { pool, .. }, dht, names, rpc, pubsub, relay, .. } =
-        mesh.clone();
-    Arc::new(move |event: &Event, contact: Option<&Contact>| match (event, contact) {
-        (Event::Joined { .. } | Event::Returned { .. } | Event::Updated { .. }, Some(contact)) => {
-            pool.add_member(contact.node, &contact.addresses);
-            dht.heard(vec![contact.without_relayed()]);
-            relay.changed();
-            if matches!(event, Event::Returned { .. }) {
-                pubsub.returned(contact.node);
-            }
-        }
-        (Event::Gone { node, life, how }, _) => {
-            if *how == DepartureKind::Crashed {
-                // Pending calls fail now, and not when the connections time out.
-                pool.lost(*node, *life);
-            } else {
-                pubsub.left(*node);
-            }
-            dht.gone(*node);
-            names.gone(*node);
-            rpc.gone(*node);
-            pubsub.gone(*node);
-            relay.gone(*node);
-        }
-        _ => {}
-    })
-}
-
-/// Builds the services and connects them: membership, DHT, names, pub/sub, relay and bootstrap.
-fn build_services(
-    mesh: &Mesh,
-    own: Contact,
-    relay: Option<Worker<RelayActor>>,
-    (life, counters): (u64, Counters),
-    discovery: Discovery,
-    entropy: impl Fn() -> SeededRng + Copy + Send + Sync + 'static,
-) -> Result<MeshServices, Error> {
-    let Mesh { calling: CallContext { pool, .. }, membership, dht, names, pubsub, .. } = mesh;
-    let frames = FrameSender::new(pool.clone());
-    let is_first = discovery.bootstrap.seeds.is_empty() && discovery.saved.entries.is_empty();
-    let members = membership.clone();
-    let publisher = pubsub.clone();
-    let exceeded = move |life| {
-        counters.observe(INCARNATION, life);
-        publisher.exceeded(life);
-    };
-    let membership_parts = membership::MembershipParts {
-        membership: membership.clone(),
-        frames: frames.clone(),
-        contact: own.clone(),
-        life,
-        exceeded: Arc::new(exceeded),
-        role: discovery.role,
-        name: discovery.name,
-        config: discovery.membership,
-        listener: on_members(mesh),
-    };
-    let pubsub_parts = pubsub::PubSubParts {
-        pubsub: pubsub.clone(),
-        post: frames.clone(),
-        life,
-        is_alone: Arc::new(move || is_first && members.members().is_empty()),
-    };
-    let is_client = discovery.role == MemberRole::Client;
-    let dht_parts = dht::DhtParts {
-        dht: dht.clone(),
-        post: frames,
-        own: own.without_relayed(),
-        mode: if is_client { DhtMode::Client } else { DhtMode::Server },
-        config: discovery.dht,
-        members: contacts_of(membership.clone()),
-    };
-    let bootstrap_parts = bootstrap::BootstrapParts {
-        config: discovery.bootstrap,
-        pool: pool.clone(),
-        membership: membership.clone(),
-        own: mesh.listening(),
-    };
-    let (membership, membership_handle) = membership::worker(membership_parts, entropy)?.split();
-    let (dht, dht_handle) = dht::worker(dht_parts, entropy)?.split();
-    let (pubsub_worker, pubsub_handle) = pubsub::worker(pubsub_parts, entropy)?.split();
-    let (relay, relay_handle) = relay.map(Worker::split).unzip();
-    let services = limited(Supervisor::new("services")?)
-        .child(membership)
-        .child(dht)
-        .child(registration::worker("names", names.announced_names().clone())?)
-        .child(registration::worker("topics", pubsub.announced_prefixes().clone())?)
-        .child(pubsub_worker);
-    let services = relay.into_iter().fold(services, Supervisor::child);
-    Ok(MeshServices {
-        services: services.child(bootstrap::worker(bootstrap_parts, entropy)?),
-        membership: membership_handle,
-        dht: dht_handle,
-        pubsub: pubsub_handle,
-        relay: relay_handle,
-    })
-}
-
-/// Returns a function that lists the members of the mesh with their direct addresses.
-fn contacts_of(membership: Membership) -> Box<dyn Fn() -> Vec<Contact> + Send + Sync> {
-    Box::new(move || {
-        let members = membership.members().into_iter();
-        members.map(|member| member.contact.without_relayed()).collect()
-    })
 }
 
 /// Sets the restart strategy and limits that all supervisors share.

@@ -10,28 +10,36 @@
 
 mod actor;
 mod admission;
+mod clock;
 mod close;
 mod config;
 mod congestion;
 mod connection;
+mod connection_ids;
+mod datagram_queue;
 mod datagrams;
 mod endpoint;
 mod error;
 mod event_loop;
 mod events;
 mod handshake;
+mod io;
 pub mod lane;
 #[cfg(feature = "turmoil")]
 mod memory_network;
 pub mod metrics;
 pub mod overlay;
+mod path;
 mod peer;
 #[cfg(any(test, feature = "test-util"))]
 pub mod raw;
+mod shared_socket;
 #[cfg(feature = "turmoil")]
 mod simulated;
 mod sockets;
 pub mod tls;
+mod tunnel;
+mod udp;
 mod wire;
 
 pub use actor::{
@@ -41,12 +49,16 @@ pub use actor::{
 pub use close::{CloseCode, Closed, Side};
 pub use config::{AdmissionLimits, Config, Congestion, ConnectionLimits};
 pub use connection::{Connection, IncomingStreams, UntypedStream};
+pub(crate) use endpoint::TcpFallback;
 pub use endpoint::{Endpoint, IncomingConnection};
 pub use error::{DialError, EndpointStartError};
 pub use handshake::LocalNode;
 #[cfg(feature = "turmoil")]
 #[doc(hidden)]
 pub use memory_network::MemoryNetwork;
+pub use path::SocketId;
+pub(crate) use path::{Carrier, PathEvent};
 pub use peer::PeerHandle;
 pub use sockets::Sockets;
+pub(crate) use tunnel::TunnelConfig;
 pub use wire::{EmptyBody, Goodbye, TWIN_HINT, Twin, UNSUPPORTED, Unsupported, kind};

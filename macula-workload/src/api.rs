@@ -11,6 +11,7 @@ pub mod kv;
 pub mod membership;
 pub mod mesh;
 pub mod names;
+pub mod nat;
 pub mod path;
 pub mod pool;
 pub mod pubsub;

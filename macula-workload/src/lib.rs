@@ -82,7 +82,7 @@
 //! |---|---|
 //! | [`config`], [`identity`], [`access`] | configuration, certificates and access rules |
 //! | [`admin`], [`health`], [`telemetry`] | requests of the `macula` command, readiness, metrics and logs |
-//! | [`mesh`], [`membership`], [`bootstrap`], [`relay`], [`dht`] | the network: members, seeds, relays and records |
+//! | [`mesh`], [`membership`], [`bootstrap`], [`relay`], [`nat`], [`dht`] | the network: members, seeds, relays, NATs and records |
 //! | [`consensus`], [`raft`], [`transport`], [`pool`] | settings of single parts |
 //! | [`path`], [`contact`] | paths of actors, and addresses of nodes |
 //!
@@ -114,8 +114,9 @@ pub mod telemetry;
 pub mod test;
 
 pub use api::{
-    access, bootstrap, consensus, contact, crdt, dht, election, kv, membership, mesh, names, path,
-    pool, pubsub, raft, registers, relay, remote, rpc, singleton, supervision, topic, transport,
+    access, bootstrap, consensus, contact, crdt, dht, election, kv, membership, mesh, names, nat,
+    path, pool, pubsub, raft, registers, relay, remote, rpc, singleton, supervision, topic,
+    transport,
 };
 pub use config::Config;
 pub use error::{Error, Result};

@@ -21,6 +21,7 @@ pages! {
     FromNats "../../docs/from-nats.md"
     FromOtp "../../docs/from-otp.md"
     KeyValue "../../docs/key-value.md"
+    Nat "../../docs/nat.md"
     Network "../../docs/network.md"
     Operating "../../docs/operating.md"
     PublishSubscribe "../../docs/publish-subscribe.md"

@@ -291,7 +291,8 @@ fn tree(
     let mut dice = infrastructure.seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
     let (new_life, counters) = (infrastructure.incarnation, infrastructure.counters.clone());
     let contacts = voter::contacts(config, &infrastructure.discovery.saved);
-    let (infrastructure_spec, infrastructure) = macula_infra::stack::spec(infrastructure)?;
+    let (infrastructure_spec, infrastructure) =
+        macula_infra::stack::spec_with(infrastructure, config.nat.clone())?;
     let mesh = &infrastructure.mesh;
     let parts = consensus_parts(config, mesh, contacts, new_life, counters, dice.next_u64());
     let (mut consensus, mut settings) = (config.consensus(), config.crdt());

@@ -4,12 +4,22 @@
 //! function panics if its property is violated.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use macula_core::identity::{Certificate, crl_from_pem};
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::{Certificate, Keypair, NodeId, crl_from_pem};
+use macula_core::machine::Machine as _;
+use macula_core::random::SeededRng;
 use macula_core::wire::{
     Frame, FrameDecoder, Limits, MalformedFrame, encode_raw, from_body, to_body_within, validate,
 };
+use macula_infra::link::ConnId;
+use macula_infra::nat::proto::{Input, Link, LocalIdentity, Output, Route, Traversal, UdpPath};
+use macula_infra::nat::wire::Probe;
+use macula_infra::transport::{Side, SocketId};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -129,6 +139,67 @@ pub fn body(data: &[u8]) {
     let again = from_body::<Message>(&written, &limits);
     assert!(again.is_ok(), "what was written can be read: {again:?}");
     assert_eq!(to_body_within(&again.unwrap_or_default(), &limits), Ok(written));
+}
+
+/// A datagram or a frame of NAT traversal, for a node with a direct and a relayed connection.
+///
+/// # Panics
+///
+/// If the node sends more than a few probes in the next minute, or one to an address of no single other machine.
+pub fn nat(data: &[u8]) {
+    /// Ten addresses in eight rounds, and the probes of a check.
+    const PROBES_MAX: usize = 84;
+    static NODES: LazyLock<[NodeId; 3]> = LazyLock::new(|| {
+        let mut nodes = [1, 2, 3].map(|seed| Keypair::from_seed([seed; 32]).node_id());
+        nodes.sort_unstable();
+        nodes
+    });
+    let ([peer, node, relay], now, limits) = (*NODES, TokioClock.now(), Limits::default());
+    let me =
+        LocalIdentity { node, secret: [0; 32].into(), advertised: Vec::new(), is_relay: false };
+    let mut machine =
+        Traversal::new(now, me, macula_infra::nat::Config::default(), SeededRng::from_seed(1));
+    let (remote, conn) = (SocketAddr::from(([192, 0, 2, 1], 7_400)), ConnId(1));
+    let direct = Link {
+        peer: relay,
+        side: Side::Dialler,
+        remote,
+        route: Route::Udp { socket: SocketId(0), port: Some(7_400) },
+    };
+    let probe = Probe::decode(data);
+    assert!(probe.is_none_or(|probe| probe.encode() == data), "a probe has two encodings");
+    let inputs = [
+        Some(Input::Interfaces(vec![([10, 0, 0, 2], 7_400).into()])),
+        Some(Input::Opened { conn, link: direct }),
+        Some(Input::Opened {
+            conn: ConnId(2),
+            link: Link { peer, route: Route::Relayed, ..direct },
+        }),
+        probe.map(|probe| Input::Probe { path: UdpPath::to(remote), probe }),
+        from_body(data, &limits).ok().map(|report| Input::Report { conn, report }),
+        from_body(data, &limits).ok().map(|signal| Input::Signal {
+            peer,
+            signal,
+            round_trip: Duration::ZERO,
+        }),
+    ];
+    inputs.into_iter().flatten().for_each(|input| machine.handle(now, input));
+    while let Some((at, _)) =
+        machine.poll_timeout().filter(|(at, _)| *at < now + Duration::from_secs(60))
+    {
+        machine.handle_timeout(at);
+    }
+    let probed = std::iter::from_fn(|| machine.poll_output()).filter_map(|output| match output {
+        Output::Probe { path, .. } => Some(path.remote.ip().to_canonical()),
+        Output::DialBack { to, .. } => Some(to.ip()),
+        _ => None,
+    });
+    let probed: Vec<_> = probed.collect();
+    assert!(probed.len() <= PROBES_MAX, "{} probes", probed.len());
+    assert!(
+        !probed.iter().any(|ip| ip.is_loopback() || ip.is_multicast() || ip.is_unspecified()),
+        "{probed:?}"
+    );
 }
 
 /// A certificate in DER, or certificates and revocation lists in PEM.

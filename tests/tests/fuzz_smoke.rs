@@ -10,6 +10,8 @@ use bytes::BytesMut;
 use macula_core::identity::{Authority, Keypair, Validity, crl_to_pem, self_signed};
 use macula_core::random::SeededRng;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, encode_frame, encode_raw, to_body};
+use macula_infra::nat::NatKind;
+use macula_infra::nat::wire::{Candidates, Probe, ProbeKind, Report, Signal, Token};
 use macula_tests::fuzz::{self, Choice, Message};
 use macula_tests::seeds::{self, Case, FailedSeed};
 use serde_bytes::ByteBuf;
@@ -108,6 +110,11 @@ fn certificate_parser_handles_mutated_input() -> Result<(), FailedSeed> {
     smoke("certificate", "certificate_parser_handles_mutated_input", fuzz::certificate)
 }
 
+#[test]
+fn nat_traversal_handles_mutated_input() -> Result<(), FailedSeed> {
+    smoke("nat", "nat_traversal_handles_mutated_input", fuzz::nat)
+}
+
 /// Mutants are worth their time only if many of them are still read.
 #[test]
 fn mutator_produces_valid_and_invalid_bodies() {
@@ -185,6 +192,27 @@ fn frame_files() -> Files {
     .into()
 }
 
+fn nat_files() -> Files {
+    let (token, address) = (Token(7), ([192, 0, 2, 7], 7_400).into());
+    let others = ["127.0.0.1:1", "224.0.0.1:1", "[::ffff:127.0.0.1]:1", "[2001:db8::1]:1"];
+    let addresses =
+        others.map(|other| other.parse().unwrap()).into_iter().chain([address]).collect();
+    let candidates = Candidates { addresses, nat: NatKind::Symmetric, probed: Some(address) };
+    let report = |report| to_body::<Report>(&report, 4_096).unwrap().to_vec();
+    let node = Keypair::from_seed([2; 32]).node_id();
+    [
+        ("ping.bin", Probe { kind: ProbeKind::Ping, token, nonce: 9 }.encode()),
+        ("observed.bin", report(Report::Observed { address })),
+        ("check.bin", report(Report::Check { token, port: Some(7_400) })),
+        ("confirm.bin", report(Report::Confirm { token, node, ip: address.ip() })),
+        (
+            "offer.bin",
+            to_body(&Signal::Offer { token, candidates, failures: 1 }, 4_096).unwrap().to_vec(),
+        ),
+    ]
+    .into()
+}
+
 fn certificate_files() -> Files {
     let valid = Validity {
         not_before: Duration::from_secs(1_700_000_000),
@@ -209,8 +237,12 @@ fn certificate_files() -> Files {
 /// so only their names are compared.
 #[test]
 fn corpus_matches_its_generator() {
-    let made =
-        [("body", body_files()), ("frames", frame_files()), ("certificate", certificate_files())];
+    let made = [
+        ("body", body_files()),
+        ("frames", frame_files()),
+        ("certificate", certificate_files()),
+        ("nat", nat_files()),
+    ];
     for (target, files) in made {
         if std::env::var_os(WRITE_VARIABLE).is_some() {
             std::fs::create_dir_all(folder(target)).unwrap();

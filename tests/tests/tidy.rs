@@ -13,7 +13,7 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 500;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 39] = [
+const PURE_MODULES: [&str; 40] = [
     "macula-core/src/backoff.rs",
     "macula-core/src/fair_shares.rs",
     "macula-core/src/hlc.rs",
@@ -30,6 +30,7 @@ const PURE_MODULES: [&str; 39] = [
     "macula-infra/src/dht/wire",
     "macula-infra/src/membership/proto",
     "macula-infra/src/memory/budget.rs",
+    "macula-infra/src/nat/proto",
     "macula-infra/src/pool/proto",
     "macula-infra/src/pubsub/proto",
     "macula-infra/src/registration/announcer.rs",

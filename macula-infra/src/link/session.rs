@@ -24,6 +24,12 @@ pub trait ProtocolHandler: Send + Sync {
     /// Creates the handler of a new connection.
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler>;
 
+    /// Handles a dial of a node without a connection that has had no response for a while. Must not block.
+    fn dial_is_late(&self, _node: NodeId) {}
+
+    /// Handles a failed attempt to dial a node without a connection. Must not block.
+    fn dial_failed(&self, _node: NodeId) {}
+
     /// Forgets the nodes that are not known: neither connected, nor members, nor remembered as departed. Called
     /// every few minutes, and must not block.
     fn retain_nodes(&self, _is_known: &dyn Fn(NodeId) -> bool) {}
@@ -86,9 +92,9 @@ impl ProtocolHandlers {
         self
     }
 
-    /// Makes all services forget the nodes that are not known.
-    pub(crate) fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
-        self.services.iter().for_each(|service| service.retain_nodes(is_known));
+    /// Calls a function with each service.
+    pub(crate) fn for_each(&self, notify: impl Fn(&dyn ProtocolHandler)) {
+        self.services.iter().for_each(|service| notify(&**service));
     }
 
     /// Sets the memory budget.

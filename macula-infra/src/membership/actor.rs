@@ -69,6 +69,7 @@ pub(crate) fn worker(
     parts: MembershipParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<MembershipActor>, InvalidId> {
+    *parts.membership.0.own.lock() = Some((parts.contact.addresses.clone(), parts.role));
     Worker::with("membership", move |_: &_| {
         let MembershipParts { membership, contact, name, .. } = &parts;
         let shared = &membership.0;
@@ -78,7 +79,14 @@ pub(crate) fn worker(
         // predecessor.
         let RecordVersion { life, version } = *shared.version.lock();
         let stamp = RecordVersion { life: parts.life.max(life), version };
-        let local = LocalNodeInfo { contact: contact.clone(), stamp, role: parts.role };
+        // The lock keeps a change of the addresses waiting until the inbox is attached.
+        let own = shared.own.lock();
+        let addresses = own.iter().flat_map(|(addresses, _)| addresses).copied();
+        let local = LocalNodeInfo {
+            contact: Contact::new(contact.node, addresses),
+            stamp,
+            role: parts.role,
+        };
         let credentials = shared.credentials.clone();
         let keypair = credentials.keypair().clone();
         let signer = NodeRecordSigner { keypair, name: name.clone() };
@@ -106,6 +114,7 @@ pub(crate) fn worker(
             listener: Arc::clone(&parts.listener),
             _attached: shared.actor.attach(&inbox),
         };
+        drop(own);
         let parts = MachineParts::new(swim, effects, TokioClock, inbox);
         Ok(Start::Run(MachineActor::default(), parts))
     })

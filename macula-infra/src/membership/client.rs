@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -79,6 +80,8 @@ pub(super) struct Shared {
     /// Last version of this node's record.
     pub(super) version: Mutex<RecordVersion>,
     pub(super) seeds: Mutex<Vec<Contact>>,
+    /// Addresses and role that this node announces, once the actor is created.
+    pub(super) own: Mutex<Option<(Vec<SocketAddr>, MemberRole)>>,
     pub(super) departures: DepartureWaiters,
     limits: Mutex<Limits>,
     /// True once this node has announced its departure.
@@ -107,6 +110,7 @@ impl Membership {
             peers: watch::Sender::default(),
             version: Mutex::default(),
             seeds: Mutex::new(seeds),
+            own: Mutex::default(),
             departures: DepartureWaiters::default(),
             limits: Mutex::new(Limits::new(config)),
             departed: watch::Sender::default(),
@@ -207,6 +211,19 @@ impl Membership {
     #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.0.members.contains_key(&node)
+    }
+
+    /// Returns the contact of a member.
+    pub(crate) fn contact(&self, node: NodeId) -> Option<Contact> {
+        self.0.members.get(&node).map(|entry| entry.value().0.presence().contact.clone())
+    }
+
+    /// Changes the addresses that this node announces.
+    pub(crate) fn set_addresses(&self, addresses: Vec<SocketAddr>) {
+        if let Some((own, role)) = self.0.own.lock().as_mut().filter(|(own, _)| *own != addresses) {
+            own.clone_from(&addresses);
+            self.0.actor.send_unbounded(Input::Present { addresses, role: *role });
+        }
     }
 
     /// Joins the mesh of these members. Attempts are repeated until one succeeds.

@@ -7,7 +7,8 @@
 //! | `merge` | merge of received updates |
 //! | `table` | members, departed members, and checksums of the view |
 //! | `unverified` | reported nodes that do not count as members yet |
-//! | `probe_list` | order of probes, and random members |
+//! | `neighbours` | the few members that this node probes and gossips with |
+//! | `probe_list` | order of probes, and random choices of members |
 //! | `probing` | direct and indirect pings |
 //! | `suspicion` | suspicion and removal of members |
 //! | `suspicion_timeout` | time in which a suspect can refute |
@@ -34,6 +35,7 @@ mod gossip;
 mod health;
 mod lifecycle;
 mod merge;
+mod neighbours;
 mod probe_list;
 mod probing;
 mod suspicion;

@@ -135,13 +135,7 @@ impl PoolEffects {
         drop(tokio::spawn(async move {
             // An attempt that has ended can no longer be aborted.
             let ended = aborted.clone().drop_guard();
-            let dialled = match pool.0.endpoint.get() {
-                Some((endpoint, endpoint_gone)) => {
-                    let dialled = endpoint.dial_until(&aborted, address, Some(peer)).await;
-                    dialled.map(|connection| (connection, endpoint_gone))
-                }
-                None => Err(DialError::Down),
-            };
+            let dialled = pool.dial_peer(&aborted, peer, address).await;
             drop(ended);
             match dialled {
                 Ok((connection, endpoint_gone)) => {

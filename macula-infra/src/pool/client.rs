@@ -10,7 +10,7 @@ use dashmap::DashMap;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::supervision::SupervisorHandle;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use super::address_book::AddressBook;
@@ -37,7 +37,7 @@ pub struct Pool(pub(super) Arc<Shared>);
 pub(super) struct Shared {
     node: NodeId,
     limits: ConnectionLimits,
-    services: ProtocolHandlers,
+    pub(super) services: ProtocolHandlers,
     pub(super) book: AddressBook,
     pub(super) endpoint: EndpointSlot,
     /// Supervisor of the actors that read connections.
@@ -45,6 +45,9 @@ pub(super) struct Shared {
     /// Connection in use for each peer.
     pub(super) used: DashMap<NodeId, Arc<PeerConnection>>,
     pub(super) registry: ConnectionRegistry,
+    /// Held from the creation of a connection until the policy was notified. A service that learns of the connection
+    /// may request it at once, and the policy would dial another.
+    opening: RwLock<()>,
     next_request: AtomicU64,
     /// Last dial error of each peer.
     dial_errors: DashMap<NodeId, FailedDial>,
@@ -88,6 +91,7 @@ impl Pool {
             peers,
             used: DashMap::new(),
             registry: ConnectionRegistry::default(),
+            opening: RwLock::default(),
             next_request: AtomicU64::new(1),
             dial_errors: DashMap::new(),
             dead: DeadNodes::default(),
@@ -121,6 +125,11 @@ impl Pool {
     #[must_use]
     pub fn links(&self) -> Vec<Arc<PeerConnection>> {
         self.0.registry.links()
+    }
+
+    /// Returns the connection that new operations use, of each connected peer.
+    pub(crate) fn used_links(&self) -> Vec<Arc<PeerConnection>> {
+        self.0.used.iter().map(|link| Arc::clone(link.value())).collect()
     }
 
     /// Closes the connections to a dead incarnation of a peer, and to all earlier ones, at once.
@@ -166,7 +175,7 @@ impl Pool {
         self.0.dial_errors.retain(|node, _| is_known(*node));
         remembered("dial_errors", self.0.dial_errors.len());
         remembered("addresses", self.0.book.retain(&is_known));
-        self.0.services.retain_nodes(&is_known);
+        self.0.services.for_each(|service| service.retain_nodes(&is_known));
     }
 
     /// Returns true if the membership has declared a node dead, and there is no connection to it.
@@ -199,6 +208,7 @@ impl Pool {
         let id = AcquireId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
         let (addresses, is_hearsay) = (self.0.book.addresses(peer), self.0.book.is_hearsay(peer));
         let want = Input::Want { ticket: id, peer, addresses, is_hearsay };
+        drop(self.0.opening.write());
         let granted = self.0.registry.request(id, want).await?;
         let pending = PendingAcquire { pool: self, id };
         let granted = granted.await;
@@ -263,14 +273,16 @@ impl Pool {
     ///
     /// [`DialError`]: this dial made no connection.
     pub(crate) async fn dial_address(&self, address: SocketAddr) -> Result<NodeId, DialError> {
-        let (endpoint, endpoint_gone) = self.0.endpoint.get().ok_or(DialError::Down)?;
-        let connection = endpoint.dial(address, None).await?;
+        let (endpoint, endpoint_gone) = self.endpoint().ok_or(DialError::Down)?;
+        let connection = endpoint
+            .dial_with(self.tcp_fallback(), &CancellationToken::new(), address, None)
+            .await?;
         let node = connection.opener.node;
         self.add(connection, endpoint_gone, ADOPTED);
         Ok(node)
     }
 
-    /// Adds a connection that a peer has dialled.
+    /// Adds a connection that no dial of the policy has made.
     pub(crate) fn arrived(&self, connection: Connection, endpoint_gone: CancellationToken) {
         self.add(connection, endpoint_gone, ADOPTED);
     }
@@ -290,10 +302,12 @@ impl Pool {
         let peer = &connection.opener;
         // The handlers look the peer up when they are created.
         shared.book.learn(peer.node, peer.address, &peer.listen);
+        let opening = shared.opening.read();
         let (link, ends) =
             PeerConnection::new(id, connection, shared.limits, &shared.services, draining);
         shared.endpoint.watch(link.opener());
         shared.registry.add(&link, attempt);
+        drop(opening);
         let unread = UnstartedConnection { pool: self.clone(), link: Some(Arc::clone(&link)) };
         let ended = Box::new(move |_: &Arc<PeerConnection>, closed| unread.ended(&closed));
         let worker = crate::link::child(&link, ends, endpoint_gone, ended);
@@ -317,6 +331,16 @@ impl Pool {
     pub fn introduce(&self, peer: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
         self.0.book.add(peer, addresses);
         self.0.registry.learned(peer, self.0.book.addresses(peer));
+    }
+
+    /// Adds addresses of a peer that third nodes have reported.
+    pub(crate) fn add_hint(&self, peer: NodeId, addresses: &[SocketAddr]) {
+        let before = self.0.book.addresses(peer);
+        self.0.book.add_hint(peer, addresses);
+        let after = self.0.book.addresses(peer);
+        if after != before {
+            self.0.registry.learned(peer, after);
+        }
     }
 
     /// Adds the addresses that a member of the mesh has signed.

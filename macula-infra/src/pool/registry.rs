@@ -17,8 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use super::error::ConnectError;
 use super::proto::{ADOPTED, AcquireError, AcquireId, AttemptId, ConnId, Input, ProtectReason};
 use crate::link::PeerConnection;
-use crate::transport::Side;
-use crate::transport::overlay::is_overlay;
+use crate::transport::{Carrier, Side};
 
 /// Maximum number of callers that wait for a connection.
 const WAITING_MAX: usize = 65_536;
@@ -202,7 +201,7 @@ impl ConnectionRegistry {
 /// the connection, if this node has dialled it.
 fn opened(link: &PeerConnection, attempt: AttemptId) -> Input {
     let (conn, peer, incarnation) = (link.id, link.node(), link.peer().incarnation);
-    let relayed = is_overlay(link.peer().address);
+    let relayed = link.peer().path.carrier == Carrier::Overlay;
     match link.peer().side {
         Side::Acceptor => Input::Accepted { peer, conn, incarnation, relayed },
         Side::Dialler => Input::Dialed { attempt, conn, peer, incarnation, relayed },

@@ -15,7 +15,7 @@ use macula_core::wire::to_body;
 use tokio::task::JoinSet;
 
 use super::client::{Input, Output, ReservationManager};
-use super::handle::{Relay, SERVICE};
+use super::handle::{KEY, Relay, SERVICE};
 use super::metrics;
 use super::wire::{RESERVE, Reserve};
 use crate::access::{Action, Verdict};
@@ -27,12 +27,6 @@ use crate::dht::validation::space;
 
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
 const INBOX_LEN_MAX: usize = 4_096;
-
-/// Key in the DHT under which relays are found.
-const KEY: &[u8] = b"relay";
-
-/// Maximum number of relays that a search returns.
-const FOUND_MAX: usize = 64;
 
 /// Lifetime of the relay's advertisement in the DHT after the node has ended.
 const TTL: Duration = Duration::from_secs(300);
@@ -52,21 +46,20 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Actor that runs the reservation manager.
 pub(crate) type RelayActor = MachineActor<ReservationManager, RelayEffects, TokioClock>;
 
-/// Creates the worker. `reservations` is the number of relays at which this node reserves. `entropy`
-/// creates the RNG of each incarnation.
+/// Creates the worker. `entropy` creates the RNG of each incarnation.
 ///
 /// # Errors
 ///
 /// Never: its id is valid.
 pub(crate) fn worker(
     relay: Relay,
-    reservations: usize,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<RelayActor>, InvalidId> {
     Worker::with("relay", move |_: &_| {
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let attached = relay.0.actor.attach(&inbox);
-        let manager = ReservationManager::new(TokioClock.now(), reservations, entropy());
+        let manager =
+            ReservationManager::new(TokioClock.now(), relay.reservations_wanted(), entropy());
         #[cfg(any(test, feature = "turmoil"))]
         let manager = manager.with(relay.0.config.bug);
         let mut effects = RelayEffects {
@@ -112,16 +105,11 @@ impl RelayEffects {
     }
 
     fn search(&mut self, inbox: &InputQueue<Input>) {
-        let (relay, dht, inbox) = (self.relay.clone(), self.relay.0.dht.clone(), inbox.clone());
+        let (relay, inbox) = (self.relay.clone(), inbox.clone());
         self.tasks.spawn(async move {
-            let found = match dht.get_providers(space::RELAY, KEY, FOUND_MAX).await {
-                Ok(found) => found.providers,
-                Err(error) => return tracing::debug!(%error, "relay lookup failed"),
-            };
-            let own = relay.0.access.node();
-            let nodes = found.into_iter().map(|relay| relay.provider().node());
-            let others = nodes.filter(|node| *node != own).collect();
-            inbox.push_unbounded(Input::Found(relay.entitled(others).await));
+            if let Some(found) = relay.find().await {
+                inbox.push_unbounded(Input::Found(found));
+            }
         });
     }
 
@@ -185,6 +173,11 @@ impl Effects<ReservationManager> for RelayEffects {
     fn observe(&mut self, manager: &ReservationManager) {
         let relays = manager.held();
         ::metrics::gauge!(metrics::PLACES).set(gauge_value(relays.len()));
+        let has_any = !relays.is_empty();
         *self.relay.0.relays.lock() = relays.into_iter().collect();
+        self.relay
+            .0
+            .has_reservation
+            .send_if_modified(|had| std::mem::replace(had, has_any) != has_any);
     }
 }

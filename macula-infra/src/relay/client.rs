@@ -48,6 +48,8 @@ const RELAYS_MAX: usize = 256;
 pub enum Input {
     /// Nodes that relay.
     Found(Vec<NodeId>),
+    /// One further node that relays.
+    Offered(NodeId),
     /// New or renewed reservation at a relay.
     Reserved {
         /// Relay with the reservation.
@@ -72,6 +74,10 @@ pub enum Input {
     },
     /// The mesh has changed: there may be other relays.
     Changed,
+    /// The network of this node has changed: relays that have failed may work now.
+    NetworkChanged,
+    /// Number of reservations to maintain from now on.
+    Want(usize),
 }
 
 /// Output of the manager.
@@ -198,10 +204,12 @@ impl ReservationManager {
         let found: BTreeSet<NodeId> = relays.into_iter().take(RELAYS_MAX).collect();
         self.relays.retain(|relay, state| *state != State::Idle || found.contains(relay));
         self.failures.retain(|relay, _| self.relays.contains_key(relay));
-        for relay in found {
-            if self.relays.len() < RELAYS_MAX {
-                self.relays.entry(relay).or_insert(State::Idle);
-            }
+        found.into_iter().for_each(|relay| self.add(relay));
+    }
+
+    fn add(&mut self, relay: NodeId) {
+        if self.relays.len() < RELAYS_MAX {
+            self.relays.entry(relay).or_insert(State::Idle);
         }
     }
 
@@ -228,6 +236,18 @@ impl ReservationManager {
         if held != self.published {
             self.published.clone_from(&held);
             self.out.push_back(Output::Publish(held));
+        }
+    }
+
+    /// Changes the number of reservations. Surplus ones are not renewed, and expire at their relays.
+    fn want(&mut self, now: Instant, wanted: usize) {
+        if wanted > std::mem::replace(&mut self.wanted, wanted) {
+            self.timers.set(Timer::Search, now);
+        }
+        for relay in
+            self.in_state(|state| state.is_held() || state == State::Asked).into_iter().skip(wanted)
+        {
+            self.set(now, relay, State::Idle);
         }
     }
 
@@ -275,6 +295,7 @@ impl Machine for ReservationManager {
         }
         match input {
             Input::Found(relays) => self.found(relays),
+            Input::Offered(relay) => self.add(relay),
             Input::Reserved { relay, lifetime } => {
                 let asked = |state: &State| matches!(state, State::Asked | State::Renewing);
                 if self.relays.get(&relay).is_some_and(asked) {
@@ -290,6 +311,14 @@ impl Machine for ReservationManager {
                 }
             }
             Input::Changed => return self.changed(now),
+            Input::NetworkChanged => {
+                self.failures.clear();
+                for relay in self.in_state(|state| state == State::Avoided) {
+                    self.set(now, relay, State::Idle);
+                }
+                self.changed(now);
+            }
+            Input::Want(wanted) => self.want(now, wanted),
         }
         self.fill(now);
     }

@@ -7,7 +7,7 @@ use super::server;
 /// Policy for reservations at relays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClientMode {
-    /// Reservations if the node cannot be dialled: it listens nowhere, and advertises no address.
+    /// Reservations if the node has no address, or finds that some peers cannot dial it.
     #[default]
     Auto,
     /// Reservations in any case, for a node that others cannot reach where it listens.
@@ -21,9 +21,8 @@ macula_core::settings! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct Config {
         /// Use of relays. "auto": the node keeps reservations at relays if it has neither listen nor
-        /// advertised addresses. "always": the node keeps them in any case, for a node that others cannot
-        /// reach at its listen addresses. "never": the node keeps none, and reaches no other node through
-        /// relays.
+        /// advertised addresses, or finds that some peers cannot dial it. "always": the node keeps them in any
+        /// case. "never": the node keeps none, and reaches no other node through relays.
         pub uses: ClientMode = ClientMode::Auto;
         /// Number of relays at which the node keeps a reservation.
         pub places: usize = 3, 2..=8;

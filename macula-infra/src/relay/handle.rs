@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -11,6 +12,7 @@ use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, from_body, to_body};
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
 
 use super::client::Input;
 use super::config::Config;
@@ -29,12 +31,19 @@ use crate::outbound::{FrameSender, OutgoingFrame};
 use crate::pool::{Pool, ProtectReason};
 use crate::transport::lane::Lane;
 use crate::transport::overlay::{Datagram, Overlay, is_overlay};
+use crate::transport::{Carrier, PeerHandle};
 
 /// Maximum number of nodes whose records are read concurrently.
 const LOOKUPS_MAX: usize = 256;
 
 /// Maximum number of datagrams for one node that wait for its record.
 const WAITING_MAX: usize = 16;
+
+/// Key in the DHT under which relays are found.
+pub(super) const KEY: &[u8] = b"relay";
+
+/// Maximum number of relays that a search returns.
+const FOUND_MAX: usize = 64;
 
 /// Name of relays in access rules.
 pub(super) const SERVICE: ProtectedResource<'static> = ProtectedResource::Dotted(RELAY);
@@ -56,6 +65,11 @@ pub(super) struct Shared {
     pub(super) routes: Mutex<RouteTable>,
     /// Relays at which this node has a reservation.
     pub(super) relays: Mutex<BTreeSet<NodeId>>,
+    pub(super) has_reservation: watch::Sender<bool>,
+    /// True if the node listens, or advertises an address.
+    has_address: bool,
+    /// True while the node knows that some peers cannot dial it.
+    is_needed: AtomicBool,
     /// Datagrams for nodes whose records are being read.
     waiting: Mutex<BTreeMap<NodeId, Vec<Datagram>>>,
 }
@@ -76,7 +90,13 @@ pub struct ForwardingStats {
 }
 
 impl Relay {
-    pub(crate) fn new(overlay: Overlay, dht: Dht, access: Authorizer, config: Config) -> Self {
+    pub(crate) fn new(
+        overlay: Overlay,
+        dht: Dht,
+        access: Authorizer,
+        config: Config,
+        has_address: bool,
+    ) -> Self {
         let relay = Self(Arc::new(Shared {
             overlay,
             frames: RwLock::default(),
@@ -87,6 +107,9 @@ impl Relay {
             reservations: Mutex::new(ReservationTable::new(config.gives)),
             routes: Mutex::default(),
             relays: Mutex::default(),
+            has_reservation: watch::Sender::default(),
+            has_address,
+            is_needed: AtomicBool::new(false),
             waiting: Mutex::default(),
         }));
         #[cfg(any(test, feature = "turmoil"))]
@@ -134,6 +157,59 @@ impl Relay {
         self.0.actor.send(Input::Changed);
     }
 
+    /// Reports a connected peer that has announced to be a relay.
+    pub(crate) fn offered(&self, peer: &PeerHandle) {
+        let access = &self.0.access;
+        if access.is_of_this_realm(peer)
+            && access.judge(peer.node, Action::Advertise, SERVICE) == Verdict::Allowed
+        {
+            self.0.actor.send(Input::Offered(peer.node));
+        }
+    }
+
+    /// Reports that the network of this node has changed.
+    pub(crate) fn network_changed(&self) {
+        self.0.actor.send(Input::NetworkChanged);
+    }
+
+    /// Reports whether some peers cannot dial this node.
+    pub(crate) fn set_needed(&self, is_needed: bool) {
+        if self.0.is_needed.swap(is_needed, Ordering::Relaxed) != is_needed {
+            self.0.actor.send_unbounded(Input::Want(self.reservations_wanted()));
+        }
+    }
+
+    /// Returns the number of relays at which this node should have a reservation now.
+    pub(crate) fn reservations_wanted(&self) -> usize {
+        self.0
+            .config
+            .reservations_wanted(self.0.has_address && !self.0.is_needed.load(Ordering::Relaxed))
+    }
+
+    /// Subscribes to whether this node has a reservation.
+    pub(crate) fn has_reservation(&self) -> watch::Receiver<bool> {
+        self.0.has_reservation.subscribe()
+    }
+
+    /// Returns true if this node is a relay.
+    pub(crate) fn serves(&self) -> bool {
+        self.0.config.gives.serve
+    }
+
+    /// Returns the network of the connection to a relay.
+    pub(crate) fn carrier_to(&self, relay: NodeId) -> Option<Carrier> {
+        self.direct(relay).map(|acquired| acquired.link().peer().path.carrier)
+    }
+
+    /// Returns the other relays of the mesh that the access rules allow. `None` if the search has failed.
+    pub(crate) async fn find(&self) -> Option<Vec<NodeId>> {
+        let found = self.0.dht.get_providers(space::RELAY, KEY, FOUND_MAX).await;
+        let found =
+            found.inspect_err(|error| tracing::debug!(%error, "relay lookup failed")).ok()?;
+        let nodes = found.providers.into_iter().map(|relay| relay.provider().node());
+        Some(self.entitled(nodes.filter(|node| *node != self.0.access.node()).collect()).await)
+    }
+
     /// Reports the departure of a node.
     pub(crate) fn gone(&self, node: NodeId) {
         self.0.actor.send(Input::Lost { relay: node });
@@ -150,7 +226,7 @@ impl Relay {
     }
 
     /// Sends a frame to a relay, and dials it if necessary.
-    pub(super) fn send_frame(
+    pub(crate) fn send_frame(
         &self,
         relay: NodeId,
         (kind, body): (MessageKind, Bytes),
@@ -282,7 +358,7 @@ impl Relay {
         let pool = self.pool()?;
         let relays = record.relays.into_iter().filter(|relay| relay.node != pool.node());
         let learn = |relay: Contact| {
-            pool.book().add_hint(relay.node, &relay.addresses);
+            pool.add_hint(relay.node, &relay.addresses);
             relay.node
         };
         Some(relays.take(RELAYS_MAX).map(learn).collect())

@@ -144,13 +144,15 @@ pub struct EndpointActorState {
     _tasks: JoinSet<()>,
 }
 
-/// Guard that removes the endpoint from its slot when dropped.
+/// Guard that removes the endpoint from its slot when dropped, and ends it.
 #[derive(Debug)]
 struct OccupiedSlot(EndpointSlot);
 
 impl Drop for OccupiedSlot {
     fn drop(&mut self) {
-        self.0.0.live.store(None);
+        if let Some(live) = self.0.0.live.swap(None) {
+            live.endpoint.ended().cancel();
+        }
     }
 }
 

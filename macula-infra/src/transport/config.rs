@@ -68,8 +68,9 @@ macula_core::settings! {
         pub connection_window: u32 = 33_554_432, 65_536..=1_073_741_824;
         /// Flow-control window of a stream, in bytes.
         pub stream_window: u32 = 2_097_152, 65_536..=1_073_741_824;
-        /// Maximum amount of unacknowledged data of a stream, in bytes.
-        pub send_buffer: u32 = 524_288, 65_536..=67_108_864;
+        /// Maximum amount of unacknowledged data of a stream, in bytes. This and `stream_window` limit one
+        /// transfer to that amount in each round trip.
+        pub send_buffer: u32 = 2_097_152, 65_536..=67_108_864;
         /// Maximum number of streams that a peer may have open. Lanes take up to six. The others carry
         /// long bodies, each of which is read into memory.
         pub streams_max: u32 = 16, 8..=10_000;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use s2n_quic::connection::Error as QuicError;
 use s2n_quic::provider::event::events::{
-    ConnectionClosed, ConnectionStarted, EndpointType, PacketHeader, PacketLost, PacketReceived,
-    RecoveryMetrics, TlsExporterReady,
+    ActivePathUpdated, ConnectionClosed, ConnectionStarted, EndpointType, PacketHeader, PacketLost,
+    PacketReceived, RecoveryMetrics, TlsExporterReady,
 };
 use s2n_quic::provider::event::{ConnectionInfo, ConnectionMeta, Location, Subscriber};
 use tokio::sync::mpsc;
@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use super::admission::{HandshakeGuard, ListenerAdmission};
 use super::close::ALERT_BASE;
 use super::metrics;
+use super::path::{OnPathEvent, PathEvent, StallDetector};
 use super::sockets::canonical;
 use super::tls::{ChannelBinding, Credentials, PeerVerifyError};
 
@@ -65,7 +66,6 @@ pub(super) struct DialCloseSender(pub(super) mpsc::Sender<QuicError>);
 pub(super) struct HandshakeSubscriber(pub(super) Credentials, pub(super) Option<ListenerAdmission>);
 
 /// Properties of one connection, as far as events have reported them.
-#[derive(Debug)]
 pub(super) struct ConnectionFacts {
     /// Certificate chain of the peer, after the TLS handshake.
     pub(super) chain: Option<Arc<[Vec<u8>]>>,
@@ -81,6 +81,8 @@ pub(super) struct ConnectionFacts {
     pub(super) round_trip: Option<Duration>,
     /// Time of the last authenticated packet of the peer.
     pub(super) received_at: Option<Instant>,
+    stalls: StallDetector,
+    pub(super) on_path_event: Option<OnPathEvent>,
 }
 
 impl Subscriber for HandshakeSubscriber {
@@ -101,6 +103,8 @@ impl Subscriber for HandshakeSubscriber {
             dial,
             round_trip: None,
             received_at: None,
+            stalls: StallDetector::default(),
+            on_path_event: None,
         }
     }
 
@@ -134,6 +138,24 @@ impl Subscriber for HandshakeSubscriber {
         event: &RecoveryMetrics<'_>,
     ) {
         facts.round_trip = Some(event.smoothed_rtt);
+        if event.pto_count == 0 {
+            facts.stalls.reset();
+        } else if let Some(on_event) = &facts.on_path_event
+            && facts.stalls.retransmitted(TokioClock.now(), facts.received_at)
+        {
+            on_event(PathEvent::Stalled);
+        }
+    }
+
+    fn on_active_path_updated(
+        &mut self,
+        facts: &mut ConnectionFacts,
+        _meta: &ConnectionMeta,
+        event: &ActivePathUpdated<'_>,
+    ) {
+        if let Some(on_event) = &facts.on_path_event {
+            on_event(PathEvent::Migrated(canonical((&event.active.remote_addr).into())));
+        }
     }
 
     fn on_packet_received(

@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
 use super::admission::ConnectionPermit;
-use super::close::{Closed, Side};
+use super::close::{CloseCode, Closed, Side};
 use super::connection::{Connection, IncomingStreams, TypedStream};
 use super::events::ConnectionFacts;
 use super::lane::{FrameReader, ReadError};
+use super::path::ConnectionPath;
 use super::peer::PeerHandle;
-use super::sockets::canonical;
 use super::tls::{
     ALPN_JOIN_PROOF, ChannelBinding, Credentials, JoinContext, JoinCredential, JoinToken,
     PeerVerifyError, VerifiedPeer, proved_node,
@@ -63,6 +63,17 @@ pub(super) enum HelloError {
     Protocol(String),
 }
 
+impl HelloError {
+    /// Returns the code with which the connection is closed.
+    pub(super) const fn close_code(&self) -> CloseCode {
+        match self {
+            Self::Refused(_) => CloseCode::Refused,
+            Self::Rejected(_) | Self::Closed(_) => CloseCode::Done,
+            Self::Protocol(_) => CloseCode::Protocol,
+        }
+    }
+}
+
 impl From<ReadError> for HelloError {
     fn from(error: ReadError) -> Self {
         match error {
@@ -79,7 +90,7 @@ struct Handshake<'a> {
     side: Side,
     handle: Handle,
     streams: IncomingStreams,
-    address: SocketAddr,
+    path: ConnectionPath,
     chain: Arc<[Vec<u8>]>,
     binding: Option<ChannelBinding>,
     /// Node whose key the peer has proved to own, trusted or not.
@@ -92,11 +103,13 @@ struct Handshake<'a> {
 /// Runs the dialler's half.
 pub(super) async fn dial(
     quic: Quic,
+    path: ConnectionPath,
     me: &LocalNode,
     expected: Option<NodeId>,
     limits: Limits,
 ) -> Result<Connection, HelloError> {
-    let mut handshake = Handshake::begin(quic, &me.credentials, limits, Side::Dialler, expected)?;
+    let mut handshake =
+        Handshake::begin(quic, path, &me.credentials, limits, Side::Dialler, expected)?;
     let JoinCredential { proof, token, is_withheld } = handshake.join_credential();
     let mut hello = Hello {
         node: me.credentials.node(),
@@ -127,11 +140,13 @@ pub(super) async fn dial(
 /// Runs the acceptor's half.
 pub(super) async fn accept(
     quic: Quic,
+    path: ConnectionPath,
     me: &LocalNode,
     limits: Limits,
     permit: ConnectionPermit,
 ) -> Result<Connection, HelloError> {
-    let mut handshake = Handshake::begin(quic, &me.credentials, limits, Side::Acceptor, None)?;
+    let mut handshake =
+        Handshake::begin(quic, path, &me.credentials, limits, Side::Acceptor, None)?;
     let (control, frame) = handshake.receive().await?;
     expect(&frame, kind::HELLO, "a hello")?;
     let mut hello: Hello = decode(&frame, &limits)?;
@@ -179,14 +194,13 @@ impl<'a> Handshake<'a> {
     /// Verifies the peer of a connection.
     fn begin(
         quic: Quic,
+        path: ConnectionPath,
         credentials: &'a Credentials,
         limits: Limits,
         side: Side,
         expected: Option<NodeId>,
     ) -> Result<Self, HelloError> {
         let generation = credentials.generation();
-        let address =
-            quic.remote_addr().map(canonical).map_err(|error| Closed::from_quic(&error))?;
         let facts = |facts: &ConnectionFacts| (facts.chain.clone(), facts.binding);
         let (chain, binding) = quic.query_event_context(facts).unwrap_or_default();
         let chain = chain.unwrap_or_default();
@@ -196,7 +210,7 @@ impl<'a> Handshake<'a> {
             Ok(peer) => Some(peer),
             // The TLS handshake has counted all refusals of a certificate.
             Err(PeerVerifyError::NoCertificate) => {
-                credentials.refuse(PeerVerifyError::NoCertificate, address)?;
+                credentials.refuse(PeerVerifyError::NoCertificate, path.remote)?;
                 None
             }
             Err(refusal) if credentials.enforces() => return Err(refusal.into()),
@@ -210,7 +224,7 @@ impl<'a> Handshake<'a> {
             side,
             handle,
             streams,
-            address,
+            path,
             chain,
             binding,
             proved,
@@ -283,7 +297,7 @@ impl<'a> Handshake<'a> {
 
     /// Formats the peer for logs.
     fn label(&self, node: NodeId) -> String {
-        format!("{node} at {}", self.address)
+        format!("{node} at {}", self.path.remote)
     }
 
     fn finish(
@@ -312,7 +326,8 @@ impl<'a> Handshake<'a> {
             trusted,
             incarnation: hello.incarnation,
             side: self.side,
-            address: self.address,
+            address: self.path.remote,
+            path: self.path,
             listen: hello.listen,
             roles,
             uses_realm: *hello.realm,

@@ -4,31 +4,22 @@
 //! millisecond instead. Datagrams arrive at once and in order, and are lost only if no socket has their address.
 
 use core::task::{Context, Poll};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
-use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use super::datagrams::DatagramSocket;
-
-/// Maximum number of datagrams that wait at a socket. Further ones are lost.
-const QUEUE_LEN_MAX: usize = 4_096;
+use super::datagram_queue::DatagramQueue;
+use super::datagrams::{DatagramSocket, Envelope, OnDatagram, Segments};
 
 /// Port of a socket that only dials.
 const DIAL_PORT: u16 = 49_152;
 
 /// Sockets by their addresses. Clones are the same network.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryNetwork(Arc<Mutex<BTreeMap<SocketAddr, Weak<MemoryPort>>>>);
-
-#[derive(Debug, Default)]
-struct MemoryPort {
-    queue: Mutex<VecDeque<(SocketAddr, Vec<u8>)>>,
-    waker: AtomicWaker,
-}
+pub struct MemoryNetwork(Arc<Mutex<BTreeMap<SocketAddr, Weak<DatagramQueue>>>>);
 
 impl MemoryNetwork {
     /// Disconnects all sockets that a host has now. They neither send nor receive any more.
@@ -41,9 +32,9 @@ impl MemoryNetwork {
         if address.port() == 0 {
             address.set_port(DIAL_PORT);
         }
-        let port = Arc::<MemoryPort>::default();
-        self.0.lock().insert(address, Arc::downgrade(&port));
-        MemorySocket { network: self.clone(), address, port }
+        let queue = Arc::<DatagramQueue>::default();
+        self.0.lock().insert(address, Arc::downgrade(&queue));
+        MemorySocket { network: self.clone(), address, queue }
     }
 }
 
@@ -51,7 +42,7 @@ impl MemoryNetwork {
 pub(super) struct MemorySocket {
     network: MemoryNetwork,
     address: SocketAddr,
-    port: Arc<MemoryPort>,
+    queue: Arc<DatagramQueue>,
 }
 
 impl DatagramSocket for MemorySocket {
@@ -60,28 +51,23 @@ impl DatagramSocket for MemorySocket {
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.port.waker.register(cx.waker());
-        if self.port.queue.lock().is_empty() { Poll::Pending } else { Poll::Ready(Ok(())) }
+        self.queue.poll_readable(cx).map(Ok)
     }
 
-    fn receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
-        let (from, payload) = self.port.queue.lock().pop_front()?;
-        buffer.get_mut(..payload.len())?.copy_from_slice(&payload);
-        Some((payload.len(), from))
+    fn receive(&self, buffer: &mut Vec<u8>, on_datagram: OnDatagram<'_>) -> bool {
+        self.queue.drain(buffer, on_datagram)
     }
 
-    fn send(&self, payload: &[u8], to: SocketAddr) {
-        let ports = self.network.0.lock();
+    fn send(&self, Segments { envelope, bytes, .. }: Segments<'_>) -> bool {
+        let queues = self.network.0.lock();
         let is_plugged =
-            ports.get(&self.address).is_some_and(|own| own.as_ptr() == Arc::as_ptr(&self.port));
-        let Some(port) = ports.get(&to).and_then(Weak::upgrade).filter(|_| is_plugged) else {
-            return;
-        };
-        let mut queue = port.queue.lock();
-        if queue.len() < QUEUE_LEN_MAX {
-            queue.push_back((self.address, payload.to_vec()));
+            queues.get(&self.address).is_some_and(|own| own.as_ptr() == Arc::as_ptr(&self.queue));
+        let receiver = queues.get(&envelope.remote).and_then(Weak::upgrade).filter(|_| is_plugged);
+        drop(queues);
+        if let Some(receiver) = receiver {
+            receiver.push(Envelope::of(self.address), bytes);
+            receiver.wake();
         }
-        drop((queue, ports));
-        port.waker.wake();
+        true
     }
 }

@@ -5,7 +5,6 @@
 //! others. The relay is invisible to QUIC, so it can change in the middle of a stream. A datagram
 //! without a relay is lost.
 
-use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -14,11 +13,10 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use futures_util::task::AtomicWaker;
 use macula_core::identity::{NodeId, keyed_digest};
-use parking_lot::Mutex;
 
-use super::datagrams::DatagramSocket;
+use super::datagram_queue::DatagramQueue;
+use super::datagrams::{DatagramSocket, Envelope, OnDatagram, Segments};
 
 /// Prefix of all addresses: unique local addresses (RFC 4193), with `macul` in ASCII.
 const PREFIX: [u8; 6] = [0xfd, 0x6d, 0x61, 0x63, 0x75, 0x6c];
@@ -31,9 +29,6 @@ const LISTEN: u16 = 1;
 
 /// Port from which every node dials.
 const DIAL: u16 = 2;
-
-/// Maximum number of datagrams queued for one port. Further ones are lost.
-const QUEUE_MAX: usize = 1_024;
 
 /// Maximum number of nodes whose addresses are stored.
 const NODES_MAX: usize = 65_536;
@@ -62,14 +57,8 @@ struct Shared {
     own: Ipv6Addr,
     nodes: DashMap<Ipv6Addr, NodeId>,
     sink: OnceLock<PacketSink>,
-    listen: VirtualPort,
-    dial: VirtualPort,
-}
-
-#[derive(Default)]
-struct VirtualPort {
-    queue: Mutex<VecDeque<(SocketAddr, Bytes)>>,
-    waker: AtomicWaker,
+    listen: DatagramQueue,
+    dial: DatagramQueue,
 }
 
 impl Debug for Overlay {
@@ -100,8 +89,8 @@ impl Overlay {
             own: ip_of(own),
             nodes: DashMap::new(),
             sink: OnceLock::new(),
-            listen: VirtualPort::default(),
-            dial: VirtualPort::default(),
+            listen: DatagramQueue::default(),
+            dial: DatagramQueue::default(),
         }))
     }
 
@@ -134,19 +123,15 @@ impl Overlay {
 
     /// Delivers a datagram from another node.
     pub fn deliver(&self, datagram: Datagram) {
-        let port = match datagram.to {
+        let queue = match datagram.to {
             LISTEN => &self.0.listen,
             DIAL => &self.0.dial,
             _ => return,
         };
         self.know(datagram.node);
         let from = SocketAddr::new(ip_of(datagram.node).into(), datagram.from);
-        let mut queue = port.queue.lock();
-        if queue.len() < QUEUE_MAX {
-            queue.push_back((from, datagram.payload));
-        }
-        drop(queue);
-        port.waker.wake();
+        queue.push(Envelope::of(from), &datagram.payload);
+        queue.wake();
     }
 
     pub(super) fn listener(&self) -> VirtualSocket {
@@ -165,7 +150,7 @@ pub(super) struct VirtualSocket {
 }
 
 impl VirtualSocket {
-    fn port(&self) -> &VirtualPort {
+    fn queue(&self) -> &DatagramQueue {
         if self.port == LISTEN { &self.overlay.0.listen } else { &self.overlay.0.dial }
     }
 }
@@ -176,28 +161,22 @@ impl DatagramSocket for VirtualSocket {
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let port = self.port();
-        port.waker.register(cx.waker());
-        if port.queue.lock().is_empty() { Poll::Pending } else { Poll::Ready(Ok(())) }
+        self.queue().poll_readable(cx).map(Ok)
     }
 
-    fn receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
-        let (from, payload) = self.port().queue.lock().pop_front()?;
-        // A datagram that is too long for the buffer is truncated, like on a socket, and then
-        // rejected by QUIC.
-        let len = payload.len().min(buffer.len());
-        buffer.iter_mut().zip(&payload).for_each(|(to, from)| *to = *from);
-        Some((len, from))
+    fn receive(&self, buffer: &mut Vec<u8>, on_datagram: OnDatagram<'_>) -> bool {
+        self.queue().drain(buffer, on_datagram)
     }
 
-    fn send(&self, payload: &[u8], to: SocketAddr) {
+    fn send(&self, Segments { envelope, bytes, .. }: Segments<'_>) -> bool {
         let shared = &self.overlay.0;
-        let SocketAddr::V6(address) = to else { return };
-        let node = shared.nodes.get(address.ip()).map(|node| *node.value());
+        let SocketAddr::V6(to) = envelope.remote else { return true };
+        let node = shared.nodes.get(to.ip()).map(|node| *node.value());
         if let (Some(node), Some(sink)) = (node, shared.sink.get()) {
-            let payload = Bytes::copy_from_slice(payload);
+            let payload = Bytes::copy_from_slice(bytes);
             sink(Datagram { node, from: self.port, to: to.port(), payload });
         }
+        true
     }
 }
 

@@ -12,6 +12,8 @@ use s2n_quic::stream::SendStream;
 use super::admission::ConnectionPermit;
 use super::close::{CloseCode, Closed, Side};
 use super::events::ConnectionFacts;
+use super::path::{ConnectionPath, OnPathEvent};
+use super::sockets::canonical;
 use super::tls::{CertificateChain, Credentials, JoinToken, PeerVerifyError};
 
 /// Shared handle of a connection, with the properties of its peer.
@@ -30,6 +32,7 @@ pub struct PeerHandle {
     pub side: Side,
     /// Address of the peer, as this node sees it.
     pub address: SocketAddr,
+    pub(crate) path: ConnectionPath,
     /// Addresses at which the peer announces that it can be dialled.
     pub listen: Vec<SocketAddr>,
     /// Roles in the peer's certificate.
@@ -80,6 +83,24 @@ impl PeerHandle {
     /// Returns the time at which the last packet of the peer has arrived.
     pub(crate) fn received_at(&self) -> Option<Instant> {
         self.handle.query_event_context(|facts: &ConnectionFacts| facts.received_at).ok().flatten()
+    }
+
+    /// Returns the current address of the peer, which differs from the first one after a migration.
+    pub(crate) fn current_address(&self) -> Option<SocketAddr> {
+        self.handle.remote_addr().ok().map(canonical)
+    }
+
+    /// Sends a packet that the peer acknowledges.
+    pub(crate) fn ping(&self) {
+        // A closed connection needs none.
+        self.handle.clone().ping().ok();
+    }
+
+    /// Sets the callback for changes of the path.
+    pub(crate) fn watch_path(&self, on_event: OnPathEvent) {
+        let watch = |facts: &mut ConnectionFacts| facts.on_path_event = Some(on_event);
+        // The path of a closed connection does not change.
+        self.handle.clone().query_event_context_mut(watch).ok();
     }
 
     /// Closes the connection at once. Data in flight is lost.

@@ -3,7 +3,7 @@
 //!
 //! The futures are boxed, because otherwise the benchmarks compile the QUIC library again.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -14,16 +14,19 @@ use macula_core::wire::{
 };
 use s2n_quic::client::Connect;
 use s2n_quic::connection::Handle;
+use s2n_quic::provider::io as quic_io;
 use s2n_quic::provider::limits::Limits;
 use s2n_quic::provider::tls::rustls as quic_tls;
 use s2n_quic::stream::{BidirectionalStream, ReceiveStream};
 use s2n_quic::{Client, Connection, Server};
+use s2n_quic_core::endpoint::Endpoint;
+use s2n_quic_core::inet::SocketAddress;
 use tokio::task::JoinSet;
 
 use super::config::Config;
 use super::endpoint::quic_limits;
-use super::event_loop::EventLoop;
-use super::sockets::{Io, OsIo, Sockets};
+use super::event_loop::{EventLoop, EventLoopHandle};
+use super::sockets;
 use super::tls::{Credentials, DialName, client_config, server_config};
 
 /// Error of a baseline, in words.
@@ -61,16 +64,30 @@ fn limits(config: &Config) -> Result<Limits, RawError> {
         .map_err(wrong)
 }
 
-fn os(io: Option<Io>) -> Result<(OsIo, EventLoop), RawError> {
-    match io {
-        Some(Io::Os(io)) => {
-            let event_loop = io.event_loop();
-            Ok((io, event_loop))
-        }
-        Some(Io::Overlay(_)) => Err(wrong("a baseline cannot run over a relay")),
-        #[cfg(feature = "turmoil")]
-        Some(Io::Simulated(_)) => Err(wrong("a baseline cannot be simulated")),
-        None => Err(wrong("there is no socket")),
+/// The library's own IO provider on a loopback socket, with the handle of its event loop.
+struct LibraryIo(quic_io::tokio::Provider, EventLoopHandle);
+
+impl LibraryIo {
+    fn bind(config: &Config) -> Result<(Self, EventLoop), RawError> {
+        let socket = sockets::bind((Ipv4Addr::LOCALHOST, 0).into(), false).map_err(wrong)?;
+        let builder = quic_io::tokio::Provider::builder().with_rx_socket(socket);
+        let provider = builder.and_then(|builder| builder.with_max_mtu(config.mtu_max)?.build());
+        let event_loop = EventLoopHandle::default();
+        Ok((Self(provider.map_err(wrong)?, event_loop.clone()), event_loop.owner()))
+    }
+}
+
+impl quic_io::Provider for LibraryIo {
+    type PathHandle = <quic_io::tokio::Provider as quic_io::Provider>::PathHandle;
+    type Error = std::io::Error;
+
+    fn start<E: Endpoint<PathHandle = Self::PathHandle>>(
+        self,
+        endpoint: E,
+    ) -> std::io::Result<SocketAddress> {
+        let (task, address) = self.0.start(endpoint)?;
+        self.1.attach(task);
+        Ok(address)
     }
 }
 
@@ -86,9 +103,7 @@ impl QuicBaseline {
     ) -> BoxFuture<'a, Result<Self, RawError>> {
         Box::pin(async move {
             let config = Config::default();
-            let sockets = Sockets::bind(&config).map_err(wrong)?;
-            let listener = sockets.listeners(&config).await.map_err(wrong)?.pop();
-            let (io, server_loop) = os(listener.map(|(io, _address)| io))?;
+            let (io, server_loop) = LibraryIo::bind(&config)?;
             let tls = server_config(server).map_err(wrong)?;
             let server = Server::builder().with_tls(quic_tls::Server::from(tls)).map_err(wrong)?;
             let server = server.with_limits(limits(&config)?).map_err(wrong)?;
@@ -101,7 +116,7 @@ impl QuicBaseline {
                     connections.spawn(echo(connection));
                 }
             });
-            let (io, client_loop) = os(sockets.dialler(address, &config).await.map_err(wrong)?)?;
+            let (io, client_loop) = LibraryIo::bind(&config)?;
             let tls = client_config(client).map_err(wrong)?;
             let client = Client::builder().with_tls(quic_tls::Client::from(tls)).map_err(wrong)?;
             let client = client.with_limits(limits(&config)?).map_err(wrong)?;

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use s2n_quic::provider::random;
 use turmoil::net::UdpSocket;
 
-use super::datagrams::DatagramSocket;
+use super::datagrams::{DATAGRAM_LEN_MAX, DatagramSocket, Envelope, OnDatagram, Segments};
 
 /// Maximum number of attempts to bind a simulated port, until the last incarnation of the endpoint
 /// has released it.
@@ -43,13 +43,17 @@ impl DatagramSocket for UdpSocket {
         std::pin::pin!(self.readable()).poll(cx)
     }
 
-    fn receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
-        self.try_recv_from(buffer).ok()
+    fn receive(&self, buffer: &mut Vec<u8>, on_datagram: OnDatagram<'_>) -> bool {
+        buffer.resize(DATAGRAM_LEN_MAX, 0);
+        let Ok((len, from)) = self.try_recv_from(buffer) else { return false };
+        on_datagram(Envelope::of(from), buffer.get_mut(..len).unwrap_or_default());
+        true
     }
 
-    fn send(&self, payload: &[u8], to: SocketAddr) {
+    fn send(&self, segments: Segments<'_>) -> bool {
         // A datagram that cannot be sent is a lost one.
-        drop(self.try_send_to(payload, to));
+        drop(self.try_send_to(segments.bytes, segments.envelope.remote));
+        true
     }
 }
 

@@ -1,32 +1,26 @@
-//! UDP sockets of the node, and the IO providers that run the QUIC library on them.
+//! UDP sockets of the node.
 //!
 //! The node owns the sockets, and they outlive each incarnation of the endpoint. So a restarted
-//! endpoint has the same ports, and other datagrams can be sent from them too.
+//! endpoint has the same ports.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use macula_core::identity::NodeId;
 use parking_lot::Mutex;
-use s2n_quic::provider::io as quic_io;
-use s2n_quic_core::endpoint::Endpoint;
-use s2n_quic_core::inet::SocketAddress;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::config::Config;
-use super::datagrams::{DatagramIo, DatagramSocket as _};
+use super::datagrams::{DatagramSocket, Envelope};
 use super::error::EndpointStartError;
-use super::event_loop::{EventLoop, EventLoopHandle};
-use super::overlay::{Overlay, VirtualSocket, is_overlay};
+use super::overlay::Overlay;
+use super::path::SocketId;
+use super::tunnel::TunnelConfig;
+use super::udp::SystemSocket;
 
 /// Length of a socket's buffers, in bytes, if the system allows it.
-const SOCKET_BUFFER_LEN: usize = 2 * 1024 * 1024;
-
-/// Maximum size of a packet on the overlay, in bytes. Relays forward it in frames of connections, so
-/// the limit of no path applies.
-const OVERLAY_MTU: u16 = 8_192;
+const SOCKET_BUFFER_LEN: usize = 4 * 1024 * 1024;
 
 /// Maximum time to wait until a released port is free.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,15 +28,19 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the checks for a free port.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Sockets of a node: listening ones, and one for each address family to dial from.
-#[derive(Debug, Default)]
+/// Callback for a datagram that is no QUIC packet, with its socket, its local address and its sender. It must not block.
+pub(crate) type OnProbe = Box<dyn Fn(SocketId, Option<IpAddr>, SocketAddr, &[u8]) + Send + Sync>;
+
+/// Sockets of a node: listening ones, and one for each address family that dials where these cannot.
+#[derive(Default)]
 pub struct Sockets {
-    addresses: Vec<SocketAddr>,
-    /// Addresses that accept connections over IPv4 too.
-    dual_stack: Vec<SocketAddr>,
-    open: Mutex<OpenSockets>,
+    listeners: Vec<SocketRole>,
+    /// Sockets of the system, the listening ones first.
+    open: Mutex<Vec<(UdpSocket, SocketRole)>>,
     /// The overlay, if the node uses it, and whether the node accepts connections there.
     overlay: OnceLock<(Overlay, bool)>,
+    tunnels: OnceLock<TunnelConfig>,
+    on_probe: OnceLock<OnProbe>,
     /// Address of the simulated socket, in a simulation.
     #[cfg(feature = "turmoil")]
     simulated: Option<SocketAddr>,
@@ -51,12 +49,52 @@ pub struct Sockets {
     network: Option<super::memory_network::MemoryNetwork>,
 }
 
-/// Open sockets.
-#[derive(Debug, Default)]
-struct OpenSockets {
-    listen: Vec<UdpSocket>,
-    dial_v4: Option<UdpSocket>,
-    dial_v6: Option<UdpSocket>,
+impl std::fmt::Debug for Sockets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Sockets").field("listening", &self.listening()).finish_non_exhaustive()
+    }
+}
+
+/// Address and purpose of a socket.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SocketRole {
+    pub(super) address: SocketAddr,
+    /// True if any node may dial the socket.
+    pub(super) listens: bool,
+    /// True for an IPv6 socket that uses IPv4 too.
+    pub(super) is_dual_stack: bool,
+    /// True for a socket of one attempt to pass a NAT.
+    pub(super) is_temporary: bool,
+    /// True for the only socket of a simulated node.
+    pub(super) is_simulated: bool,
+}
+
+impl SocketRole {
+    pub(super) const fn new(address: SocketAddr, listens: bool) -> Self {
+        Self { address, listens, is_dual_stack: false, is_temporary: false, is_simulated: false }
+    }
+
+    /// Returns true if the socket receives what is sent to its port at an address of this machine.
+    pub(super) fn receives_at(&self, ip: IpAddr) -> bool {
+        let own = self.address.ip();
+        own == ip || own.is_unspecified() && (own.is_ipv4() == ip.is_ipv4() || self.is_dual_stack)
+    }
+
+    /// Returns true if the node may dial an address from this socket.
+    pub(super) fn reaches(&self, to: SocketAddr) -> bool {
+        let own = self.address.ip();
+        if self.is_simulated || own.is_unspecified() {
+            return self.is_simulated || self.receives_at(to.ip());
+        }
+        own.is_ipv4() == to.is_ipv4()
+            && match own.is_loopback() {
+                // A socket that only dials is the last choice.
+                true => to.ip().is_loopback() || !self.listens,
+                false => {
+                    !to.ip().is_loopback() && source_address(to).is_ok_and(|source| source == own)
+                }
+            }
+    }
 }
 
 impl Sockets {
@@ -66,22 +104,27 @@ impl Sockets {
     ///
     /// [`EndpointStartError::Bind`] for the first address that cannot be bound.
     pub fn bind(config: &Config) -> Result<Self, EndpointStartError> {
-        let (mut sockets, mut open) = (Self::default(), OpenSockets::default());
+        let (mut sockets, mut open) = (Self::default(), Vec::new());
         for address in &config.listen {
             let (socket, is_dual_stack) = listener(*address, config)?;
             let unbound = |source| EndpointStartError::Bind { address: *address, source };
-            let bound = socket.local_addr().map_err(unbound)?;
-            sockets.addresses.push(bound);
-            sockets.dual_stack.extend(is_dual_stack.then_some(bound));
-            open.listen.push(socket);
+            let role = SocketRole {
+                is_dual_stack,
+                ..SocketRole::new(socket.local_addr().map_err(unbound)?, true)
+            };
+            sockets.listeners.push(role);
+            open.push((socket, role));
         }
         // A node that listens on the loopback interface only also dials from there.
-        let is_local =
-            !config.listen.is_empty() && config.listen.iter().all(|at| at.ip().is_loopback());
-        let v4 = if is_local { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
-        let v6 = if is_local { Ipv6Addr::LOCALHOST } else { Ipv6Addr::UNSPECIFIED };
-        open.dial_v4 = bind((v4, 0).into(), false).ok();
-        open.dial_v6 = bind((v6, 0).into(), false).ok();
+        let ips: [IpAddr; 2] = match sockets.is_loopback() {
+            true => [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+            false => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+        };
+        // The machine may lack one of the families.
+        for socket in ips.into_iter().filter_map(|ip| bind((ip, 0).into(), false).ok()) {
+            let address = socket.local_addr();
+            open.extend(address.map(|address| (socket, SocketRole::new(address, false))));
+        }
         sockets.open = Mutex::new(open);
         Ok(sockets)
     }
@@ -90,7 +133,8 @@ impl Sockets {
     #[cfg(feature = "turmoil")]
     #[must_use]
     pub fn simulated(address: SocketAddr) -> Self {
-        Self { addresses: vec![address], simulated: Some(address), ..Self::default() }
+        let listeners = vec![SocketRole::new(address, true)];
+        Self { listeners, simulated: Some(address), ..Self::default() }
     }
 
     /// Returns a simulated socket on a network in memory. With port 0 the node only dials.
@@ -98,18 +142,27 @@ impl Sockets {
     #[doc(hidden)]
     #[must_use]
     pub fn in_memory(network: super::memory_network::MemoryNetwork, address: SocketAddr) -> Self {
-        let addresses = Vec::from_iter((address.port() != 0).then_some(address));
-        Self { addresses, simulated: Some(address), network: Some(network), ..Self::default() }
+        let listeners =
+            Vec::from_iter((address.port() != 0).then_some(SocketRole::new(address, true)));
+        Self { listeners, simulated: Some(address), network: Some(network), ..Self::default() }
     }
 
-    /// Returns an IO provider on a simulated socket.
-    #[cfg(feature = "turmoil")]
-    async fn simulated_io(&self, address: SocketAddr, config: &Config) -> io::Result<Io> {
-        let socket: Box<dyn super::datagrams::DatagramSocket> = match &self.network {
-            Some(network) => Box::new(network.bind(address)),
-            None => Box::new(super::simulated::bind(address).await?),
-        };
-        DatagramIo::new(socket, config.mtu_max).map(Io::Simulated)
+    /// Returns true in a simulation.
+    pub(super) const fn is_simulated(&self) -> bool {
+        #[cfg(feature = "turmoil")]
+        return self.simulated.is_some();
+        #[cfg(not(feature = "turmoil"))]
+        false
+    }
+
+    fn is_loopback(&self) -> bool {
+        !self.listeners.is_empty()
+            && self.listeners.iter().all(|role| role.address.ip().is_loopback())
+    }
+
+    /// Returns true if the sockets can reach other machines, with NATs on the way.
+    pub(crate) fn reach_other_machines(&self) -> bool {
+        !self.is_simulated() && !self.is_loopback()
     }
 
     /// Connects the node to the overlay, to dial, and to accept connections if `accepts` is true. Only
@@ -118,30 +171,67 @@ impl Sockets {
         drop(self.overlay.set((overlay, accepts)));
     }
 
-    /// Adds a node that may be dialled on the overlay.
-    pub(super) fn add_overlay_node(&self, node: NodeId) {
-        if let Some((overlay, _)) = self.overlay.get() {
-            overlay.know(node);
+    pub(super) fn overlay(&self) -> Option<(Overlay, bool)> {
+        self.overlay.get().cloned()
+    }
+
+    /// Lets the node use TCP. Only the first call has an effect.
+    pub(crate) fn enable_tunnels(&self, config: TunnelConfig) {
+        drop(self.tunnels.set(config));
+    }
+
+    pub(super) fn tunnels(&self) -> Option<&TunnelConfig> {
+        self.tunnels.get()
+    }
+
+    /// Sets the callback for probes. Only the first call has an effect.
+    pub(crate) fn on_probe(&self, on_probe: OnProbe) {
+        drop(self.on_probe.set(on_probe));
+    }
+
+    pub(super) fn deliver_probe(&self, socket: SocketId, envelope: Envelope, payload: &[u8]) {
+        if let Some(on_probe) = self.on_probe.get() {
+            on_probe(socket, envelope.local, envelope.remote, payload);
         }
     }
 
     /// Returns the addresses that the node listens on.
     #[must_use]
     pub fn listening(&self) -> Vec<SocketAddr> {
-        self.addresses.clone()
+        self.listeners.iter().map(|role| role.address).collect()
+    }
+
+    /// Returns the address of this node at an IP address of its machine: a listening one if there is one.
+    pub(crate) fn address_at(&self, ip: IpAddr) -> Option<SocketAddr> {
+        let open = self.open.lock();
+        let (_, role) = open.iter().find(|(_, role)| role.receives_at(ip))?;
+        Some(SocketAddr::new(ip, role.address.port()))
+    }
+
+    /// Returns the port at which other machines reach this node over IPv4.
+    #[cfg(feature = "port-mapping")]
+    pub(crate) fn ipv4_port(&self) -> Option<u16> {
+        let is_v4 = |role: &SocketRole| role.address.is_ipv4() || role.is_dual_stack;
+        let open = self.open.lock();
+        let (_, role) =
+            open.iter().find(|(_, role)| is_v4(role) && !role.address.ip().is_loopback())?;
+        Some(role.address.port())
+    }
+
+    pub(super) fn listeners(&self) -> &[SocketRole] {
+        &self.listeners
     }
 
     /// Closes the sockets of a stopped node, and waits up to a second until their ports are free. The
     /// QUIC library releases them shortly after its endpoint has ended.
     pub async fn release(&self) {
         drop(std::mem::take(&mut *self.open.lock()));
-        #[cfg(feature = "turmoil")]
-        if self.simulated.is_some() {
+        if self.is_simulated() {
             return;
         }
         let free = async {
-            for address in &self.addresses {
-                while bind(*address, self.dual_stack.contains(address)).is_err() {
+            for role in &self.listeners {
+                while bind(role.address, role.is_dual_stack).is_err() {
                     tokio::time::sleep(RELEASE_INTERVAL).await;
                 }
             }
@@ -157,49 +247,50 @@ impl Sockets {
     /// As the system's `sendto`; [`io::ErrorKind::NotFound`] if there is no such address.
     pub fn send_datagram(&self, index: usize, to: SocketAddr, bytes: &[u8]) -> io::Result<usize> {
         let open = self.open.lock();
-        let socket = open.listen.get(index).ok_or(io::ErrorKind::NotFound)?;
-        socket.send_to(bytes, to)
+        let listener = open.get(index).filter(|(_, role)| role.listens);
+        listener.ok_or(io::ErrorKind::NotFound)?.0.send_to(bytes, to)
     }
 
-    /// Returns an IO provider for each listening address.
-    pub(super) async fn listeners(&self, config: &Config) -> io::Result<Vec<(Io, SocketAddr)>> {
-        let mut listeners = self.own_listeners(config).await?;
-        if let Some((overlay, true)) = self.overlay.get() {
-            let socket = overlay.listener();
-            let address = socket.local()?;
-            listeners.push((Io::overlay(socket)?, address));
-        }
-        Ok(listeners)
-    }
-
-    async fn own_listeners(&self, config: &Config) -> io::Result<Vec<(Io, SocketAddr)>> {
-        #[cfg(feature = "turmoil")]
-        if let Some(address) = self.simulated.filter(|_| !self.addresses.is_empty()) {
-            return Ok(vec![(self.simulated_io(address, config).await?, address)]);
-        }
-        let io = |socket: &UdpSocket| Ok((Io::os(socket, config.mtu_max)?, socket.local_addr()?));
-        let listeners = self.open.lock().listen.iter().map(io).collect();
-        std::future::ready(listeners).await
-    }
-
-    /// Returns the IO provider to dial an address from. `None` without a socket of its family.
-    pub(super) async fn dialler(&self, to: SocketAddr, config: &Config) -> io::Result<Option<Io>> {
-        if is_overlay(to) {
-            let dialler = self.overlay.get().map(|(overlay, _)| Io::overlay(overlay.dialler()));
-            return dialler.transpose();
-        }
+    /// Returns the sockets for an incarnation of the endpoint, the listening ones first.
+    pub(super) async fn open(&self) -> io::Result<Vec<(Box<dyn DatagramSocket>, SocketRole)>> {
         #[cfg(feature = "turmoil")]
         if let Some(address) = self.simulated {
-            let from = SocketAddr::new(address.ip(), 0);
-            return self.simulated_io(from, config).await.map(Some);
+            let socket: Box<dyn DatagramSocket> = match &self.network {
+                Some(network) => Box::new(network.bind(address)),
+                None => Box::new(super::simulated::bind(address).await?),
+            };
+            let role = SocketRole::new(address, !self.listeners.is_empty());
+            return Ok(vec![(socket, SocketRole { is_simulated: true, ..role })]);
         }
-        let dialler = {
-            let open = self.open.lock();
-            let socket = if to.is_ipv4() { &open.dial_v4 } else { &open.dial_v6 };
-            socket.as_ref().map(|socket| Io::os(socket, config.mtu_max)).transpose()
+        let register = |(socket, role): &(UdpSocket, SocketRole)| {
+            let socket: Box<dyn DatagramSocket> = Box::new(SystemSocket::new(socket.try_clone()?)?);
+            Ok((socket, *role))
         };
-        std::future::ready(dialler).await
+        let sockets = self.open.lock().iter().map(register).collect();
+        std::future::ready(sockets).await
     }
+}
+
+/// Returns the address for any port on all interfaces, in the family of another address.
+fn any_address(like: SocketAddr) -> SocketAddr {
+    match like {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
+}
+
+/// Returns the address of this machine from which the system sends to another. No packet is sent.
+fn source_address(to: SocketAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind(any_address(to))?;
+    socket.connect(to)?;
+    Ok(socket.local_addr()?.ip())
+}
+
+/// Binds a further socket that reaches an address.
+pub(super) fn temporary(to: SocketAddr) -> io::Result<(Box<dyn DatagramSocket>, SocketAddr)> {
+    let socket = bind(any_address(to), false).map_err(io::Error::other)?;
+    let address = socket.local_addr()?;
+    Ok((Box::new(SystemSocket::new(socket)?), address))
 }
 
 /// Binds a listening socket. `[::]` covers all addresses of the machine, including IPv4. Returns
@@ -222,7 +313,10 @@ fn listener(address: SocketAddr, config: &Config) -> Result<(UdpSocket, bool), E
 
 /// Binds a socket. With `is_dual_stack`, a socket with an IPv6 address receives from IPv4 too (RFC
 /// 3493, section 5.3).
-fn bind(address: SocketAddr, is_dual_stack: bool) -> Result<UdpSocket, EndpointStartError> {
+pub(super) fn bind(
+    address: SocketAddr,
+    is_dual_stack: bool,
+) -> Result<UdpSocket, EndpointStartError> {
     let make = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
         if address.is_ipv6() {
@@ -241,53 +335,4 @@ fn bind(address: SocketAddr, is_dual_stack: bool) -> Result<UdpSocket, EndpointS
 /// Returns an IPv4 address as such. Sockets for both families report it as an IPv6 address.
 pub(super) const fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
-}
-
-/// IO provider of the QUIC library.
-pub(super) enum Io {
-    Os(OsIo),
-    Overlay(DatagramIo<VirtualSocket>),
-    #[cfg(feature = "turmoil")]
-    Simulated(DatagramIo<Box<dyn super::datagrams::DatagramSocket>>),
-}
-
-impl Io {
-    fn os(socket: &UdpSocket, mtu_max: u16) -> io::Result<Self> {
-        let provider = quic_io::tokio::Provider::builder()
-            .with_rx_socket(socket.try_clone()?)?
-            .with_tx_socket(socket.try_clone()?)?
-            .with_max_mtu(mtu_max)?
-            .build()?;
-        Ok(Self::Os(OsIo { provider, event_loop: EventLoopHandle::default() }))
-    }
-
-    fn overlay(socket: VirtualSocket) -> io::Result<Self> {
-        DatagramIo::new(socket, OVERLAY_MTU).map(Self::Overlay)
-    }
-}
-
-/// IO provider on sockets of the system, with the handle of its event loop.
-pub(super) struct OsIo {
-    provider: quic_io::tokio::Provider,
-    event_loop: EventLoopHandle,
-}
-
-impl OsIo {
-    pub(super) fn event_loop(&self) -> EventLoop {
-        self.event_loop.owner()
-    }
-}
-
-impl quic_io::Provider for OsIo {
-    type PathHandle = <quic_io::tokio::Provider as quic_io::Provider>::PathHandle;
-    type Error = io::Error;
-
-    fn start<E: Endpoint<PathHandle = Self::PathHandle>>(
-        self,
-        endpoint: E,
-    ) -> io::Result<SocketAddress> {
-        let (task, address) = self.provider.start(endpoint)?;
-        self.event_loop.attach(task);
-        Ok(address)
-    }
 }

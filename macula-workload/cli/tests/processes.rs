@@ -41,6 +41,8 @@ mod log;
 mod manual;
 #[path = "processes/names.rs"]
 mod names;
+#[path = "processes/nat.rs"]
+mod nat;
 #[path = "processes/otlp.rs"]
 mod otlp;
 #[path = "processes/pause.rs"]

@@ -16,6 +16,7 @@ use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_infra::access::DenialRecord;
 use macula_infra::mesh::Mesh;
+use macula_infra::nat::RelayReason;
 use macula_infra::transport::Side;
 use macula_platform::consensus::Consensus;
 use macula_platform::kv::Backup;
@@ -299,9 +300,11 @@ pub(super) async fn metrics(about: &NodeContext) -> Option<String> {
 
 fn connections(mesh: &Mesh) -> Value {
     let links = mesh.links().into_iter().map(|link| {
-        let peer = link.peer();
+        let (peer, path) = (link.peer(), mesh.nat().path(&link));
         json!({
             "node": link.node().to_string(),
+            "path": path.kind.name(),
+            "path_reason": path.reason.map(RelayReason::name),
             "address": peer.address.to_string(),
             "via": mesh.relay_of(link.node()).map(|relay| relay.to_string()),
             "round_trip_ms": peer.round_trip().map(|took| took.as_secs_f64() * 1_000.0),
@@ -314,7 +317,7 @@ fn connections(mesh: &Mesh) -> Value {
 }
 
 fn peers(mesh: &Mesh) -> Value {
-    let links = mesh.links();
+    let (links, paths) = (mesh.links(), mesh.paths());
     let peers: Vec<Value> = mesh
         .membership()
         .members()
@@ -330,6 +333,8 @@ fn peers(mesh: &Mesh) -> Value {
                 "version": mesh.membership().version_of(node).as_deref(),
                 "connected": is_connected,
                 "via": mesh.relay_of(node).map(|relay| relay.to_string()),
+                "path": paths.get(&node).map(|path| path.kind.name()),
+                "path_reason": paths.get(&node).and_then(|path| path.reason).map(RelayReason::name),
                 "addresses": member.contact.addresses,
             })
         })
@@ -341,6 +346,7 @@ fn peers(mesh: &Mesh) -> Value {
         "version": mesh.membership().version_of(mesh.node()).as_deref(),
         "known": *mesh.membership().is_known().borrow(),
         "peers": peers,
+        "nat": mesh.nat().reachability().nat.name(),
         "relays": places,
         "relayed_nodes": carried.reservations,
         "relayed_circuits": carried.circuits,

@@ -18,7 +18,7 @@ impl Config {
     /// Checks that the values are consistent. Each value alone is valid already.
     pub(super) fn checked(self) -> Result<Self, Error> {
         let dht = self.dht.node.check().and_then(|()| self.dht.limits.check());
-        let checks: [TableCheck; 10] = [
+        let checks: [TableCheck; 11] = [
             ("transport", self.transport.check(), Problem::Transport),
             ("pool", self.pool.check(), Problem::Pool),
             ("mesh", self.mesh.bootstrap.check(), Problem::Mesh),
@@ -28,6 +28,7 @@ impl Config {
             ("dht", dht, Problem::Dht),
             ("access", self.access.check(), Problem::Access),
             ("relay", self.relay.check(), Problem::Relay),
+            ("nat", self.nat.check(), Problem::Mesh),
             ("pubsub", self.pubsub.check(), Problem::Pubsub),
         ];
         let mut problems: Vec<(&str, &str, Problem)> = checks

@@ -243,6 +243,19 @@ impl ConfigEntry<'_> {
         faults.or(values.into_iter().collect())
     }
 
+    /// Reads an array of port numbers.
+    pub(super) fn ports(&self) -> Result<Vec<u16>, Error> {
+        let DeValue::Array(elements) = self.value.get_ref() else {
+            return Err(self.wrong("a list of ports, such as [443]"));
+        };
+        let port = |value| {
+            let port = ConfigEntry { text: self.text, key: self.key, value }
+                .integer(1, u16::MAX.into())?;
+            Ok(u16::try_from(port).unwrap_or(u16::MAX))
+        };
+        elements.iter().map(port).collect()
+    }
+
     /// Reads an array of strings.
     pub(super) fn strings(&self) -> Result<Vec<String>, Error> {
         self.each(|_, text| Ok(text.to_owned()))

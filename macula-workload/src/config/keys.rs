@@ -9,7 +9,7 @@ use macula_infra::membership::update::MemberRole;
 use macula_infra::relay::{self, ClientMode, server};
 use macula_infra::transport::tls::Enforcement;
 use macula_infra::transport::{self, Congestion};
-use macula_infra::{bootstrap, pubsub};
+use macula_infra::{bootstrap, nat, pubsub};
 use macula_platform::consensus::{self, ClusterRole};
 use macula_platform::crdt;
 use serde_json::json;
@@ -88,6 +88,7 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
         .table("dht", |config| &mut config.dht, dht())
         .table("access", |config| &mut config.access, access_keys())
         .table("relay", |config| &mut config.relay, relay())
+        .table("nat", |config| &mut config.nat, nat())
         .table(
             "pubsub",
             |config| &mut config.pubsub,
@@ -195,6 +196,12 @@ fn relay() -> Table<relay::Config> {
         })
         .description(doc::<server::Config>("circuit_lifetime"))
         .schema(duration_schema("none|"))
+}
+
+fn nat() -> Table<nat::Config> {
+    Table::<nat::Config>::declared()
+        .key("tcp_ports", "[]", |nat, entry| set(&mut nat.tcp_ports, entry.ports()))
+        .schema(json!({ "items": { "type": "integer", "minimum": 1, "maximum": u16::MAX } }))
 }
 
 fn consensus() -> Table<Config> {

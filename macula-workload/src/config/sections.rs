@@ -9,7 +9,7 @@ use macula_core::identity::NodeId;
 use macula_core::path::Path;
 use macula_core::settings::{GIB, KIB, MIB, secs};
 use macula_infra::membership::update::MemberRole;
-use macula_infra::{access, bootstrap, dht, membership, pool, pubsub, relay, transport};
+use macula_infra::{access, bootstrap, dht, membership, nat, pool, pubsub, relay, transport};
 use macula_platform::{consensus, crdt};
 
 use super::entry::DURATION_MAX;
@@ -85,6 +85,8 @@ macula_core::settings! {
         /// Relays, for nodes that no other node can dial. A relay sees encrypted packets and two node ids.
         /// A direct connection replaces a relayed one as soon as it is possible.
         pub relay: relay::Config = relay::Config::default();
+        /// NAT traversal: direct connections between nodes behind NATs, and TCP for networks that block UDP.
+        pub nat: nat::Config = nat::Config::default();
         /// Publish and subscribe. A session between two nodes has a flow for each priority and delivery
         /// guarantee. The limits of messages and bytes apply to each flow, and the last message may exceed
         /// them.

@@ -127,6 +127,9 @@ kinds! {
             "use fewer names, subscriptions and records, or raise the limits in [dht.published], [dht.providers] and [dht.records] on all nodes";
         /// No node can dial this one, and no relay forwards to it.
         NoRelay = "no_relay", "relay", "set transport.listen, or relay.serve on a node that all others reach";
+        /// The node cannot connect to some members, neither directly nor through a relay.
+        MembersUnreachable = "members_unreachable", "nat",
+            "set relay.serve on a node that all others reach, or open the UDP ports of these members";
         /// Names or subscriptions of the node are not in the DHT.
         NamesUnannounced = "names_unannounced", "names",
             "check the mesh with `macula dht table`; serve fewer names, or raise the limits in [dht.published] and [dht.providers]";

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
 use macula_infra::pubsub::DropReason;
 use macula_infra::relay;
 use macula_platform::crdt::Crdts;
@@ -28,6 +29,9 @@ const REFUSING_SAMPLES_MIN: u32 = 3;
 /// Time for which entries that the DHT has refused or evicted are a finding. Their nodes send them again only after
 /// minutes, so the refusals need not repeat in a few samples.
 const CROWDED_FOR: Duration = Duration::from_secs(300);
+
+/// Maximum number of members that a finding names.
+const NAMED_MAX: usize = 5;
 
 /// Settings that the samples are compared with, and the parts of the node that only they read.
 #[derive(Debug, Clone)]
@@ -107,12 +111,27 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
                 findings.push(NodeFinding::new(kind, reason));
             }
         }
+        findings.extend(unreachable(&check));
         let clocks = check.mesh.dht().clock_warnings().into_iter();
         findings.extend(clocks.map(|warning| NodeFinding::new(Kind::ClockSkew, warning)));
         findings.extend(check.consensus.voter.iter().flat_map(store::near_limits));
         check.reported.set("limits", findings);
         tokio::time::sleep(SAMPLE_EVERY).await;
     }
+}
+
+/// Returns the finding about members to which the node has failed to connect.
+fn unreachable(check: &HealthCheck) -> Option<NodeFinding> {
+    let (nodes, names) = (check.mesh.nat().unreachable(), check.mesh.membership().names());
+    let name = |node: &NodeId| names.get(node).map_or_else(|| node.short(), ToString::to_string);
+    let named: Vec<String> = nodes.iter().take(NAMED_MAX).map(name).collect();
+    let more = if nodes.len() > NAMED_MAX {
+        format!(" and {} more", nodes.len() - NAMED_MAX)
+    } else {
+        String::new()
+    };
+    let reason = format!("the node cannot connect to {}{more}", named.join(", "));
+    (!nodes.is_empty()).then(|| NodeFinding::new(Kind::MembersUnreachable, reason))
 }
 
 /// Returns the states that are a finding if they last, each with whether it holds now.

@@ -13,10 +13,6 @@ use super::api::GossipBody;
 use super::swim::{Swim, Timer};
 use super::table::{DepartedMember, MemberEntry};
 
-/// Approximate number of members that probe a suspect as soon as they learn of it, so that it is
-/// soon confirmed or notified.
-const CONFIRMERS: f64 = 4.0;
-
 impl Swim {
     /// Merges an update. Adds the node to `wanted` if more information about it is needed.
     pub(super) fn merge(&mut self, now: Instant, from: NodeId, update: Update) {
@@ -101,6 +97,7 @@ impl Swim {
     /// Ends the suspicion of a member. Returns true if there was one.
     fn end_suspicion(&mut self, node: NodeId) -> bool {
         self.timers.clear(Timer::Suspicion(node));
+        self.probe_list.set_suspected(node, false);
         self.members.get_mut(&node).is_some_and(|member| member.suspicion.take().is_some())
     }
 
@@ -186,7 +183,8 @@ impl Swim {
             // the accusation.
             if is_down {
                 self.send(node, GossipBody::Gossip);
-            } else if self.is_confirmer() {
+            } else if self.probe_list.is_neighbour(node) {
+                // The suspect is soon notified, or its suspicion confirmed.
                 self.probe(now, node);
             }
             return;
@@ -199,11 +197,6 @@ impl Swim {
         if is_confirmed {
             self.broadcast_suspicion(now, node);
         }
-    }
-
-    fn is_confirmer(&mut self) -> bool {
-        let others = f64::from(u32::try_from(self.members.len()).unwrap_or(u32::MAX));
-        self.entropy.gen_bool(CONFIRMERS / others.max(1.0))
     }
 
     /// Stores a departed member. The one that is removed for it is no longer gossiped about.

@@ -1,29 +1,112 @@
 //! Order in which members are probed, and selection of random members.
 //!
-//! Each round goes through all members in a new order (SWIM, section 4.3), so the time until
-//! another node probes a member is bounded. A newcomer gets a random position in the rest of the
-//! round.
+//! Each round goes through the [neighbours](super::neighbours) in a new order (SWIM, section 4.3), so the time until
+//! another node probes a member is bounded. A newcomer gets a random position in the rest of the round. In a small
+//! mesh, all members are neighbours.
+//!
+//! A node that suspects most of its neighbours may be cut off from many members. It then uses all members.
 
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 
-/// All members, each once.
-#[derive(Debug, Default)]
+use super::neighbours::{NEIGHBOURS_MAX, Neighbours};
+
+/// All members, and the neighbours among them.
+#[derive(Debug)]
 pub(super) struct ProbeList {
+    all: Rotation,
+    near: Rotation,
+    neighbours: Neighbours,
+    /// Neighbours that are suspected.
+    suspects: Vec<NodeId>,
+}
+
+impl ProbeList {
+    pub(super) fn new(own: NodeId) -> Self {
+        let (all, near) = Default::default();
+        Self { all, near, neighbours: Neighbours::new(own), suspects: Vec::new() }
+    }
+
+    pub(super) fn insert(&mut self, node: NodeId, entropy: &mut SeededRng) {
+        self.all.insert(node, entropy);
+        self.neighbours.offer(node);
+        self.update_near(entropy);
+    }
+
+    pub(super) fn remove(&mut self, node: NodeId, entropy: &mut SeededRng) {
+        self.all.remove(node);
+        if self.neighbours.all().contains(&node) {
+            self.neighbours.reset(&self.all.nodes);
+        }
+        self.update_near(entropy);
+    }
+
+    fn update_near(&mut self, entropy: &mut SeededRng) {
+        let wanted = if self.is_small() { Vec::new() } else { self.neighbours.all() };
+        for node in self.near.nodes.clone().into_iter().filter(|node| !wanted.contains(node)) {
+            self.near.remove(node);
+        }
+        for node in &wanted {
+            if !self.near.nodes.contains(node) {
+                self.near.insert(*node, entropy);
+            }
+        }
+        self.suspects.retain(|node| wanted.contains(node));
+    }
+
+    /// Records whether a member is suspected.
+    pub(super) fn set_suspected(&mut self, node: NodeId, is_suspected: bool) {
+        self.suspects.retain(|suspect| *suspect != node);
+        self.suspects
+            .extend(Some(node).filter(|node| is_suspected && self.near.nodes.contains(node)));
+    }
+
+    const fn is_small(&self) -> bool {
+        self.all.nodes.len() <= NEIGHBOURS_MAX
+    }
+
+    const fn uses_all(&self) -> bool {
+        self.is_small() || self.suspects.len() * 2 > self.near.nodes.len()
+    }
+
+    /// Returns true if this node probes a member in each round.
+    pub(super) fn is_neighbour(&self, node: NodeId) -> bool {
+        self.is_small() || self.near.nodes.contains(&node)
+    }
+
+    /// Returns the next member to probe.
+    pub(super) fn next(&mut self, entropy: &mut SeededRng) -> Option<NodeId> {
+        if self.uses_all() { self.all.next(entropy) } else { self.near.next(entropy) }
+    }
+
+    /// Returns up to `count` random neighbours without `except`, each once.
+    pub(super) fn pick(
+        &self,
+        count: usize,
+        except: Option<NodeId>,
+        entropy: &mut SeededRng,
+    ) -> Vec<NodeId> {
+        if self.uses_all() { &self.all } else { &self.near }.pick(count, except, entropy)
+    }
+}
+
+/// Members in the order of a round, each once.
+#[derive(Debug, Default)]
+struct Rotation {
     nodes: Vec<NodeId>,
     /// Position of the next member. Members before it were probed in this round.
     next: usize,
 }
 
-impl ProbeList {
-    pub(super) fn insert(&mut self, node: NodeId, entropy: &mut SeededRng) {
+impl Rotation {
+    fn insert(&mut self, node: NodeId, entropy: &mut SeededRng) {
         let position = self.next + below(entropy, self.nodes.len() - self.next + 1);
         self.nodes.push(node);
         let last = self.nodes.len() - 1;
         self.nodes.swap(position, last);
     }
 
-    pub(super) fn remove(&mut self, node: NodeId) {
+    fn remove(&mut self, node: NodeId) {
         let found = self.nodes.iter().position(|other| *other == node);
         let Some(mut position) = found else { return };
         if position < self.next {
@@ -36,7 +119,7 @@ impl ProbeList {
     }
 
     /// Returns the next member to probe.
-    pub(super) fn next(&mut self, entropy: &mut SeededRng) -> Option<NodeId> {
+    fn next(&mut self, entropy: &mut SeededRng) -> Option<NodeId> {
         if self.next >= self.nodes.len() {
             self.next = 0;
             for position in (1..self.nodes.len()).rev() {
@@ -49,12 +132,7 @@ impl ProbeList {
     }
 
     /// Returns up to `count` random members without `except`, each once.
-    pub(super) fn pick(
-        &self,
-        count: usize,
-        except: Option<NodeId>,
-        entropy: &mut SeededRng,
-    ) -> Vec<NodeId> {
+    fn pick(&self, count: usize, except: Option<NodeId>, entropy: &mut SeededRng) -> Vec<NodeId> {
         if self.nodes.len() <= count {
             let others = self.nodes.iter().filter(|node| Some(**node) != except);
             return others.copied().collect();
@@ -85,7 +163,7 @@ pub(super) fn below(entropy: &mut SeededRng, bound: usize) -> usize {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::ProbeList;
+    use super::Rotation;
     use macula_core::identity::{Keypair, NodeId};
     use macula_core::random::SeededRng;
 
@@ -96,7 +174,7 @@ mod tests {
     #[test]
     fn probe_list_visits_all_members_despite_joins_and_leaves() {
         let (mut list, mut entropy, nodes) =
-            (ProbeList::default(), SeededRng::from_seed(1), nodes(9));
+            (Rotation::default(), SeededRng::from_seed(1), nodes(9));
         assert_eq!(list.next(&mut entropy), None);
         for node in &nodes[..7] {
             list.insert(*node, &mut entropy);
@@ -121,7 +199,7 @@ mod tests {
     #[test]
     fn probe_list_picks_distinct_members_except_excluded_member() {
         let (mut list, mut entropy, nodes) =
-            (ProbeList::default(), SeededRng::from_seed(1), nodes(5));
+            (Rotation::default(), SeededRng::from_seed(1), nodes(5));
         for node in &nodes {
             list.insert(*node, &mut entropy);
         }

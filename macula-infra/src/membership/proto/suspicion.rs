@@ -27,6 +27,7 @@ impl Swim {
             member.suspicion = Some(Box::new(Suspicion::new(now, accuser, is_down)));
             member.state.status = MemberStatus::Suspect;
             let life = member.state.seen.stamp().life;
+            self.probe_list.set_suspected(node, true);
             self.emit(Event::Suspected { node, life });
         }
         self.set_suspicion_timer(now, node);
@@ -88,7 +89,7 @@ impl Swim {
     ) {
         let Some(MemberEntry { mut state, .. }) = self.members.remove(&node) else { return };
         let stamp = state.seen.stamp();
-        self.probe_list.remove(node);
+        self.probe_list.remove(node, &mut self.entropy);
         self.timers.clear(Timer::Suspicion(node));
         self.checksums.toggle(node, stamp);
         if how == DepartureKind::Crashed {

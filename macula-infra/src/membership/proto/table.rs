@@ -188,8 +188,13 @@ pub(super) fn bucket(node: NodeId) -> u8 {
 }
 
 fn checksum(node: NodeId, stamp: RecordVersion) -> u64 {
+    hash(node, &[stamp.life, stamp.version])
+}
+
+/// Returns a hash of a node id and further numbers. All nodes compute the same.
+pub(super) fn hash(node: NodeId, further: &[u64]) -> u64 {
     let words = node.as_bytes().as_chunks::<8>().0.iter().map(|word| u64::from_be_bytes(*word));
-    words.chain([stamp.life, stamp.version]).fold(0, |sum, word| mix(sum ^ word))
+    words.chain(further.iter().copied()).fold(0, |sum, word| mix(sum ^ word))
 }
 
 /// Splitmix64's finalizer (Steele, Lea and Flood, OOPSLA 2014).

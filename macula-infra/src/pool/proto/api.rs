@@ -147,6 +147,8 @@ pub enum Input {
         /// Connection id.
         conn: ConnId,
     },
+    /// The network of this node has changed, so earlier failures mean nothing.
+    NetworkChanged,
     /// New configuration.
     Reconfigure(Config),
     /// The node stops.

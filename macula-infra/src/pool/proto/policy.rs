@@ -321,6 +321,24 @@ impl Policy {
         }
     }
 
+    /// Ends all backoffs, and begins the running dials again: their packets went to the earlier network.
+    fn network_changed(&mut self, now: Instant) {
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        for id in peers {
+            if let Some(peer) = self.peers.get_mut(&id) {
+                peer.connected();
+                peer.upgrades = 0;
+            }
+            if self.dial_of(id).is_some_and(|dial| dial.has_begun && !dial.is_upgrade) {
+                self.end_dial(id);
+                self.dial(now, id);
+            }
+            self.restore(now, id);
+            self.timers.clear(Timer::Upgrade(id));
+            self.schedule_upgrade(now, id);
+        }
+    }
+
     fn reconfigure(&mut self, now: Instant, config: Config) {
         self.config = config;
         for (id, conn) in self.conns.iter().filter(|(_, conn)| conn.is_up()) {
@@ -382,6 +400,7 @@ impl Machine for Policy {
             Input::Retired { conn } => self.retired(now, conn),
             Input::Busy { conn, last_used } => self.busy(now, conn, last_used),
             Input::Leaving { conn } => self.peer_drains(now, conn),
+            Input::NetworkChanged => self.network_changed(now),
             Input::Reconfigure(config) => self.reconfigure(now, config),
             Input::Stop => self.stop(now),
         }

@@ -10,8 +10,9 @@ use macula_core::supervision::{Handle, RunningTree, Supervisor, TreeOptions};
 use parking_lot::Mutex;
 
 use super::{EndpointFailed, EndpointParts, EndpointSlot, worker};
+use crate::transport::connection_ids::IdKey;
 use crate::transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
-use crate::transport::{Config, Endpoint, LocalNode, Sockets};
+use crate::transport::{Config, Endpoint, LocalNode, Side, Sockets};
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 
@@ -102,17 +103,15 @@ async fn endpoint_restarts_when_listener_ends() {
 
 /// The token with which the endpoint at an address answers a packet of a connection that it does not
 /// have (RFC 9000, section 10.3).
-fn reset_token(address: SocketAddr, connection: [u8; 16]) -> Vec<u8> {
+fn reset_token(address: SocketAddr, connection: [u8; 16], tries: u32) -> Option<Vec<u8>> {
     let asks = UdpSocket::bind("127.0.0.1:0").unwrap();
     asks.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let packet = [&[0x40][..], &connection, &[7; 80]].concat();
     let mut answer = [0; 2_048];
-    loop {
+    (0..tries).find_map(|_| {
         asks.send_to(&packet, address).unwrap();
-        if let Ok(len) = asks.recv(&mut answer) {
-            return answer[len - 16..len].to_vec();
-        }
-    }
+        asks.recv(&mut answer).ok().map(|len| answer[len - 16..len].to_vec())
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,11 +120,14 @@ async fn reset_tokens_are_unique_per_listener_and_survive_restart() {
     let one = supervised(1, Config { listen: vec![any, any], ..Config::default() }).await;
     let endpoint = one.current.get().unwrap().0;
     let [first, second] = endpoint.listening()[..] else { panic!("{endpoint:?}") };
-    let token = reset_token(first, [5; 16]);
-    assert_ne!(token, reset_token(second, [5; 16]));
+    let id = IdKey::new(&Keypair::from_seed([1; 32])).tagged([5; 16], Side::Acceptor);
+    let token = reset_token(first, id, 300).unwrap();
+    assert_ne!(token, reset_token(second, id, 300).unwrap());
+    // A reset of a peer looks like this, and two nodes would reset each other without end.
+    assert_eq!(reset_token(first, [5; 16], 3), None);
     endpoint.kill_listeners();
     one.is_back(&dialler().await).await;
-    assert_eq!(token, reset_token(first, [5; 16]));
+    assert_eq!(Some(token), reset_token(first, id, 300));
     one.root.stop().await;
 }
 
@@ -190,7 +192,7 @@ async fn dialler_restarts_after_event_loop_ends() {
     let (one, two) = (supervised(1, Config::default()).await, dialler().await);
     let address = *one.current.get().unwrap().0.listening().first().unwrap();
     let made = two.dial(address, Some(one.node)).await.unwrap();
-    two.kill_dialler().await;
+    two.kill_diallers();
     // Connections that the client dialled end with it.
     let (_opener, mut streams, _control, _control_out) = made.into_parts();
     let ended = async { while streams.next().await.is_ok() {} };

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use tokio::sync::mpsc;
 
-use super::{DIAL, Datagram, LISTEN, Overlay, QUEUE_MAX, is_overlay};
+use super::{DIAL, Datagram, LISTEN, Overlay, is_overlay};
 use crate::stack::tests::{authority, credentials};
-use crate::transport::datagrams::DatagramSocket as _;
+use crate::transport::datagrams::{DatagramSocket as _, Envelope};
 use crate::transport::{Config, Endpoint, IncomingConnection, LocalNode, Side, Sockets};
 
 fn node(number: u8) -> NodeId {
@@ -31,35 +31,30 @@ fn overlay_carries_datagrams_to_known_nodes_in_order() {
     let carried = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&carried);
     one.carry(Box::new(move |datagram| log.lock().unwrap().push(datagram)));
-    let to = Overlay::address_of(node(2));
-    one.dialler().send(b"nobody", to);
+    let to = Envelope::of(Overlay::address_of(node(2)));
+    one.dialler().send_one(to, b"nobody");
     one.know(node(2));
-    one.dialler().send(b"first", to);
-    one.dialler().send(b"second", to);
+    one.dialler().send_one(to, b"first");
+    one.dialler().send_one(to, b"second");
     let carried = std::mem::take(&mut *carried.lock().unwrap());
     assert_eq!(carried.len(), 2);
     for datagram in carried {
         assert_eq!((datagram.node, datagram.from, datagram.to), (node(2), DIAL, LISTEN));
         two.deliver(Datagram { node: node(1), ..datagram });
     }
-    let (socket, mut buffer) = (two.listener(), [0; 64]);
-    let (len, from) = socket.receive(&mut buffer).unwrap();
-    assert_eq!((&buffer[..len], from.ip()), (&b"first"[..], Overlay::address_of(node(1)).ip()));
-    assert_eq!(from.port(), DIAL);
-    assert_eq!(socket.receive(&mut buffer).map(|(len, _)| len), Some(6));
-    assert_eq!(socket.receive(&mut buffer), None);
-    assert_eq!(two.dialler().receive(&mut buffer), None);
-}
-
-#[test]
-fn overlay_limits_queued_datagrams() {
-    let two = Overlay::new(node(2));
-    for _ in 0..2 * QUEUE_MAX {
-        let payload = Bytes::from("x");
-        two.deliver(Datagram { node: node(1), from: DIAL, to: LISTEN, payload: payload.clone() });
-        two.deliver(Datagram { node: node(1), from: DIAL, to: 7, payload });
-    }
-    assert_eq!(two.0.listen.queue.lock().len(), QUEUE_MAX);
+    two.deliver(Datagram {
+        node: node(1),
+        from: DIAL,
+        to: 7,
+        payload: Bytes::from("no such port"),
+    });
+    let mut received = Vec::new();
+    two.listener().receive(&mut Vec::new(), &mut |envelope, payload| {
+        received.push((envelope.remote, payload.to_vec()));
+    });
+    let from = (Overlay::address_of(node(1)).ip(), DIAL).into();
+    assert_eq!(received, [(from, b"first".to_vec()), (from, b"second".to_vec())]);
+    assert!(!two.dialler().receive(&mut Vec::new(), &mut |_, _| {}));
 }
 
 /// An endpoint that is on the overlay alone, and what arrives there.

@@ -156,10 +156,23 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {
         let is_connected = |peer: &&Value| peer.get("connected") == Some(&Value::Bool(true));
         let connected = peers.iter().filter(is_connected).count();
         let others = count(len(found, "peers"), "other node", "other nodes");
-        let columns = ["node", "status", "role", "version", "connected", "via", "addresses"];
+        let columns = [
+            "node",
+            "status",
+            "role",
+            "version",
+            "connected",
+            "path",
+            "via",
+            "path_reason",
+            "addresses",
+        ];
         report(
             &format!("{others} in the mesh, {connected} connected"),
-            &details(found, &["node", "version", "relays", "relayed_nodes", "relayed_circuits"]),
+            &details(
+                found,
+                &["node", "version", "nat", "relays", "relayed_nodes", "relayed_circuits"],
+            ),
             &table(&columns, peers),
         )
     })?;

@@ -81,6 +81,9 @@ impl CheckContext {
 /// Looks for one kind of fault.
 type Check = fn(&CheckContext) -> Vec<Finding>;
 
+/// Name of the check of the node's NAT.
+const NAT: &str = "NAT";
+
 /// The checks, in the order in which they are printed.
 const CHECKS: &[(&str, Check)] = &[
     ("certificates", certificates),
@@ -92,6 +95,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("addresses", mesh::addresses),
     ("seeds", mesh::seeds),
     ("mesh", mesh::mesh),
+    (NAT, mesh::nat),
     ("clock", mesh::clock),
     ("voters", mesh::voters),
     ("readiness", mesh::readiness),
@@ -120,13 +124,19 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
     let errors = findings.iter().filter(|finding| finding.is_error).count();
     if args.json {
         let runs = facts.status.is_some();
-        print_json(&serde_json::json!({ "runs": runs, "findings": findings }))?;
+        let nat = facts.status.as_ref().and_then(|status| status.get("nat"));
+        print_json(&serde_json::json!({ "runs": runs, "nat": nat, "findings": findings }))?;
     } else {
         let problems = count(as_u64(errors), "problem", "problems");
         let warnings = count(as_u64(findings.len() - errors), "warning", "warnings");
         let state = if facts.status.is_some() { "" } else { ". The node is not running" };
         print(&format!("{problems}, {warnings}{state}"))?;
-        checked.iter().try_for_each(|(name, found)| tell(paint, name, found))?;
+        for (name, found) in &checked {
+            match mesh::kind_of_nat(&facts).filter(|_| *name == NAT) {
+                Some(kind) => tell(paint, &format!("{name} ({kind})"), found)?,
+                None => tell(paint, name, found)?,
+            }
+        }
     }
     match errors {
         0 => Ok(()),

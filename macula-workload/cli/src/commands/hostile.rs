@@ -148,7 +148,7 @@ const LISTS: [&str; 16] = [
 ];
 
 /// Fields of responses with text.
-const TEXTS: [&str; 39] = [
+const TEXTS: [&str; 41] = [
     "node",
     "version",
     "node_name",
@@ -174,6 +174,8 @@ const TEXTS: [&str; 39] = [
     "kind",
     "change",
     "path",
+    "path_reason",
+    "nat",
     "command",
     "do",
     "life",

@@ -17,7 +17,7 @@ use serde_json::Value;
 const COLUMN_WIDTH_MAX: usize = 80;
 
 /// Fields of responses that people know by another word.
-const TITLES: [(&str, &str); 14] = [
+const TITLES: [(&str, &str); 15] = [
     ("answers", "responds"),
     ("asked_to_resign", "resigning"),
     ("at_s", "time"),
@@ -28,6 +28,7 @@ const TITLES: [(&str, &str); 14] = [
     ("name", "object"),
     ("node_name", "name"),
     ("other_groups", "other_clusters"),
+    ("path_reason", "not_direct"),
     ("relayed_circuits", "relayed_connections"),
     ("up_s", "uptime"),
     ("via", "relay"),

@@ -214,10 +214,12 @@ fn draw_members(seen: &LastResponses, width: usize, height: usize) -> Vec<Styled
         let link = links.iter().find(|link| text(link, "node") == text(peer, "node"));
         let took = link.and_then(|link| link.get("round_trip_ms")?.as_f64());
         let took = took.map_or_else(|| "-".to_owned(), |took| format!("{took:.1} ms"));
-        let path = match (link, text(peer, "via")) {
-            (None, _) => "not connected",
-            (Some(_), "") => "direct",
-            (Some(_), _) => "relayed",
+        let path = match (link, text(peer, "path"), text(peer, "via")) {
+            (None, ..) => "not connected",
+            // Nodes of earlier releases name no path.
+            (Some(_), "", "") => "direct",
+            (Some(_), "", _) => "relayed",
+            (Some(_), path, _) => path,
         };
         row(Style::PLAIN, [&name(peer), text(peer, "status"), path, &took])
     }));

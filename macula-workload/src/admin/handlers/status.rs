@@ -21,6 +21,7 @@ pub(super) async fn status(about: &NodeContext) -> Value {
     let voter = about.agreement.voter.as_ref().map(|voter| &voter.service);
     let leader = voter.and_then(|voter| voter.leader()).and_then(|leader| leader.node().ok());
     let up = TokioClock.now().saturating_duration_since(about.started_at);
+    let reachability = about.mesh.nat().reachability();
     json!({
         "node": about.mesh.node().to_string(),
         "version": env!("CARGO_PKG_VERSION"),
@@ -31,6 +32,9 @@ pub(super) async fn status(about: &NodeContext) -> Value {
         "members": about.mesh.membership().members().len(),
         "connections": about.mesh.links().len(),
         "listening": about.mesh.listening(),
+        "nat": reachability.nat.name(),
+        "observed": reachability.observed,
+        "mapped": reachability.mapped,
         "votes": voter.is_some_and(|voter| voter.status().is_some()),
         "leader": leader.map(|leader| json!({ "node": leader.to_string() })),
         "voters": voters,

@@ -3,7 +3,11 @@
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::{ClientConnection, Connection, HandshakeKind, ServerConnection};
+use rustls::crypto::CryptoProvider;
+use rustls::{
+    ClientConfig, ClientConnection, Connection, HandshakeKind, NamedGroup, ServerConfig,
+    ServerConnection,
+};
 
 use super::{DialName, client_config, server_config};
 use crate::stack::tests::{authority, credentials};
@@ -43,4 +47,36 @@ fn session_of_earlier_connection_is_never_resumed() {
         }
         assert_eq!(dials.handshake_kind(), Some(HandshakeKind::Full));
     }
+}
+
+/// Returns the key exchange and the kind of a handshake.
+fn negotiated(dialler: ClientConfig, acceptor: ServerConfig) -> (NamedGroup, HandshakeKind) {
+    let name = DialName { number: 1, expected: None }.encode().try_into().unwrap();
+    let mut dials = Connection::from(ClientConnection::new(Arc::new(dialler), name).unwrap());
+    let mut accepts = Connection::from(ServerConnection::new(Arc::new(acceptor)).unwrap());
+    while dials.is_handshaking() || accepts.is_handshaking() {
+        transfer(&mut dials, &mut accepts);
+        transfer(&mut accepts, &mut dials);
+    }
+    (dials.negotiated_key_exchange_group().unwrap().name(), dials.handshake_kind().unwrap())
+}
+
+#[test]
+fn key_exchange_is_hybrid_and_falls_back_without_further_round_trip() {
+    let (one, two) = (credentials(&authority(), 1), credentials(&authority(), 2));
+    let hybrid = negotiated(client_config(&one).unwrap(), server_config(&two).unwrap());
+    assert_eq!(hybrid, (NamedGroup::X25519MLKEM768, HandshakeKind::Full));
+    let (verifier, provider) = super::verifier(&two);
+    let provider =
+        CryptoProvider { kx_groups: vec![super::kx_group::X25519], ..(*provider).clone() };
+    let mut classical = ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&super::TLS13])
+        .unwrap()
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(Arc::new(super::CertResolver(two)));
+    classical.alpn_protocols = super::protocols();
+    assert_eq!(
+        negotiated(client_config(&one).unwrap(), classical),
+        (NamedGroup::X25519, HandshakeKind::Full)
+    );
 }

@@ -10,7 +10,7 @@ use super::super::ask::list;
 use super::super::operate::{is_voter_loss, text, voter_loss};
 use super::super::runtime;
 use super::super::voters::VoterLoss;
-use super::{CheckContext, Finding};
+use super::{CheckContext, Finding, NAT};
 
 /// Checks that other machines can reach the node, if its mesh has nodes on other machines.
 pub(super) fn addresses(facts: &CheckContext) -> Vec<Finding> {
@@ -91,6 +91,32 @@ fn joined(facts: &CheckContext) -> anyhow::Result<u64> {
     })
 }
 
+/// Describes the NAT of a running node, if a peer on another machine has shown it.
+pub(super) fn kind_of_nat(facts: &CheckContext) -> Option<&'static str> {
+    match text(facts.status.as_ref()?, "nat") {
+        "none" => Some("none, peers see an address of this machine"),
+        "cone" => Some("cone, with one public port for all peers"),
+        "unclassified" => Some("present, of a kind that no peer could test"),
+        "symmetric" => Some("symmetric, so connections to nodes behind such a NAT stay relayed"),
+        _ => None,
+    }
+}
+
+/// UDP passes the network of the node, and the node reaches all members.
+pub(super) fn nat(facts: &CheckContext) -> Vec<Finding> {
+    let Some(status) = &facts.status else { return Vec::new() };
+    let is_blocked = text(status, "nat") == "udp_blocked";
+    let advice = "allow outgoing UDP here, and check that the relay publishes its port for UDP too; all connections use the relay over TCP until then";
+    let blocked = is_blocked
+        .then(|| Finding::warning(NAT, "UDP does not pass between the node and its relay", advice));
+    let unreachable = list(status, "warnings")
+        .iter()
+        .filter(|warning| text(warning, "kind") == "members_unreachable");
+    let unreachable = unreachable
+        .map(|warning| Finding::error(NAT, text(warning, "reason"), text(warning, "remedy")));
+    blocked.into_iter().chain(unreachable).collect()
+}
+
 /// The clocks of the mesh agree.
 pub(super) fn clock(facts: &CheckContext) -> Vec<Finding> {
     let clocks = facts.status.as_ref().map_or(&[][..], |status| list(status, "clocks"));
@@ -121,7 +147,8 @@ pub(super) fn limits(facts: &CheckContext) -> Vec<Finding> {
     let Some(status) = &facts.status else { return Vec::new() };
     let has_loss = voter_loss(status).is_some();
     let warnings = list(status, "warnings").iter().filter(|warning| {
-        let has_check = ["certificate_expiring", "disk_low", "clock_skew", "no_peers"];
+        let has_check =
+            ["certificate_expiring", "disk_low", "clock_skew", "no_peers", "members_unreachable"];
         !(has_check.contains(&text(warning, "kind")) || has_loss && is_voter_loss(warning))
     });
     warnings.map(|warning| Finding { is_error: false, ..reported("limits", warning) }).collect()

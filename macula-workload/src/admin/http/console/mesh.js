@@ -13,6 +13,15 @@ const draw = (name, attributes, ...children) => {
   return element;
 };
 
+const PATHS = { lan: "LAN", punched: "punched", tcp: "direct over TCP" };
+
+// Returns the path to a connected node, and the reason if it is not direct.
+function pathOf({ path, path_reason: reason, via }) {
+  const over = path === "relayed_tcp" ? " over TCP" : "";
+  const kind = via ? `relayed by ${via.slice(0, 8)}${over}` : (PATHS[path] ?? "direct");
+  return reason ? `${kind} (${reason.replaceAll("_", " ")})` : kind;
+}
+
 export class Mesh {
   #graph; #table; #count;
 
@@ -40,7 +49,7 @@ export class Mesh {
       };
       const status = cell(node.status);
       status.className = STATUS[node.status] ?? "";
-      const path = node.via ? `relayed by ${node.via.slice(0, 8)}` : node.link ? "direct" : "not connected";
+      const path = node.link ? pathOf(node) : "not connected";
       const took = node.link?.round_trip_ms;
       const first = cell(nameOf(node));
       first.title = node.node;

@@ -1,0 +1,319 @@
+//! Supervised actor that runs the state machine of NAT traversal and carries out its outputs.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::identity::NodeId;
+use macula_core::path::InvalidId;
+use macula_core::random::SeededRng;
+use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_core::supervision::{Start, Worker};
+use macula_core::wire::{HeaderFlags, MessageKind};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use super::client::Nat;
+use super::config::Config;
+use super::proto::{Input, LocalIdentity, Output, Traversal, UdpPath};
+use super::status::RelayReason;
+use super::wire::{Probe, ProbeKind, REPORT, Report, SIGNAL, Token};
+use super::{interfaces, metrics};
+use crate::actor_inbox::AttachGuard;
+use crate::contact::Contact;
+use crate::link::{ConnId, PeerConnection};
+use crate::pool::Pool;
+use crate::transport::lane::Lane;
+use crate::transport::overlay::Overlay;
+use crate::transport::{Endpoint, SocketId, Sockets};
+
+/// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
+const INBOX_LEN_MAX: usize = 8_192;
+
+/// Rate limit of received probes. Anyone can send them, and they must not fill the inbox.
+const PROBES: TokenRate = TokenRate { per_s: 2_000, burst: 2_000 };
+
+/// Number of datagrams of one dial-back, since one may be lost.
+const DIAL_BACKS: usize = 2;
+
+/// Actor that runs the state machine.
+pub(crate) type NatActor = MachineActor<Traversal, NatEffects, TokioClock>;
+
+/// Dependencies of the actor.
+pub(crate) struct NatParts {
+    pub(crate) nat: Nat,
+    pub(crate) config: Config,
+    pub(crate) identity: LocalIdentity,
+    /// Contact of this node, as its configuration gives it.
+    pub(crate) contact: Contact,
+    pub(crate) pool: Pool,
+    pub(crate) sockets: Arc<Sockets>,
+    /// Hash of the realm's name.
+    #[cfg_attr(
+        not(feature = "mdns"),
+        expect(dead_code, reason = "only discovery on the LAN reads it")
+    )]
+    pub(crate) realm: [u8; 32],
+}
+
+/// Creates the worker. `entropy` creates the RNG of each incarnation.
+///
+/// # Errors
+///
+/// Never: its id is valid.
+pub(crate) fn worker(
+    parts: NatParts,
+    entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
+) -> Result<Worker<NatActor>, InvalidId> {
+    let (actor, limit) =
+        (parts.nat.0.actor.clone(), Mutex::new(TokenBucket::full(TokioClock.now(), PROBES)));
+    parts.sockets.on_probe(Box::new(move |socket, local, remote, datagram| {
+        if let Some(probe) = Probe::decode(datagram)
+            && limit.lock().take(TokioClock.now(), PROBES, 1).is_ok()
+        {
+            actor.send(Input::Probe {
+                path: UdpPath { socket: Some(socket), local, remote },
+                probe,
+            });
+        }
+    }));
+    let parts = Arc::new(parts);
+    Worker::with("nat", move |_: &_| {
+        let inbox = InputQueue::new(INBOX_LEN_MAX);
+        let mut machine = Traversal::new(
+            TokioClock.now(),
+            parts.identity.clone(),
+            parts.config.clone(),
+            entropy(),
+        );
+        machine.resume(TokioClock.now(), parts.nat.reachability());
+        let mut effects = NatEffects {
+            parts: Arc::clone(&parts),
+            tasks: JoinSet::new(),
+            sockets: BTreeSet::new(),
+            is_active: false,
+            _attached: parts.nat.attach(&inbox),
+        };
+        effects.tasks.spawn(announce(Arc::clone(&parts)));
+        #[cfg(feature = "port-mapping")]
+        if parts.config.port_mapping {
+            effects.tasks.spawn(super::port_mapping::maintain(Arc::clone(&parts)));
+        }
+        #[cfg(feature = "mdns")]
+        if parts.config.mdns {
+            effects.tasks.spawn(super::mdns::discover(Arc::clone(&parts)));
+        }
+        Ok(Start::Run(
+            MachineActor::default(),
+            MachineParts::new(machine, effects, TokioClock, inbox),
+        ))
+    })
+}
+
+/// Effects of the state machine. Pending ones end with the actor.
+pub(crate) struct NatEffects {
+    parts: Arc<NatParts>,
+    tasks: JoinSet<()>,
+    /// Open sockets of port probing.
+    sockets: BTreeSet<SocketId>,
+    /// True once the interfaces are watched.
+    is_active: bool,
+    _attached: AttachGuard<Input>,
+}
+
+impl Drop for NatEffects {
+    fn drop(&mut self) {
+        let sockets = std::mem::take(&mut self.sockets);
+        self.close_sockets(sockets);
+    }
+}
+
+impl Effects<Traversal> for NatEffects {
+    fn apply(&mut self, _now: Instant, output: Output, inbox: &InputQueue<Input>) {
+        while self.tasks.try_join_next().is_some() {}
+        let NatParts { nat, pool, .. } = &*self.parts;
+        match output {
+            Output::Report { conn, report } => send(nat.connection(conn), REPORT, &report),
+            Output::AskRelay { peer, report } => {
+                let relay = nat
+                    .0
+                    .relay
+                    .via(peer)
+                    .filter(|relay| *relay != peer)
+                    .and_then(|relay| nat.connection_to(relay, false));
+                send(relay, REPORT, &report);
+            }
+            Output::Signal { peer, signal } => send(nat.connection_to(peer, true), SIGNAL, &signal),
+            Output::Probe { path, probe, hops } => self.send_probe(path, probe, hops),
+            Output::DialBack { conn, token, to } => self.dial_back(conn, token, to),
+            Output::Invite(UdpPath { socket, remote, .. }) => {
+                if let (Some(endpoint), Some(socket)) = (self.endpoint(), socket) {
+                    endpoint.probes().invite(socket, remote);
+                }
+            }
+            Output::Dial { peer, token, path } => self.dial(peer, token, path, inbox),
+            Output::OpenSockets { token, count, to } => {
+                let endpoint = self.endpoint();
+                let sockets = std::iter::from_fn(|| endpoint.as_ref()?.probes().open(to));
+                let sockets: Vec<SocketId> = sockets.take(count).collect();
+                self.sockets.extend(&sockets);
+                inbox.push_unbounded(Input::SocketsOpened { token, sockets });
+            }
+            Output::CloseSockets(sockets) => self.close_sockets(sockets),
+            Output::Ping(conn) => nat.connection(conn).iter().for_each(|link| link.peer().ping()),
+            Output::Redial(conn) => {
+                nat.connection(conn).into_iter().for_each(|link| pool.redial(link));
+            }
+            Output::Leave(conn) => {
+                ::metrics::counter!(metrics::STALLED).increment(1);
+                nat.connection(conn).iter().for_each(|link| pool.leave(link));
+            }
+            Output::NetworkChanged => {
+                tracing::info!("the network of this node has changed");
+                ::metrics::counter!(metrics::CHANGES).increment(1);
+                pool.network_changed();
+                nat.0.relay.network_changed();
+                nat.0.membership.join(Vec::new());
+            }
+            Output::Reachability(found) => {
+                tracing::debug!(?found, "reachability changed");
+                nat.0.reachability.send_replace(found);
+            }
+            Output::Reason { peer, reason: Some(reason) } => {
+                nat.0.reasons.lock().insert(peer, reason);
+            }
+            Output::Reason { peer, reason: None } => {
+                nat.0.reasons.lock().remove(&peer);
+            }
+            Output::Ended(result) => {
+                let outcome = result.err().map_or("direct", RelayReason::name);
+                tracing::debug!(outcome, "hole punching ended");
+                ::metrics::counter!(metrics::ATTEMPTS, "outcome" => outcome).increment(1);
+            }
+        }
+    }
+
+    fn observe(&mut self, machine: &Traversal) {
+        if machine.is_active() && !std::mem::replace(&mut self.is_active, true) {
+            self.tasks.spawn(watch_interfaces(Arc::clone(&self.parts)));
+        }
+    }
+}
+
+impl NatEffects {
+    fn endpoint(&self) -> Option<Endpoint> {
+        self.parts.pool.endpoint().map(|(endpoint, _gone)| endpoint)
+    }
+
+    fn send_probe(&self, path: UdpPath, probe: Probe, hops: Option<u8>) {
+        let Some(endpoint) = self.endpoint() else { return };
+        if let Some(socket) = path.socket.or_else(|| endpoint.probes().socket_for(path.remote)) {
+            ::metrics::counter!(metrics::PROBES).increment(1);
+            endpoint.probes().send(socket, path.local, path.remote, &probe.encode(), hops);
+        }
+    }
+
+    /// Dials back from a new socket: the NAT of the peer may be open to all ports that it has used.
+    fn dial_back(&self, conn: ConnId, token: Token, to: SocketAddr) {
+        let Some(endpoint) = self.endpoint() else { return };
+        let mut port = endpoint.probes().second_port(to);
+        if to.port() != 0 {
+            let socket = endpoint.probes().open(to);
+            port = socket.and(port);
+            if let Some(socket) = socket {
+                let path = UdpPath { socket: Some(socket), ..UdpPath::to(to) };
+                let probe = Probe { kind: ProbeKind::DialBack, token, nonce: 0 };
+                (0..DIAL_BACKS).for_each(|_| self.send_probe(path, probe, None));
+                endpoint.probes().close(socket);
+            }
+        }
+        send(self.parts.nat.connection(conn), REPORT, &Report::Checked { token, port });
+    }
+
+    /// The dial outlives the actor: the peer may have begun to use the connection.
+    fn dial(&self, peer: NodeId, token: Token, path: UdpPath, inbox: &InputQueue<Input>) {
+        let (Some((endpoint, gone)), Some(socket)) = (self.parts.pool.endpoint(), path.socket)
+        else {
+            return inbox.push_unbounded(Input::DialFailed(token));
+        };
+        let (dial, pool, inbox) = (
+            endpoint.probes().dial(socket, path.remote, peer),
+            self.parts.pool.clone(),
+            inbox.clone(),
+        );
+        drop(tokio::spawn(async move {
+            match dial.await {
+                Ok(connection) => pool.arrived(connection, gone),
+                Err(error) => {
+                    tracing::debug!(peer = peer.short(), %error, "failed to dial a punched path");
+                    inbox.push_unbounded(Input::DialFailed(token));
+                }
+            }
+        }));
+    }
+
+    fn close_sockets(&mut self, sockets: impl IntoIterator<Item = SocketId>) {
+        let endpoint = self.endpoint();
+        for socket in sockets {
+            self.sockets.remove(&socket);
+            endpoint.iter().for_each(|endpoint| endpoint.probes().close(socket));
+        }
+    }
+}
+
+/// Sends a frame, unless the connection has ended or its queue is full.
+fn send<T: Serialize>(link: Option<Arc<PeerConnection>>, kind: MessageKind, body: &T) {
+    if let Some(link) = link {
+        drop(link.lane(Lane::Control).send((kind, HeaderFlags::default(), 0), body));
+    }
+}
+
+/// Reports the addresses of this node's sockets whenever they change, and each suspend.
+async fn watch_interfaces(parts: Arc<NatParts>) {
+    let (shared, mut reported) = (&parts.nat.0, None);
+    let watching = interfaces::watch(|interfaces, has_resumed| {
+        let addresses =
+            interfaces.iter().filter_map(|interface| parts.sockets.address_at(interface.ip));
+        let addresses: Vec<SocketAddr> = addresses.collect();
+        shared.interfaces.send_if_modified(|known| std::mem::replace(known, interfaces) != *known);
+        if reported.as_ref() != Some(&addresses) {
+            shared.actor.send_unbounded(Input::Interfaces(reported.insert(addresses).clone()));
+        } else if has_resumed {
+            shared.actor.send_unbounded(Input::Resumed);
+        }
+    });
+    watching.await;
+}
+
+/// Reserves at relays while the node needs them, and announces its addresses to the members.
+///
+/// The relayed address follows the first reservation: a dial before that would lose its first packet.
+async fn announce(parts: Arc<NatParts>) {
+    let (shared, own) = (&parts.nat.0, &parts.contact);
+    let (mut reachability, mut reserved) =
+        (shared.reachability.subscribe(), shared.relay.has_reservation());
+    let mut is_relayed = false;
+    loop {
+        let found = reachability.borrow_and_update().clone();
+        shared.relay.set_needed(found.needs_relay);
+        is_relayed = *reserved.borrow_and_update() || is_relayed && found.needs_relay;
+        let mut addresses = own.addresses.clone();
+        for address in
+            is_relayed.then(|| Overlay::address_of(own.node)).into_iter().chain(found.verified)
+        {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        shared.membership.set_addresses(addresses);
+        tokio::select! {
+            Ok(()) = reachability.changed() => {}
+            Ok(()) = reserved.changed() => {}
+            else => return,
+        }
+    }
+}

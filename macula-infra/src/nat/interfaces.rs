@@ -1,0 +1,90 @@
+//! Addresses of the machine's network interfaces, and the watch for their changes and for suspends.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use if_addrs::IfAddr;
+use macula_core::clock::{Clock as _, TokioClock};
+
+use crate::contact::AddressScope;
+
+/// Interval at which the interfaces are read.
+const POLL_EVERY: Duration = Duration::from_millis(400);
+
+/// Minimum lead of the wall clock that counts as a suspend. The monotonic clock stands still during one.
+const SUSPEND_MIN: Duration = Duration::from_secs(5);
+
+/// Address of an interface, with the length of its network's prefix in bits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct InterfaceAddress {
+    pub(super) ip: IpAddr,
+    prefix_len: u8,
+}
+
+impl InterfaceAddress {
+    /// Returns true if another address is in the same private network.
+    pub(super) fn shares_lan(self, other: IpAddr) -> bool {
+        let common = match (self.ip, other) {
+            (IpAddr::V4(own), IpAddr::V4(other)) if own.is_private() => {
+                (own.to_bits() ^ other.to_bits()).leading_zeros()
+            }
+            (IpAddr::V6(own), IpAddr::V6(other)) if own.is_unique_local() => {
+                (own.to_bits() ^ other.to_bits()).leading_zeros()
+            }
+            _ => return false,
+        };
+        common >= self.prefix_len.into()
+    }
+}
+
+/// Returns the addresses that other machines may reach. No packet is sent.
+pub(super) fn read() -> std::io::Result<Vec<InterfaceAddress>> {
+    let interfaces = if_addrs::get_if_addrs()?.into_iter();
+    let interfaces =
+        interfaces.filter(|interface| interface.oper_status != if_addrs::IfOperStatus::Down);
+    let addresses = interfaces.map(|interface| match interface.addr {
+        IfAddr::V4(address) => {
+            InterfaceAddress { ip: address.ip.into(), prefix_len: address.prefixlen }
+        }
+        IfAddr::V6(address) => {
+            InterfaceAddress { ip: address.ip.into(), prefix_len: address.prefixlen }
+        }
+    });
+    Ok(addresses
+        .filter(|address| AddressScope::of((address.ip, 1).into()) == AddressScope::Network)
+        .collect())
+}
+
+/// Calls `on_reading` with the addresses, and with true after a suspend, until the future is dropped.
+pub(super) async fn watch(mut on_reading: impl FnMut(Vec<InterfaceAddress>, bool)) {
+    let clocks = || (TokioClock.now(), TokioClock.since_epoch());
+    let mut read_at = clocks();
+    loop {
+        let (monotonic, wall) = std::mem::replace(&mut read_at, clocks());
+        let lead = read_at
+            .1
+            .saturating_sub(wall)
+            .saturating_sub(read_at.0.saturating_duration_since(monotonic));
+        match read() {
+            Ok(addresses) => on_reading(addresses, lead >= SUSPEND_MIN),
+            Err(error) => tracing::debug!(%error, "failed to read the network interfaces"),
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::InterfaceAddress;
+
+    #[test]
+    fn lan_is_the_private_network_of_an_interface() {
+        let shares = |own: &str, prefix_len, other: &str| {
+            InterfaceAddress { ip: own.parse().unwrap(), prefix_len }
+                .shares_lan(other.parse().unwrap())
+        };
+        assert!(shares("192.168.1.2", 24, "192.168.1.200") && shares("fd00::1", 64, "fd00::2"));
+        assert!(!shares("192.168.1.2", 24, "192.168.2.2") && !shares("fd00::1", 64, "192.168.1.2"));
+        assert!(!shares("192.0.2.1", 24, "192.0.2.2"), "a public network counts as a LAN");
+    }
+}

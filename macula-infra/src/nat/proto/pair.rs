@@ -1,0 +1,344 @@
+//! A node and a peer with a relayed connection: when they make an attempt, and what follows from its end.
+
+use std::time::{Duration, Instant};
+
+use macula_core::backoff::exponential_delay;
+use macula_core::identity::NodeId;
+use macula_core::rate_limit::{TokenBucket, TokenRate};
+
+use super::super::status::{NatKind, RelayReason};
+use super::super::wire::{Candidates, Signal, Token};
+use super::api::Output;
+use super::punching::{Attempt, AttemptStage};
+use super::traversal::{Timer, Traversal};
+
+/// Minimum interval between the attempts with one peer.
+const ATTEMPT_EVERY: Duration = Duration::from_millis(250);
+
+/// Rate limit of the attempts that one peer causes: eight at once, and then one in four seconds.
+const DEMANDS: TokenRate = TokenRate { per_s: 1, burst: 8 * DEMAND_COST };
+const DEMAND_COST: u32 = 4;
+
+/// Time limit for an answer, and time after which the node with the greater id asks for an offer.
+const SIGNAL_WAIT: Duration = Duration::from_secs(3);
+
+/// Delay after the first failed attempt. Each further one is twice as long.
+const RETRY_INITIAL: Duration = Duration::from_secs(1);
+
+/// Maximum delay between attempts.
+const RETRY_MAX: Duration = Duration::from_secs(600);
+
+/// Maximum delay after an attempt in which no ports were probed, although that was needed.
+const POSTPONED_MAX: Duration = Duration::from_secs(60);
+
+/// Minimum lifetime of a punched path that has worked.
+const LASTING_MIN: Duration = Duration::from_secs(30);
+
+/// Peer with a relayed connection.
+#[derive(Debug, Default)]
+pub(super) struct Pair {
+    pub(super) attempt: Option<Attempt>,
+    /// Number of consecutive failed attempts.
+    failures: u32,
+    begun_at: Option<Instant>,
+    /// Rate limiter of the peer's offers, and of its requests for some.
+    demands: Option<TokenBucket>,
+    /// Number of consecutive attempts for which a side had no capacity to probe ports.
+    postponed: u32,
+    /// Addresses of this node in the last attempt.
+    offered: Option<Candidates>,
+    is_unsupported: bool,
+}
+
+/// Delay of the attempts with a peer whose punched paths have stalled soon.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Penalty {
+    stalls: u32,
+    until: Instant,
+}
+
+impl Traversal {
+    fn set_reason(&mut self, peer: NodeId, reason: RelayReason) {
+        self.out.push_back(Output::Reason { peer, reason: Some(reason) });
+    }
+
+    fn signal(&mut self, peer: NodeId, signal: Signal) {
+        self.out.push_back(Output::Signal { peer, signal });
+    }
+
+    pub(super) fn connected_by_relay(&mut self, now: Instant, peer: NodeId) {
+        self.pairs.entry(peer).or_default().is_unsupported = false;
+        self.set_reason(peer, self.refusal(now, peer).unwrap_or(RelayReason::Punching));
+        let wait = if self.me.node < peer { Duration::ZERO } else { SIGNAL_WAIT };
+        if self.pairs.get(&peer).is_some_and(|pair| pair.attempt.is_none()) {
+            self.schedule(now + wait, peer);
+        }
+    }
+
+    pub(super) fn connected_directly(&mut self, now: Instant, peer: NodeId) {
+        if self.end_attempt(peer).is_some_and(|attempt| attempt.stage != AttemptStage::Offered) {
+            self.out.push_back(Output::Ended(Ok(())));
+        }
+        self.schedule(now + SIGNAL_WAIT, peer);
+    }
+
+    /// Makes an attempt soon, after the direct path to a peer was left.
+    pub(super) fn lost_direct(&mut self, now: Instant, peer: NodeId) {
+        if self.pairs.get(&peer).is_some_and(|pair| pair.attempt.is_none()) {
+            self.schedule(now, peer);
+        }
+    }
+
+    /// Begins an attempt again after one of two relayed connections has ended: its signals may have been lost.
+    pub(super) fn lost_signals(&mut self, now: Instant, peer: NodeId) {
+        if self.me.node < peer && self.pairs.get(&peer).is_some_and(|pair| !pair.is_dialling()) {
+            self.schedule(now, peer);
+        }
+    }
+
+    pub(super) fn remove_pair(&mut self, peer: NodeId) {
+        self.end_attempt(peer);
+        self.timers.clear(Timer::Attempt(peer));
+        if self.pairs.remove(&peer).is_some() {
+            self.out.push_back(Output::Reason { peer, reason: None });
+        }
+    }
+
+    /// Sets the time of the next attempt, within the limits.
+    fn schedule(&mut self, at: Instant, peer: NodeId) {
+        let Some(pair) = self.pairs.get(&peer).filter(|pair| !pair.is_unsupported) else { return };
+        let paced = pair.begun_at.map(|begun| begun + ATTEMPT_EVERY);
+        let penalised = self.penalties.get(&peer).map(|penalty| penalty.until);
+        self.timers
+            .set(Timer::Attempt(peer), paced.max(penalised).map_or(at, |soonest| soonest.max(at)));
+    }
+
+    /// Returns why this node takes part in no attempt with a peer now.
+    fn refusal(&self, now: Instant, peer: NodeId) -> Option<RelayReason> {
+        if !self.config.punch || !self.is_active() {
+            return Some(RelayReason::Disabled);
+        }
+        self.penalties
+            .get(&peer)
+            .filter(|penalty| penalty.until > now)
+            .map(|_| RelayReason::Stalled)
+    }
+
+    pub(super) fn attempt_due(&mut self, now: Instant, peer: NodeId) {
+        if self.refusal(now, peer).is_some() {
+            return;
+        }
+        if self.links.of(peer).any(|(_, link)| link.is_udp()) {
+            return self.schedule(now + SIGNAL_WAIT, peer);
+        }
+        if self.me.node > peer {
+            return self.signal(peer, Signal::Retry);
+        }
+        // The peer pings in any case, and must not reach a NAT that this side has yet to open.
+        if self
+            .pairs
+            .get(&peer)
+            .and_then(|pair| pair.attempt.as_ref())
+            .is_some_and(Attempt::is_opening)
+        {
+            return self.schedule(now + ATTEMPT_EVERY, peer);
+        }
+        self.end_attempt(peer);
+        let (token, candidates) = (self.token(), self.candidates(now));
+        let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        pair.offered = Some(candidates.clone());
+        let failures = pair.failures;
+        pair.begun_at = Some(now);
+        pair.attempt = Some(Attempt::new(token, candidates.clone(), failures));
+        self.attempts.insert(token, peer);
+        self.timers.set(Timer::Deadline(peer), now + SIGNAL_WAIT * (1 + failures.min(4)));
+        self.signal(peer, Signal::Offer { token, candidates, failures });
+    }
+
+    pub(super) fn receive_signal(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        signal: Signal,
+        round_trip: Duration,
+    ) {
+        let is_initiator = self.me.node < peer;
+        let Some(pair) = self.pairs.get(&peer) else { return };
+        let offered =
+            pair.attempt.as_ref().filter(|attempt| attempt.stage == AttemptStage::Offered);
+        let offered = offered.map(|attempt| attempt.token);
+        match signal {
+            Signal::Offer { .. } | Signal::Retry if self.refusal(now, peer).is_some() => {
+                self.signal(peer, Signal::Declined);
+            }
+            Signal::Offer { token, candidates, failures } if !is_initiator => {
+                self.answer(
+                    now,
+                    peer,
+                    Attempt::new(token, Candidates::default(), failures),
+                    candidates,
+                    round_trip,
+                );
+            }
+            Signal::Answer { token, candidates } if offered == Some(token) => {
+                self.begin_rounds(now, peer, token, candidates, round_trip);
+                self.signal(peer, Signal::Opened { token });
+                // The signal needs half a round trip, and both sides continue together.
+                self.continue_rounds(now + round_trip / 2, peer, token);
+            }
+            Signal::Opened { token } if !is_initiator => self.continue_rounds(now, peer, token),
+            Signal::Retry if is_initiator && !pair.is_dialling() => {
+                if let Some(pair) = self.pairs.get_mut(&peer)
+                    && pair.allows_demand(now)
+                {
+                    // The addresses of the peer have changed.
+                    pair.failures = 0;
+                    self.schedule(now, peer);
+                }
+            }
+            Signal::Declined if offered.is_some() => self.fail(now, peer, RelayReason::Declined),
+            Signal::Declined => self.set_reason(peer, RelayReason::Declined),
+            Signal::Offer { .. }
+            | Signal::Answer { .. }
+            | Signal::Opened { .. }
+            | Signal::Retry => {}
+        }
+    }
+
+    /// Agrees to an attempt, unless the peer makes them too often.
+    fn answer(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        mut attempt: Attempt,
+        theirs: Candidates,
+        round_trip: Duration,
+    ) {
+        let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        if !pair.allows_demand(now) || self.attempts.contains_key(&attempt.token) {
+            return;
+        }
+        self.end_attempt(peer);
+        self.timers.clear(Timer::Attempt(peer));
+        attempt.own = self.candidates(now);
+        let (token, candidates) = (attempt.token, attempt.own.clone());
+        let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        (pair.begun_at, pair.offered, pair.attempt) =
+            (Some(now), Some(candidates.clone()), Some(attempt));
+        self.attempts.insert(token, peer);
+        self.begin_rounds(now, peer, token, theirs, round_trip);
+        self.signal(peer, Signal::Answer { token, candidates });
+    }
+
+    pub(super) fn unsupported(&mut self, peer: NodeId) {
+        self.end_attempt(peer);
+        self.timers.clear(Timer::Attempt(peer));
+        if let Some(pair) = self.pairs.get_mut(&peer) {
+            pair.is_unsupported = true;
+            self.set_reason(peer, RelayReason::Unsupported);
+        }
+    }
+
+    pub(super) fn deadline_due(&mut self, now: Instant, peer: NodeId) {
+        let Some(attempt) = self.pairs.get(&peer).and_then(|pair| pair.attempt.as_ref()) else {
+            return;
+        };
+        let kinds = [attempt.own.nat, attempt.theirs.nat];
+        let reason = match attempt.stage {
+            AttemptStage::Dialling => RelayReason::HandshakeFailed,
+            _ if kinds.contains(&NatKind::UdpBlocked) => RelayReason::UdpBlocked,
+            _ if kinds == [NatKind::Symmetric; 2] => RelayReason::BothSymmetric,
+            _ if kinds.contains(&NatKind::Symmetric) && !self.ports.has_begun(attempt.token) => {
+                RelayReason::SymmetricNat
+            }
+            AttemptStage::Offered | AttemptStage::Pinging => RelayReason::NoResponse,
+        };
+        self.fail(now, peer, reason);
+    }
+
+    pub(super) fn dial_failed(&mut self, now: Instant, token: Token) {
+        if let Some(peer) = self.attempts.get(&token) {
+            self.fail(now, *peer, RelayReason::HandshakeFailed);
+        }
+    }
+
+    fn fail(&mut self, now: Instant, peer: NodeId, reason: RelayReason) {
+        self.end_attempt(peer);
+        self.set_reason(peer, reason);
+        self.out.push_back(Output::Ended(Err(reason)));
+        let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        let wait = if reason == RelayReason::SymmetricNat && self.config.port_probing {
+            pair.postponed = pair.postponed.saturating_add(1);
+            exponential_delay(RETRY_INITIAL, POSTPONED_MAX, pair.postponed)
+        } else {
+            (pair.failures, pair.postponed) = (pair.failures.saturating_add(1), 0);
+            exponential_delay(RETRY_INITIAL, RETRY_MAX, pair.failures)
+        };
+        let retries =
+            self.me.node < peer && !planted!(self.bug, super::TraversalDefect::NeverRetries);
+        if retries && self.timers.get(Timer::Attempt(peer)).is_none() {
+            let jitter = 0.8 + 0.4 * self.entropy.gen_f64();
+            self.schedule(now + wait.mul_f64(jitter), peer);
+        }
+    }
+
+    fn end_attempt(&mut self, peer: NodeId) -> Option<Attempt> {
+        let attempt = self.pairs.get_mut(&peer)?.attempt.take()?;
+        self.attempts.remove(&attempt.token);
+        self.timers.clear(Timer::Round(peer));
+        self.timers.clear(Timer::Deadline(peer));
+        self.end_port_probing(attempt.token);
+        Some(attempt)
+    }
+
+    /// Begins new attempts where this node has offered other addresses than it has now.
+    pub(super) fn addresses_changed(&mut self, now: Instant) {
+        let own = self.candidates(now);
+        let is_symmetric = |candidates: &Candidates| candidates.nat == NatKind::Symmetric;
+        let is_current = |offered: &Candidates| {
+            offered.addresses == own.addresses && is_symmetric(offered) == is_symmetric(&own)
+        };
+        let outdated = self.pairs.iter().filter(|(peer, pair)| match &pair.offered {
+            Some(offered) => !pair.is_dialling() && !is_current(offered),
+            None => self.timers.get(Timer::Attempt(**peer)).is_none(),
+        });
+        let outdated: Vec<NodeId> = outdated.map(|(peer, _)| *peer).collect();
+        outdated.into_iter().for_each(|peer| self.schedule(now, peer));
+    }
+
+    /// Ends all backoffs, after a change of the network.
+    pub(super) fn forget_failures(&mut self, now: Instant) {
+        self.penalties.clear();
+        self.pairs.values_mut().for_each(|pair| pair.failures = 0);
+        let peers: Vec<NodeId> = self.pairs.keys().copied().collect();
+        // The peers report the new addresses first.
+        peers.into_iter().for_each(|peer| self.schedule(now + ATTEMPT_EVERY, peer));
+    }
+
+    /// Delays the attempts with a peer whose punched paths stall soon, from the second one on. Some firewalls let
+    /// only the first packets of a flow pass, and each stall makes calls wait.
+    pub(super) fn penalise(&mut self, now: Instant, peer: NodeId, opened_at: Instant) {
+        self.penalties.retain(|_, penalty| now < penalty.until + RETRY_MAX);
+        let before = self.penalties.remove(&peer).map_or(0, |penalty| penalty.stalls);
+        if now < opened_at + LASTING_MIN {
+            let wait = if before == 0 {
+                Duration::ZERO
+            } else {
+                exponential_delay(RETRY_INITIAL * 4, RETRY_MAX, before)
+            };
+            self.penalties
+                .insert(peer, Penalty { stalls: before.saturating_add(1), until: now + wait });
+        }
+    }
+}
+
+impl Pair {
+    fn allows_demand(&mut self, now: Instant) -> bool {
+        let demands = self.demands.get_or_insert_with(|| TokenBucket::full(now, DEMANDS));
+        demands.take(now, DEMANDS, DEMAND_COST).is_ok()
+    }
+
+    fn is_dialling(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.stage == AttemptStage::Dialling)
+    }
+}

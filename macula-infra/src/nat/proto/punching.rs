@@ -1,0 +1,268 @@
+//! One attempt: the addresses of both sides, the rounds of pings, and the dial.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use macula_core::identity::{NodeId, keyed_digest};
+
+use super::super::status::NatKind;
+use super::super::wire::{Candidates, Probe, ProbeKind, Token};
+use super::api::{Output, UdpPath};
+use super::port_probing::PortRole;
+use super::traversal::{Timer, Traversal};
+use crate::contact::AddressScope;
+use crate::transport::overlay::is_overlay;
+
+/// Maximum number of addresses that a node offers, and that it pings of an offer.
+const CANDIDATES_MAX: usize = 10;
+
+/// Maximum number of these with one IP address.
+const PER_IP_MAX: usize = 2;
+
+/// Maximum number of further paths on which pings of the peer have arrived.
+const LEARNED_MAX: usize = 4;
+
+/// Maximum number of pongs in one attempt.
+const PONGS_MAX: u32 = 600;
+
+/// Hop limit of each round, and the time until the next one in milliseconds.
+const ROUNDS: [(Option<u8>, u64); 8] = [
+    (Some(2), 0),
+    (Some(3), 20),
+    (Some(5), 20),
+    (None, 100),
+    (None, 200),
+    (None, 400),
+    (None, 800),
+    (None, 400),
+];
+
+/// Interval of the pings on learned paths, after the rounds.
+const LEARNED_EVERY: Duration = Duration::from_millis(400);
+
+/// Time limit of an attempt without port probing, beside its round trips.
+const ATTEMPT_TIME: Duration = Duration::from_millis(2_500);
+
+/// Time limit of a dial. The handshake timeout usually ends it earlier.
+const DIAL_TIME: Duration = Duration::from_secs(60);
+
+/// Maximum round-trip time that prolongs an attempt.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
+
+/// Running attempt.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) token: Token,
+    pub(super) stage: AttemptStage,
+    pub(super) own: Candidates,
+    pub(super) theirs: Candidates,
+    /// Number of failed attempts before, as the offer has it.
+    failures: u32,
+    /// True if this side dials.
+    dials: bool,
+    round: usize,
+    /// Minimum time between rounds. The two sides may begin that much apart.
+    round_min: Duration,
+    learned: Vec<UdpPath>,
+    pongs: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AttemptStage {
+    Offered,
+    Pinging,
+    Dialling,
+}
+
+impl Attempt {
+    pub(super) fn new(token: Token, own: Candidates, failures: u32) -> Self {
+        let (stage, theirs) = (AttemptStage::Offered, Candidates::default());
+        Self {
+            token,
+            stage,
+            own,
+            theirs,
+            failures,
+            dials: false,
+            round: 0,
+            round_min: Duration::ZERO,
+            learned: Vec::new(),
+            pongs: 0,
+        }
+    }
+
+    /// Returns true while the pings with a hop limit are sent.
+    pub(super) fn is_opening(&self) -> bool {
+        self.round > 0 && ROUNDS.get(self.round).is_some_and(|(hops, _)| hops.is_some())
+    }
+}
+
+/// Returns the addresses that may be pinged: a few of single machines elsewhere.
+fn usable(addresses: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let mut usable: Vec<SocketAddr> = Vec::new();
+    for address in addresses {
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let alike = usable.iter().filter(|other| other.ip() == address.ip()).count();
+        let is_remote = AddressScope::of(address) == AddressScope::Network && !is_overlay(address);
+        if is_remote
+            && alike < PER_IP_MAX
+            && usable.len() < CANDIDATES_MAX
+            && !usable.contains(&address)
+        {
+            usable.push(address);
+        }
+    }
+    usable
+}
+
+/// Returns a rank that is higher for a network whose addresses change more often. Only a dialler can move.
+const fn mobility(nat: NatKind) -> u8 {
+    match nat {
+        NatKind::None | NatKind::Unknown => 0,
+        NatKind::Cone | NatKind::Unclassified | NatKind::UdpBlocked => 1,
+        NatKind::Symmetric => 2,
+    }
+}
+
+impl Traversal {
+    /// Returns the addresses of this node for an attempt.
+    pub(super) fn candidates(&self, now: Instant) -> Candidates {
+        let own = &self.own.current;
+        let addresses = own
+            .mapped
+            .iter()
+            .chain(&own.observed)
+            .chain(&self.me.advertised)
+            .chain(self.own.local());
+        // Behind a symmetric NAT, each peer that gets the address begins to probe.
+        let mut running =
+            self.attempts.values().filter_map(|peer| self.pairs.get(peer)?.attempt.as_ref());
+        let is_promised = own.nat == NatKind::Symmetric
+            && running.any(|attempt| {
+                attempt.stage == AttemptStage::Offered && attempt.own.probed.is_some()
+            });
+        let agrees = self.config.port_probing && self.ports.is_available(now) && !is_promised;
+        let probed = own.observed.first().copied().filter(|_| agrees);
+        Candidates { addresses: usable(addresses.copied()), nat: own.nat, probed }
+    }
+
+    /// Sends the first pings, which pass only the nearest router. The others follow once the peer has sent its own.
+    pub(super) fn begin_rounds(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        token: Token,
+        mut theirs: Candidates,
+        round_trip: Duration,
+    ) {
+        let is_initiator = self.me.node < peer;
+        let attempt = self.pairs.get_mut(&peer).and_then(|pair| pair.attempt.as_mut());
+        let Some(attempt) = attempt
+            .filter(|attempt| attempt.token == token && attempt.stage == AttemptStage::Offered)
+        else {
+            return;
+        };
+        // Many machines have the same addresses on the bridges of their containers.
+        theirs.addresses.retain(|address| !self.own.local().contains(address));
+        theirs.addresses = usable(theirs.addresses);
+        theirs.probed = usable(theirs.probed).pop();
+        let role = PortRole::of(&attempt.own, &theirs, attempt.failures, is_initiator);
+        attempt.dials = match role {
+            // The connection needs the socket that has found a port.
+            Some(role) => role == PortRole::Opener,
+            None => {
+                (mobility(attempt.own.nat), is_initiator) > (mobility(theirs.nat), !is_initiator)
+            }
+        };
+        let (target, round_trip) = (theirs.probed, round_trip.min(ROUND_TRIP_MAX));
+        attempt.round_min = round_trip / 4;
+        (attempt.stage, attempt.theirs) = (AttemptStage::Pinging, theirs);
+        let probing = role.zip(target).map(|(role, target)| {
+            self.begin_port_probing(now + round_trip, peer, token, role, target)
+        });
+        self.round_due(now, peer);
+        self.timers.clear(Timer::Round(peer));
+        let time = ATTEMPT_TIME + probing.unwrap_or_default() + round_trip * 4;
+        self.timers.set(Timer::Deadline(peer), now + time);
+    }
+
+    pub(super) fn continue_rounds(&mut self, at: Instant, peer: NodeId, token: Token) {
+        if self.attempt_of(token).is_some_and(|(of, attempt)| of == peer && attempt.round == 1) {
+            self.timers.set(Timer::Round(peer), at);
+        }
+    }
+
+    pub(super) fn round_due(&mut self, now: Instant, peer: NodeId) {
+        let Some(attempt) = self.pairs.get_mut(&peer).and_then(|pair| pair.attempt.as_mut()) else {
+            return;
+        };
+        let round = ROUNDS.get(attempt.round).copied();
+        attempt.round += 1;
+        let wait = round.map_or(LEARNED_EVERY, |(_, wait_ms)| Duration::from_millis(wait_ms));
+        self.timers.set(Timer::Round(peer), now + wait.max(attempt.round_min));
+        let mut pings: Vec<_> = attempt.learned.iter().map(|path| (*path, None)).collect();
+        // Without a NAT there is nothing to open early.
+        if let Some((hops, _)) =
+            round.filter(|(hops, _)| hops.is_none() || attempt.own.nat.translates())
+        {
+            let hops = hops.filter(|_| !planted!(self.bug, super::TraversalDefect::NoHopLimit));
+            pings.extend(
+                attempt.theirs.addresses.iter().map(|address| (UdpPath::to(*address), hops)),
+            );
+        }
+        let token = attempt.token;
+        pings.into_iter().for_each(|(path, hops)| self.ping(token, path, hops));
+    }
+
+    pub(super) fn ping(&mut self, token: Token, path: UdpPath, hops: Option<u8>) {
+        let probe = Probe { kind: ProbeKind::Ping, token, nonce: self.nonce(token, path.remote) };
+        self.out.push_back(Output::Probe { path, probe, hops });
+    }
+
+    /// Returns a number that only the receiver of the pings to an address knows. The peer knows the token, and could
+    /// forge the source of a pong.
+    fn nonce(&self, token: Token, remote: SocketAddr) -> u64 {
+        let hash = keyed_digest(&self.me.secret, format!("{} {remote}", token.0).as_bytes());
+        hash.first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
+    }
+
+    fn attempt_of(&mut self, token: Token) -> Option<(NodeId, &mut Attempt)> {
+        let peer = *self.attempts.get(&token)?;
+        let attempt = self.pairs.get_mut(&peer)?.attempt.as_mut()?;
+        (attempt.stage == AttemptStage::Pinging).then_some((peer, attempt))
+    }
+
+    /// Handles a ping. The acceptor responds. The dialler pings its source, which a symmetric NAT may have chosen.
+    pub(super) fn pinged(&mut self, path: UdpPath, ping: Probe) {
+        let learns = !planted!(self.bug, super::TraversalDefect::IgnoresPingSource);
+        let Some((_, attempt)) = self.attempt_of(ping.token) else { return };
+        if attempt.dials {
+            if learns && attempt.learned.len() < LEARNED_MAX && !attempt.learned.contains(&path) {
+                attempt.learned.push(path);
+                self.ping(ping.token, path, None);
+            }
+        } else if attempt.pongs < PONGS_MAX {
+            attempt.pongs += 1;
+            let probe = Probe { kind: ProbeKind::Pong, ..ping };
+            self.out.extend([Output::Invite(path), Output::Probe { path, probe, hops: None }]);
+        }
+    }
+
+    pub(super) fn ponged(
+        &mut self,
+        now: Instant,
+        path: UdpPath,
+        Probe { token, nonce, .. }: Probe,
+    ) {
+        let is_genuine = nonce == self.nonce(token, path.remote)
+            || planted!(self.bug, super::TraversalDefect::TrustsAnyPong);
+        let Some((peer, attempt)) = self.attempt_of(token).filter(|_| is_genuine) else { return };
+        if attempt.dials {
+            attempt.stage = AttemptStage::Dialling;
+            self.timers.clear(Timer::Round(peer));
+            self.timers.set(Timer::Deadline(peer), now + DIAL_TIME);
+            self.out.push_back(Output::Dial { peer, token, path });
+            self.end_port_probing(token);
+        }
+    }
+}

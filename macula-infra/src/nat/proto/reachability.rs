@@ -1,0 +1,466 @@
+//! Addresses of this node, the kind of its NAT, and whether it can be dialled.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use macula_core::identity::NodeId;
+use macula_core::rate_limit::{TokenBucket, TokenRate};
+
+use super::super::status::{NatKind, Reachability};
+use super::super::wire::{Probe, ProbeKind, Report, Token};
+use super::api::{Link, Output, Route, UdpPath};
+use super::traversal::{Timer, Traversal};
+use crate::contact::{AddressScope, is_public};
+use crate::link::ConnId;
+use crate::transport::overlay::is_overlay;
+use crate::transport::{Side, SocketId};
+
+/// Maximum number of connections whose reports count.
+const OBSERVERS_MAX: usize = 8;
+
+/// Maximum number of reported addresses that the node offers or announces.
+const OBSERVED_MAX: usize = 3;
+
+/// Time limit for the response to a check.
+const CHECK_WAIT: Duration = Duration::from_secs(10);
+
+/// Interval of the steps of a check after the response: first the wait for the dial-back, then the probes.
+const CHECK_STEP: Duration = Duration::from_millis(100);
+
+/// Number of probes to the peer's second port. Their intervals double.
+const REFLECTS_MAX: u32 = 4;
+
+/// Rate at which reports of peers count as a change of the network.
+const CHANGES: TokenRate = TokenRate { per_s: 1, burst: 8 };
+
+/// Time within which a second peer has to report another address too.
+const AGREED_WITHIN: Duration = Duration::from_secs(5);
+
+/// Delay before a failed check is repeated.
+const RECHECK_AFTER: Duration = Duration::from_secs(300);
+
+/// Time after a change of the network in which a stalled path is taken for its effect.
+const CHANGE_LASTS: Duration = Duration::from_secs(15);
+
+/// Time for which the node uses relays after a member could not dial it.
+const WANTED_FOR: Duration = Duration::from_secs(3_600);
+
+/// What the node knows about its addresses.
+#[derive(Debug, Default)]
+pub(super) struct OwnAddresses {
+    /// Addresses on the interfaces of the machine. `None` until they are first read.
+    local: Option<Vec<SocketAddr>>,
+    /// Reports of peers since the last change of the network.
+    observations: BTreeMap<ConnId, Observation>,
+    /// Addresses at which peers have reached this node.
+    dialled: Vec<SocketAddr>,
+    /// Checks since the last change of the network, by the observed address.
+    checks: BTreeMap<IpAddr, Check>,
+    changed_at: Option<Instant>,
+    changes: Option<TokenBucket>,
+    /// Peer that has last reported another address than before.
+    moved: Option<(NodeId, Instant)>,
+    /// True while a member wants a relay to this node.
+    is_wanted: bool,
+    mapped: Option<SocketAddr>,
+    /// Last result.
+    pub(super) current: Reachability,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Observation {
+    link: Link,
+    socket: SocketId,
+    /// Port of the socket, if the node listens there.
+    port: Option<u16>,
+    address: SocketAddr,
+}
+
+#[derive(Debug)]
+struct Check {
+    token: Token,
+    observation: Observation,
+    /// Address that the peer dials back.
+    dialled: Option<SocketAddr>,
+    is_dialled_back: bool,
+    /// Address that the peer has seen on its second port.
+    reflected: Option<SocketAddr>,
+    stage: CheckStage,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CheckStage {
+    Requested,
+    /// The peer has responded with its second port, to which so many probes were sent.
+    Reflecting {
+        port: u16,
+        sent: u32,
+    },
+    Done,
+    /// The peer has not taken part.
+    Unanswered,
+}
+
+impl Check {
+    /// Returns true if the peer has dialled back in vain.
+    const fn has_failed(&self) -> bool {
+        let has_waited =
+            matches!(self.stage, CheckStage::Done | CheckStage::Reflecting { sent: 1.., .. });
+        has_waited && self.dialled.is_some() && !self.is_dialled_back
+    }
+
+    const fn is_running(&self) -> bool {
+        matches!(self.stage, CheckStage::Requested | CheckStage::Reflecting { .. })
+    }
+}
+
+impl OwnAddresses {
+    pub(super) fn local(&self) -> &[SocketAddr] {
+        self.local.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn has_changed_lately(&self, now: Instant) -> bool {
+        self.changed_at.is_some_and(|at| now < at + CHANGE_LASTS)
+    }
+
+    /// Returns the kind of NAT that the reports show.
+    fn nat(&self) -> NatKind {
+        if self.local.is_none() || self.observations.is_empty() && !self.is_dialled_locally() {
+            return NatKind::Unknown;
+        }
+        let translated =
+            self.observations.values().filter(|seen| !self.local().contains(&seen.address));
+        let mut kind = NatKind::None;
+        for seen in translated {
+            let is_comparable = |other: &&Observation| {
+                // A peer may have dialled a forwarded port, which outgoing packets do not use.
+                [seen.link.side, other.link.side] == [Side::Dialler; 2]
+                    && other.socket == seen.socket
+                    && other.address.ip() == seen.address.ip()
+                    && other.link.remote != seen.link.remote
+            };
+            let others = self
+                .observations
+                .values()
+                .filter(is_comparable)
+                .map(|other| other.address == seen.address);
+            let check = self.checks.get(&seen.address.ip());
+            let reflected =
+                check.and_then(|check| Some(check.reflected? == check.observation.address));
+            match others.chain(reflected).min() {
+                Some(false) => return NatKind::Symmetric,
+                Some(true) => kind = NatKind::Cone,
+                None if kind == NatKind::None => kind = NatKind::Unclassified,
+                None => {}
+            }
+        }
+        kind
+    }
+
+    /// Returns the reported addresses, one for each IP address, the public one of a NAT first.
+    fn observed(&self) -> Vec<SocketAddr> {
+        let mut observations: Vec<&Observation> = self.observations.values().collect();
+        // Of several, the latest connection that this node has dialled counts.
+        observations.sort_by_key(|seen| seen.link.side == Side::Dialler);
+        let by_ip: BTreeMap<IpAddr, SocketAddr> =
+            observations.into_iter().map(|seen| (seen.address.ip(), seen.address)).collect();
+        let mut observed: Vec<SocketAddr> = by_ip.into_values().collect();
+        observed.sort_by_key(|address| (self.local().contains(address), !is_public(*address)));
+        observed.truncate(OBSERVED_MAX);
+        observed
+    }
+
+    /// Returns the number of peers with such a report.
+    fn peers(&self, is_such: impl Fn(&&Observation) -> bool) -> usize {
+        self.observations
+            .values()
+            .filter(is_such)
+            .map(|seen| seen.link.peer)
+            .collect::<BTreeSet<_>>()
+            .len()
+    }
+
+    fn add_dialled(&mut self, address: SocketAddr) {
+        if self.dialled.len() < OBSERVED_MAX && !self.dialled.contains(&address) {
+            self.dialled.push(address);
+        }
+    }
+
+    fn is_dialled_locally(&self) -> bool {
+        self.dialled.iter().any(|address| self.local().contains(address))
+    }
+
+    fn check_with(&mut self, token: Token) -> Option<&mut Check> {
+        self.checks.values_mut().find(|check| check.token == token)
+    }
+}
+
+impl Traversal {
+    pub(super) fn set_interfaces(&mut self, now: Instant, addresses: Vec<SocketAddr>) {
+        let before = self.own.local.replace(addresses);
+        if before.is_some() && before != self.own.local {
+            self.network_changed(now);
+        } else if before.is_none() {
+            self.ask_all_for_addresses();
+        }
+    }
+
+    pub(super) fn set_mapped(&mut self, now: Instant, address: Option<SocketAddr>) {
+        let before = std::mem::replace(&mut self.own.mapped, address);
+        if before != address {
+            self.own.dialled.retain(|dialled| Some(*dialled) != before);
+            self.own.checks.clear();
+            self.start_check(now);
+        }
+    }
+
+    /// Forgets what peers have reported, asks them again, and tests all paths.
+    pub(super) fn network_changed(&mut self, now: Instant) {
+        let OwnAddresses { local, dialled, observations, checks, changed_at, .. } = &mut self.own;
+        dialled.retain(|address| local.iter().flatten().any(|local| local == address));
+        observations.clear();
+        checks.clear();
+        *changed_at = Some(now);
+        self.out.push_back(Output::NetworkChanged);
+        self.out.extend(self.links.all().map(|(conn, _)| Output::Ping(conn)));
+        self.ask_all_for_addresses();
+        self.forget_failures(now);
+    }
+
+    /// Forgets the report on a connection that has ended, and asks other peers if it was the last one.
+    pub(super) fn forget_observation(&mut self, now: Instant, conn: ConnId) {
+        let Some(Observation { link, .. }) = self.own.observations.remove(&conn) else { return };
+        self.own.checks.retain(|_, check| !check.is_running() || check.observation.link != link);
+        self.start_check(now);
+        if self.own.observations.is_empty() {
+            self.ask_all_for_addresses();
+        }
+    }
+
+    fn ask_all_for_addresses(&mut self) {
+        let mut links: Vec<_> =
+            self.links.all().filter(|(_, link)| matches!(link.route, Route::Udp { .. })).collect();
+        links.sort_by_key(|(_, link)| link.side);
+        let conns: Vec<ConnId> =
+            links.into_iter().map(|(conn, _)| conn).take(OBSERVERS_MAX).collect();
+        conns.into_iter().for_each(|conn| self.report(conn, Report::Observe));
+    }
+
+    /// Sends a packet to the peers whose reports count. They report a new address by themselves.
+    pub(super) fn ask_observers(&mut self) {
+        self.out.extend(self.own.observations.keys().copied().map(Output::Ping));
+    }
+
+    pub(super) fn add_observation(
+        &mut self,
+        now: Instant,
+        conn: ConnId,
+        link: Link,
+        address: SocketAddr,
+    ) {
+        let Route::Udp { socket, port } = link.route else { return };
+        if AddressScope::of(address) != AddressScope::Network || is_overlay(address) {
+            return;
+        }
+        if link.side == Side::Acceptor && self.own.local().contains(&address) {
+            self.own.observations.remove(&conn);
+            return self.own.add_dialled(address);
+        }
+        if self.own.observations.get(&conn).is_some_and(|seen| seen.address != address) {
+            self.moved(now, link.peer);
+        }
+        let observations = &mut self.own.observations;
+        // The relay may be the only peer outside of the LAN.
+        let is_new = observations.values().all(|seen| seen.address.ip() != address.ip());
+        if observations.len() < OBSERVERS_MAX * (1 + usize::from(is_new))
+            || observations.contains_key(&conn)
+        {
+            observations.insert(conn, Observation { link, socket, port, address });
+        }
+        if link.side == Side::Acceptor
+            && self.own.peers(|seen| seen.link.side == Side::Acceptor && seen.address == address)
+                > 1
+        {
+            self.own.add_dialled(address);
+        }
+        self.start_check(now);
+    }
+
+    /// Handles the report of a peer that the address of this node has changed. One of several peers is not believed.
+    fn moved(&mut self, now: Instant, peer: NodeId) {
+        let changes = self.own.changes.get_or_insert_with(|| TokenBucket::full(now, CHANGES));
+        if changes.take(now, CHANGES, 1).is_err() {
+            return;
+        }
+        let before = self.own.moved.replace((peer, now));
+        let is_agreed = before.is_some_and(|(other, at)| other != peer && now < at + AGREED_WITHIN);
+        if is_agreed || self.own.peers(|_| true) == 1 {
+            self.own.moved = None;
+            self.network_changed(now);
+        } else {
+            self.ask_observers();
+        }
+    }
+
+    /// Starts the check of an observed address that has none, unless one is running.
+    fn start_check(&mut self, now: Instant) {
+        let own = &self.own;
+        if own.local.is_none()
+            || own.checks.len() >= OBSERVERS_MAX
+            || own.checks.values().any(Check::is_running)
+        {
+            return;
+        }
+        let is_due = |(_, seen): &(&ConnId, &Observation)| {
+            seen.link.side == Side::Dialler
+                && !own.checks.contains_key(&seen.address.ip())
+                && (seen.port.is_some() || !own.local().contains(&seen.address))
+        };
+        let Some((&conn, &observation)) = own.observations.iter().find(is_due) else { return };
+        let ip = observation.address.ip();
+        let claimed = self.me.advertised.iter().chain(&own.mapped).chain(own.local());
+        // Some NATs forward all ports, or the operator has forwarded that of the socket.
+        let forwarded = observation
+            .port
+            .filter(|_| self.me.advertised.is_empty())
+            .map(|port| (ip, port).into());
+        let dialled = claimed
+            .copied()
+            .find(|address| observation.port.is_some() && address.ip() == ip)
+            .or(forwarded);
+        let (token, stage) = (self.token(), CheckStage::Requested);
+        let check =
+            Check { token, observation, dialled, is_dialled_back: false, reflected: None, stage };
+        self.own.checks.insert(ip, check);
+        self.timers.set(Timer::Check, now + CHECK_WAIT);
+        self.timers.set(Timer::Recheck, now + RECHECK_AFTER);
+        self.report(conn, Report::Check { token, port: dialled.map(|address| address.port()) });
+    }
+
+    /// Handles a dial-back. One peer can forge it, so an address that only peers name needs two, if there are as many.
+    pub(super) fn dialled_back(&mut self, token: Token) {
+        let Some(check) = self.own.check_with(token) else { return };
+        check.is_dialled_back = true;
+        let (Some(address), own) = (check.dialled, &self.own) else { return };
+        let is_known = own.local().contains(&address)
+            || own.mapped == Some(address)
+            || self.me.advertised.contains(&address);
+        if is_known
+            || own.peers(|seen| seen.address.ip() == address.ip()) >= own.peers(|_| true).min(2)
+        {
+            self.own.add_dialled(address);
+        }
+    }
+
+    /// Repeats the checks that have failed: a datagram may have been lost, or a firewall opened.
+    pub(super) fn recheck_due(&mut self, now: Instant) {
+        self.own
+            .checks
+            .retain(|_, check| !check.has_failed() && check.stage != CheckStage::Unanswered);
+        self.start_check(now);
+    }
+
+    /// Continues with the result of an earlier state machine of this node.
+    pub fn resume(&mut self, now: Instant, found: Reachability) {
+        // The reason may have been a member that cannot dial this node.
+        if found.needs_relay {
+            self.wanted(now);
+        }
+        self.own.dialled.clone_from(&found.verified);
+        self.own.current = found;
+    }
+
+    pub(super) fn checked(&mut self, now: Instant, token: Token, port: Option<u16>) {
+        if let Some(check) =
+            self.own.check_with(token).filter(|check| check.stage == CheckStage::Requested)
+        {
+            check.stage = port
+                .map_or(CheckStage::Unanswered, |port| CheckStage::Reflecting { port, sent: 0 });
+            // The dial-back may arrive after this response.
+            let wait = if check.dialled.is_some() { CHECK_STEP } else { Duration::ZERO };
+            self.timers.set(Timer::Check, now + wait);
+        }
+    }
+
+    pub(super) fn reflected(&mut self, now: Instant, token: Token, address: SocketAddr) {
+        if let Some(check) = self.own.check_with(token) {
+            (check.reflected, check.stage) = (Some(address), CheckStage::Done);
+            self.start_check(now);
+        }
+    }
+
+    pub(super) fn check_due(&mut self, now: Instant) {
+        let OwnAddresses { checks, local, .. } = &mut self.own;
+        if let Some(check) = checks.values_mut().find(|check| check.is_running()) {
+            let Observation { link, socket, address, .. } = check.observation;
+            let is_translated = !local.iter().flatten().any(|local| *local == address);
+            match check.stage {
+                CheckStage::Reflecting { port, sent } if is_translated && sent < REFLECTS_MAX => {
+                    check.stage = CheckStage::Reflecting { port, sent: sent + 1 };
+                    let path = UdpPath {
+                        socket: Some(socket),
+                        ..UdpPath::to((link.remote.ip(), port).into())
+                    };
+                    let probe = Probe { kind: ProbeKind::Reflect, token: check.token, nonce: 0 };
+                    self.out.push_back(Output::Probe { path, probe, hops: None });
+                    return self.timers.set(Timer::Check, now + CHECK_STEP * (1 << sent));
+                }
+                CheckStage::Requested => check.stage = CheckStage::Unanswered,
+                _ => check.stage = CheckStage::Done,
+            }
+        }
+        self.start_check(now);
+    }
+
+    pub(super) fn wanted(&mut self, now: Instant) {
+        self.own.is_wanted = true;
+        self.timers.set(Timer::Wanted, now + WANTED_FOR);
+    }
+
+    /// Ends the use of relays, unless connections have needed them.
+    pub(super) fn wanted_due(&mut self, now: Instant) {
+        self.own.is_wanted = false;
+        if self.links.all().any(|(_, link)| matches!(link.route, Route::Relayed | Route::Punched)) {
+            self.wanted(now);
+        }
+    }
+
+    /// Reports the reachability if it has changed. Without reports of peers, the last result holds.
+    pub(super) fn update_reachability(&mut self, now: Instant) {
+        let own = &self.own;
+        let nat = match own.nat() {
+            _ if self.links.is_udp_blocked() => NatKind::UdpBlocked,
+            NatKind::Unknown => own.current.nat,
+            // The check after a change of the network has not ended.
+            NatKind::Unclassified
+                if own.current.nat.translates() && own.checks.values().any(Check::is_running) =>
+            {
+                own.current.nat
+            }
+            nat => nat,
+        };
+        let is_hidden =
+            nat == NatKind::UdpBlocked || nat.translates() && self.me.advertised.is_empty();
+        let is_undecided =
+            own.observations.is_empty() || own.checks.values().any(Check::is_running);
+        let needs_relay = is_hidden
+            || own.is_wanted
+            || own.checks.values().any(Check::has_failed)
+            || own.current.needs_relay
+                && is_undecided
+                && !(own.observations.is_empty() && own.is_dialled_locally());
+        let found = Reachability {
+            nat,
+            observed: own.observed(),
+            mapped: own.mapped,
+            verified: own.dialled.clone(),
+            needs_relay: needs_relay && !self.me.is_relay,
+        };
+        if found != own.current {
+            self.own.current = found.clone();
+            self.out.push_back(Output::Reachability(found));
+            self.addresses_changed(now);
+        }
+    }
+}

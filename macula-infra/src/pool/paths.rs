@@ -1,0 +1,96 @@
+//! Choice of the network for a dial, and replacement of connections whose paths have failed.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::identity::NodeId;
+use tokio_util::sync::CancellationToken;
+
+use super::client::Pool;
+use super::proto::Input;
+use crate::contact::is_public;
+use crate::link::PeerConnection;
+use crate::transport::{Carrier, Connection, DialError, Endpoint, TcpFallback};
+
+/// Time after which the services learn that a dial has had no response.
+const LATE_AFTER: Duration = Duration::from_secs(1);
+
+impl Pool {
+    /// Returns the endpoint, and a token that is cancelled when it has ended. `None` while it restarts.
+    pub(crate) fn endpoint(&self) -> Option<(Endpoint, CancellationToken)> {
+        self.0.endpoint.get()
+    }
+
+    /// Returns the ports that the dial of a node without a connection tries over TCP.
+    pub(super) fn tcp_fallback(&self) -> TcpFallback {
+        // A connection within the LAN shows nothing about its firewall.
+        let has_udp =
+            self.0.used.iter().any(|link| {
+                link.peer().path.carrier == Carrier::Udp && is_public(link.peer().address)
+            });
+        if has_udp { TcpFallback::SamePort } else { TcpFallback::AllPorts }
+    }
+
+    /// Dials one address of a peer, and tells the services if the peer seems to be out of reach.
+    pub(super) async fn dial_peer(
+        &self,
+        aborted: &CancellationToken,
+        peer: NodeId,
+        address: SocketAddr,
+    ) -> Result<(Connection, CancellationToken), DialError> {
+        let (endpoint, endpoint_gone) = self.endpoint().ok_or(DialError::Down)?;
+        let is_unconnected = || !self.0.used.contains_key(&peer);
+        let fallback = match self.tcp_fallback() {
+            fallback if is_unconnected() => fallback,
+            // A relay that is connected through another one gives no reservation.
+            TcpFallback::AllPorts if is_public(address) => TcpFallback::AllPorts,
+            _ => TcpFallback::None,
+        };
+        let mut dial = std::pin::pin!(endpoint.dial_with(fallback, aborted, address, Some(peer)));
+        let early = tokio::time::timeout(LATE_AFTER, &mut dial).await;
+        let has_no_route = matches!(early, Err(_) | Ok(Err(DialError::NoSocket { .. })));
+        if has_no_route && is_unconnected() {
+            self.0.services.for_each(|service| service.dial_is_late(peer));
+        }
+        let dialled = match early {
+            Ok(dialled) => dialled,
+            Err(_late) => dial.await,
+        };
+        if matches!(dialled, Err(DialError::TimedOut { .. } | DialError::NoSocket { .. }))
+            && is_unconnected()
+        {
+            self.0.services.for_each(|service| service.dial_failed(peer));
+        }
+        dialled.map(|connection| (connection, endpoint_gone))
+    }
+
+    /// Dials the address of a connection again. The connection stays in use until the new one replaces it.
+    pub(crate) fn redial(&self, link: Arc<PeerConnection>) {
+        let (Some((endpoint, endpoint_gone)), pool) = (self.endpoint(), self.clone()) else {
+            return;
+        };
+        drop(tokio::spawn(async move {
+            match endpoint.dial(link.peer().address, Some(link.node())).await {
+                Ok(connection) => pool.arrived(connection, endpoint_gone),
+                Err(error) => {
+                    tracing::debug!(peer = link.node().short(), %error, "failed to replace a connection");
+                }
+            }
+        }));
+    }
+
+    /// Drains a connection whose path has failed, and connects to its peer in any way.
+    pub(crate) fn leave(&self, link: &PeerConnection) {
+        tracing::debug!(peer = link.node().short(), "left a path that carries no data");
+        link.drain("stalled");
+        self.0.registry.send(Input::Leaving { conn: link.id });
+        let (pool, peer) = (self.clone(), link.node());
+        drop(tokio::spawn(async move { drop(pool.link(peer).await) }));
+    }
+
+    /// Reports that the network of this node has changed.
+    pub(crate) fn network_changed(&self) {
+        self.0.registry.send(Input::NetworkChanged);
+    }
+}

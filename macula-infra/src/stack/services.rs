@@ -1,0 +1,169 @@
+//! Actors of the services, and the connections between them.
+
+use std::sync::Arc;
+
+use macula_core::counters::{Counters, INCARNATION};
+use macula_core::driver::Wake;
+use macula_core::random::SeededRng;
+use macula_core::supervision::{Handle, Supervisor, Worker};
+
+use super::{Discovery, Error, limited};
+use crate::contact::Contact;
+use crate::dht::proto::node::DhtMode;
+use crate::membership::event::{DepartureKind, Event};
+use crate::membership::update::MemberRole;
+use crate::membership::{self, Membership};
+use crate::mesh::Mesh;
+use crate::nat::proto::LocalIdentity;
+use crate::outbound::FrameSender;
+use crate::relay::ClientMode;
+use crate::remote::CallContext;
+use crate::{bootstrap, dht, nat, pubsub, registration, relay};
+
+/// Supervisor of the services, and the handles to some of its children.
+pub(super) struct MeshServices {
+    pub(super) services: Supervisor,
+    pub(super) membership: Handle<Wake>,
+    pub(super) dht: Handle<Wake>,
+    pub(super) pubsub: Handle<Wake>,
+    pub(super) relay: Option<Handle<Wake>>,
+}
+
+/// Returns the listener that passes membership events to the other services.
+fn on_members(mesh: &Mesh) -> membership::Listener {
+    let Mesh { calling: CallContext { pool, .. }, dht, names, rpc, pubsub, relay, nat, .. } =
+        mesh.clone();
+    Arc::new(move |event: &Event, contact: Option<&Contact>| match (event, contact) {
+        (Event::Joined { .. } | Event::Returned { .. } | Event::Updated { .. }, Some(contact)) => {
+            pool.add_member(contact.node, &contact.addresses);
+            dht.heard(vec![contact.without_relayed()]);
+            relay.changed();
+            nat.forget_failures(contact.node);
+            if matches!(event, Event::Returned { .. }) {
+                pubsub.returned(contact.node);
+            }
+        }
+        (Event::Gone { node, life, how }, _) => {
+            if *how == DepartureKind::Crashed {
+                // Pending calls fail now, and not when the connections time out.
+                pool.lost(*node, *life);
+            } else {
+                pubsub.left(*node);
+            }
+            dht.gone(*node);
+            names.gone(*node);
+            rpc.gone(*node);
+            pubsub.gone(*node);
+            relay.gone(*node);
+        }
+        _ => {}
+    })
+}
+
+/// Builds the services and connects them: membership, DHT, names, pub/sub, relay, NAT traversal and bootstrap.
+pub(super) fn build(
+    mesh: &Mesh,
+    own: Contact,
+    nat: nat::Config,
+    (life, counters): (u64, Counters),
+    discovery: Discovery,
+    entropy: impl Fn() -> SeededRng + Copy + Send + Sync + 'static,
+) -> Result<MeshServices, Error> {
+    let Mesh { calling: CallContext { pool, .. }, membership, dht, names, pubsub, .. } = mesh;
+    let frames = FrameSender::new(pool.clone());
+    let is_remote = mesh.sockets.reach_other_machines();
+    let may_reserve = mesh.relay.reservations_wanted() > 0
+        || is_remote && discovery.relay.uses != ClientMode::Never;
+    let relay =
+        (may_reserve || mesh.relay.serves()).then(|| relay::worker(mesh.relay.clone(), entropy));
+    let nat = is_remote.then(|| nat::worker(nat_parts(mesh, &own, nat, &discovery), entropy));
+    let is_first = discovery.bootstrap.seeds.is_empty() && discovery.saved.entries.is_empty();
+    let members = membership.clone();
+    let publisher = pubsub.clone();
+    let exceeded = move |life| {
+        counters.observe(INCARNATION, life);
+        publisher.exceeded(life);
+    };
+    let membership_parts = membership::MembershipParts {
+        membership: membership.clone(),
+        frames: frames.clone(),
+        contact: own.clone(),
+        life,
+        exceeded: Arc::new(exceeded),
+        role: discovery.role,
+        name: discovery.name,
+        config: discovery.membership,
+        listener: on_members(mesh),
+    };
+    let pubsub_parts = pubsub::PubSubParts {
+        pubsub: pubsub.clone(),
+        post: frames.clone(),
+        life,
+        is_alone: Arc::new(move || is_first && members.members().is_empty()),
+    };
+    let is_client = discovery.role == MemberRole::Client;
+    let dht_parts = dht::DhtParts {
+        dht: dht.clone(),
+        post: frames,
+        own: own.without_relayed(),
+        mode: if is_client { DhtMode::Client } else { DhtMode::Server },
+        config: discovery.dht,
+        members: contacts_of(membership.clone()),
+    };
+    let bootstrap_parts = bootstrap::BootstrapParts {
+        config: discovery.bootstrap,
+        pool: pool.clone(),
+        membership: membership.clone(),
+        own: mesh.listening(),
+    };
+    let (membership, membership_handle) = membership::worker(membership_parts, entropy)?.split();
+    let (dht, dht_handle) = dht::worker(dht_parts, entropy)?.split();
+    let (pubsub_worker, pubsub_handle) = pubsub::worker(pubsub_parts, entropy)?.split();
+    let (relay, relay_handle) = relay.transpose()?.map(Worker::split).unzip();
+    let services = limited(Supervisor::new("services")?)
+        .child(membership)
+        .child(dht)
+        .child(registration::worker("names", names.announced_names().clone())?)
+        .child(registration::worker("topics", pubsub.announced_prefixes().clone())?)
+        .child(pubsub_worker);
+    let services = relay.into_iter().fold(services, Supervisor::child);
+    let services = nat.transpose()?.into_iter().fold(services, Supervisor::child);
+    Ok(MeshServices {
+        services: services.child(bootstrap::worker(bootstrap_parts, entropy)?),
+        membership: membership_handle,
+        dht: dht_handle,
+        pubsub: pubsub_handle,
+        relay: relay_handle,
+    })
+}
+
+fn nat_parts(
+    mesh: &Mesh,
+    own: &Contact,
+    config: nat::Config,
+    discovery: &Discovery,
+) -> nat::NatParts {
+    let secret = mesh.credentials.keypair().derive_secret("macula hole punching");
+    nat::NatParts {
+        nat: mesh.nat.clone(),
+        config,
+        identity: LocalIdentity {
+            node: own.node,
+            secret,
+            advertised: discovery.advertise.clone(),
+            is_relay: discovery.relay.gives.serve,
+        },
+        contact: own.clone(),
+        pool: mesh.calling.pool.clone(),
+        sockets: Arc::clone(&mesh.sockets),
+        realm: *dht::key::RealmId::named(&discovery.realm).as_bytes(),
+    }
+}
+
+/// Returns a function that lists the members of the mesh with their direct addresses.
+fn contacts_of(membership: Membership) -> Box<dyn Fn() -> Vec<Contact> + Send + Sync> {
+    Box::new(move || {
+        let members = membership.members().into_iter();
+        members.map(|member| member.contact.without_relayed()).collect()
+    })
+}

@@ -1,0 +1,133 @@
+//! One attempt to dial an address from a socket.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+
+use macula_core::identity::NodeId;
+use s2n_quic::client::Connect;
+use s2n_quic::connection::Error as QuicError;
+use s2n_quic::provider::event::Location;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::accept::close_with_tunnel;
+use super::binding::{Binding, Network};
+use crate::transport::close::{CloseCode, Closed};
+use crate::transport::connection::Connection;
+use crate::transport::error::DialError;
+use crate::transport::events::{DialCloseSender, refused_by_dialler};
+use crate::transport::handshake::{self, HelloError};
+use crate::transport::path::ConnectionPath;
+use crate::transport::tls::DialName;
+use crate::transport::wire::TWIN_HINT;
+
+/// QUIC error code with which a peer refuses any connection (RFC 9000, section 20.1).
+const CONNECTION_REFUSED: u64 = 0x2;
+
+/// Attempt to dial.
+pub(super) struct Dial<'a> {
+    pub(super) binding: &'a Binding,
+    /// Address to which the QUIC library sends.
+    pub(super) to: SocketAddr,
+    /// Required node id. Without it, any trusted node is accepted.
+    pub(super) expected: Option<NodeId>,
+    /// Ends the attempt, until the peer may have accepted the connection.
+    pub(super) aborted: &'a CancellationToken,
+}
+
+impl Dial<'_> {
+    /// Makes a connection within the handshake timeout.
+    pub(super) async fn run(self, path: ConnectionPath) -> Result<Connection, DialError> {
+        let (address, within) = (path.remote, self.binding.shared.config.handshake_timeout);
+        let result = tokio::time::timeout(within, Box::pin(self.connect(path))).await;
+        result.unwrap_or(Err(DialError::TimedOut { address, within }))
+    }
+
+    async fn connect(&self, mut path: ConnectionPath) -> Result<Connection, DialError> {
+        let (shared, address, expected) = (&self.binding.shared, path.remote, self.expected);
+        if let (Network::Overlay(overlay), Some(node)) = (&self.binding.network, expected) {
+            overlay.know(node);
+        }
+        let number = shared.me.credentials.next_dial();
+        let name = DialName { number, expected }.encode();
+        let dialler = self.binding.dialler().map_err(|error| {
+            let closed = Closed::Other(format!("cannot start QUIC: {error}"));
+            DialError::Unreachable { address, closed }
+        })?;
+        let mut attempt =
+            dialler.client.connect(Connect::new(self.to).with_server_name(name.as_str()));
+        let (close_sender, mut closed) = mpsc::channel(1);
+        attempt.set_application_context(Box::new(DialCloseSender(close_sender)));
+        let connected = tokio::select! {
+            biased;
+            () = self.aborted.cancelled() => return Err(DialError::GivenUp),
+            () = shared.ended.cancelled() => return Err(DialError::Down),
+            () = dialler.event_loop.ended().cancelled() => {
+                let closed = Closed::Other("the dialler's event loop has ended".to_owned());
+                return Err(DialError::Unreachable { address, closed });
+            }
+            connected = attempt => connected,
+            Some(error) = closed.recv() => Err(error),
+        };
+        let quic = connected.map_err(|error| self.connect_error(&error, number, address))?;
+        let handle = quic.handle();
+        close_with_tunnel(self.binding, self.to, &quic, &mut path);
+        let connection = handshake::dial(quic, path, &shared.me, expected, shared.limits).await;
+        connection.map_err(|failed| {
+            handle.close(failed.close_code().to_quic());
+            let error = dial_error(failed, address);
+            if matches!(error, DialError::Twin { .. })
+                && !shared.has_warned.swap(true, Ordering::Relaxed)
+            {
+                tracing::warn!("{error}, and was started later: {TWIN_HINT}");
+            }
+            error
+        })
+    }
+
+    /// Returns why a dial made no QUIC connection.
+    fn connect_error(&self, error: &QuicError, dial: u64, address: SocketAddr) -> DialError {
+        let shared = &self.binding.shared;
+        match error {
+            QuicError::MaxHandshakeDurationExceeded { .. } => {
+                DialError::TimedOut { address, within: shared.config.handshake_timeout }
+            }
+            // The limits of the peer apply before the peer knows who dials.
+            QuicError::Transport { code, initiator: Location::Remote, .. }
+                if code.as_u64() == CONNECTION_REFUSED =>
+            {
+                let why = "no capacity for another connection".to_owned();
+                DialError::Busy { address, why }
+            }
+            error => {
+                let refusal = shared.me.credentials.take_refusal(dial);
+                match refusal.or_else(|| refused_by_dialler(error)) {
+                    Some(refusal) => DialError::Refused { address, refusal },
+                    None => dial_error(Closed::from_quic(error).into(), address),
+                }
+            }
+        }
+    }
+}
+
+fn dial_error(failed: HelloError, address: SocketAddr) -> DialError {
+    let refused = |why| DialError::RefusedByPeer { address, why };
+    match failed {
+        HelloError::Refused(refusal) => DialError::Refused { address, refusal },
+        HelloError::Rejected(rejected) if rejected.busy => {
+            DialError::Busy { address, why: rejected.why }
+        }
+        HelloError::Rejected(rejected) => refused(rejected.why),
+        HelloError::Protocol(what) => DialError::Protocol { address, what },
+        HelloError::Closed(closed) => match closed {
+            Closed::Alert(_) => refused(closed.to_string()),
+            Closed::There(code @ (CloseCode::Overloaded | CloseCode::Unread)) => {
+                DialError::Busy { address, why: code.as_str().to_owned() }
+            }
+            // A new connection is a duplicate only if the peer has one with a later process.
+            Closed::There(CloseCode::Duplicate) => DialError::Twin { address },
+            Closed::There(code) => refused(code.as_str().to_owned()),
+            closed => DialError::Unreachable { address, closed },
+        },
+    }
+}

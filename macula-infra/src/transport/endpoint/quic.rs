@@ -1,0 +1,95 @@
+//! Construction of the QUIC library's servers and clients.
+
+use std::time::Duration;
+
+use s2n_quic::provider::limits::Limits as QuicLimits;
+use s2n_quic::provider::tls::rustls as quic_tls;
+use s2n_quic::{Client, Server};
+use s2n_quic_core::transport::parameters::ValidationError;
+
+use super::binding::Binding;
+use crate::transport::admission::{
+    ConnectionCounters, ConnectionLimiter, ListenerAdmission, Tokens,
+};
+use crate::transport::close::Side;
+use crate::transport::config::Config;
+use crate::transport::congestion::EndpointCongestion;
+use crate::transport::connection_ids::{ResetTokens, TaggedIds};
+use crate::transport::event_loop::EventLoop;
+use crate::transport::events::HandshakeSubscriber;
+use crate::transport::tls::{client_config, server_config};
+
+/// Number of packets that one stream sends in a row when several have data. Large enough to send
+/// long bodies in long parts, and small enough not to delay a lane.
+const STREAM_BATCH: u8 = 16;
+
+/// Error of the QUIC or TLS library.
+pub(super) type StartError = Box<dyn std::error::Error + Send + Sync>;
+
+pub(in crate::transport) fn quic_limits(config: &Config) -> Result<QuicLimits, ValidationError> {
+    QuicLimits::new()
+        .with_max_idle_timeout(config.idle_timeout)?
+        .with_max_keep_alive_period(config.keep_alive)?
+        .with_max_handshake_duration(config.handshake_timeout)?
+        .with_data_window(config.connection_window.into())?
+        .with_unidirectional_data_window(config.stream_window.into())?
+        .with_max_send_buffer_size(config.send_buffer)?
+        .with_max_open_remote_unidirectional_streams(config.streams_max.into())?
+        .with_max_open_local_unidirectional_streams(config.streams_max.into())?
+        .with_max_open_remote_bidirectional_streams(0)?
+        .with_stream_batch_size(STREAM_BATCH)?
+        .with_max_ack_delay(Duration::from_millis(5))
+}
+
+/// Completes a builder of the QUIC library and starts it. The client's and the server's are different
+/// types with the same methods.
+///
+/// The library compiles its whole protocol for each set of types that its endpoints have. So congestion control and
+/// transport are chosen at run time, by values of the same types.
+macro_rules! start {
+    ($builder:expr, $binding:expr, $side:expr, $admission:expr) => {{
+        let (binding, side): (&Binding, Side) = ($binding, $side);
+        let (shared, io) = (&binding.shared, binding.io(side)?);
+        let (credentials, event_loop) = (&shared.me.credentials, io.event_loop());
+        let role = if side == Side::Acceptor { "listener" } else { "dialler" };
+        let name = format!("{role} {}", binding.role.address);
+        let builder = $builder
+            .with_event(HandshakeSubscriber(credentials.clone(), $admission))?
+            .with_limits(quic_limits(&shared.config)?)?
+            .with_congestion_controller(EndpointCongestion(shared.config.congestion))?
+            .with_connection_id(TaggedIds::new(shared.id_key.clone(), side))?
+            .with_stateless_reset_token(ResetTokens::new(credentials.keypair(), &name))?;
+        #[cfg(feature = "turmoil")]
+        let builder = builder.with_random(random(binding, side))?;
+        Ok((builder.with_io(io)?.start()?, event_loop))
+    }};
+}
+
+/// Returns the RNG of an endpoint: seeded in a simulation, and else the library's own.
+#[cfg(feature = "turmoil")]
+fn random(binding: &Binding, side: Side) -> crate::transport::simulated::QuicRandom {
+    use crate::transport::simulated::QuicRandom;
+    let shared = &binding.shared;
+    if !shared.sockets.is_simulated() {
+        return QuicRandom::default();
+    }
+    let number = binding.id.0 << 1 | u64::from(side == Side::Dialler);
+    QuicRandom::seeded(shared.me.seed.unwrap_or_default() ^ number.reverse_bits())
+}
+
+pub(super) fn server(
+    binding: &Binding,
+    counters: &ConnectionCounters,
+) -> Result<(Server, EventLoop), StartError> {
+    let admission = ListenerAdmission::new(counters.clone());
+    let builder = Server::builder()
+        .with_tls(quic_tls::Server::from(server_config(&binding.shared.me.credentials)?))?
+        .with_endpoint_limits(ConnectionLimiter(admission.clone()))?
+        .with_address_token(Tokens::new(admission.clone()))?;
+    start!(builder, binding, Side::Acceptor, Some(admission))
+}
+
+pub(super) fn client(binding: &Binding) -> Result<(Client, EventLoop), StartError> {
+    let tls = quic_tls::Client::from(client_config(&binding.shared.me.credentials)?);
+    start!(Client::builder().with_tls(tls)?, binding, Side::Dialler, None)
+}

@@ -1,0 +1,144 @@
+//! UDP socket of the system, with segmentation offload and the local address of each datagram.
+
+use core::task::{Context, Poll};
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr};
+
+use arc_swap::ArcSwap;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use quinn_udp::{EcnCodepoint, RecvMeta, Transmit, UdpSocketState};
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+
+use super::datagrams::{DATAGRAM_LEN_MAX, DatagramSocket, Envelope, OnDatagram, Segments};
+use super::sockets::canonical;
+
+/// UDP socket that is registered with the current runtime.
+pub(super) struct SystemSocket {
+    socket: UdpSocket,
+    state: ArcSwap<UdpSocketState>,
+    address: SocketAddr,
+    /// Held while the socket has a lower hop limit.
+    hop_limit: Mutex<()>,
+}
+
+impl SystemSocket {
+    pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
+        let (state, address) =
+            (ArcSwap::from_pointee(UdpSocketState::new((&socket).into())?), socket.local_addr()?);
+        Ok(Self { socket: UdpSocket::from_std(socket)?, state, address, hop_limit: Mutex::new(()) })
+    }
+
+    /// Returns an address in the family of this socket.
+    fn mapped(&self, ip: IpAddr) -> IpAddr {
+        match ip {
+            IpAddr::V4(ip) if self.address.is_ipv6() => ip.to_ipv6_mapped().into(),
+            ip => ip,
+        }
+    }
+
+    fn transmit(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let state = self.state.load();
+        let segments_max = state.max_gso_segments();
+        let send = || state.try_send((&self.socket).into(), transmit);
+        // The runtime does not know yet that a new socket is writable.
+        let sent = send().or_else(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => self.socket.try_io(Interest::WRITABLE, send),
+            _ => Err(error),
+        });
+        // The library stops using offload after an invalid send. Without offload in it, an address was the cause.
+        let is_single = transmit.segment_size >= Some(transmit.contents.len());
+        if sent.is_err()
+            && is_single
+            && state.max_gso_segments() < segments_max
+            && let Ok(fresh) = UdpSocketState::new((&self.socket).into())
+        {
+            self.state.store(fresh.into());
+        }
+        sent
+    }
+}
+
+impl DatagramSocket for SystemSocket {
+    fn local(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.socket.poll_recv_ready(cx)
+    }
+
+    fn receive(&self, buffer: &mut Vec<u8>, on_datagram: OnDatagram<'_>) -> bool {
+        buffer.resize(DATAGRAM_LEN_MAX, 0);
+        let mut received = [RecvMeta::default()];
+        let result = self.socket.try_io(Interest::READABLE, || {
+            self.state.load().recv(
+                (&self.socket).into(),
+                &mut [IoSliceMut::new(buffer)],
+                &mut received,
+            )
+        });
+        let ([meta], Ok(1..)) = (received, result) else { return false };
+        let envelope = Envelope {
+            remote: canonical(meta.addr),
+            local: meta.dst_ip.map(|ip| ip.to_canonical()),
+            ecn: meta.ecn.map_or(0, |ecn| ecn as u8),
+        };
+        // The system joins consecutive datagrams of one sender (GRO).
+        let segments =
+            buffer.get_mut(..meta.len).unwrap_or_default().chunks_mut(meta.stride.max(1));
+        segments.for_each(|segment| on_datagram(envelope, segment));
+        true
+    }
+
+    fn send(&self, Segments { envelope, bytes, segment_len }: Segments<'_>) -> bool {
+        let Envelope { remote, local, ecn } = envelope;
+        // The system rejects these as invalid.
+        if remote.port() == 0 || (self.address.ip().is_loopback() && !remote.ip().is_loopback()) {
+            return true;
+        }
+        let source = local.filter(|_| self.address.ip().is_unspecified());
+        let mut transmit = Transmit {
+            destination: SocketAddr::new(self.mapped(remote.ip()), remote.port()),
+            ecn: EcnCodepoint::from_bits(ecn),
+            contents: bytes,
+            segment_size: Some(segment_len),
+            src_ip: source.map(|ip| self.mapped(ip)),
+        };
+        let is_blocked = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
+        let mut sent = self.transmit(&transmit);
+        // The machine may have lost the address at which the peer reached it.
+        if sent.as_ref().is_err_and(|error| !is_blocked(error)) && transmit.src_ip.take().is_some()
+        {
+            sent = self.transmit(&transmit);
+        }
+        !sent.as_ref().is_err_and(is_blocked)
+    }
+
+    fn segments_max(&self) -> usize {
+        self.state.load().max_gso_segments()
+    }
+
+    fn writable(&self) -> BoxFuture<'_, ()> {
+        // After an error, sending fails too, and loses the datagrams.
+        Box::pin(async { drop(self.socket.writable().await) })
+    }
+
+    /// Lowers the limit of the whole socket for one system call, since no portable call limits one datagram. A QUIC
+    /// packet of that moment is lost, and sent again.
+    fn send_near(&self, envelope: Envelope, payload: &[u8], hops: u8) {
+        let (socket, _lowered) = (SockRef::from(&self.socket), self.hop_limit.lock());
+        let is_v4 = envelope.remote.is_ipv4();
+        let usual = if is_v4 { socket.ttl_v4() } else { socket.unicast_hops_v6() };
+        let set =
+            |hops| if is_v4 { socket.set_ttl_v4(hops) } else { socket.set_unicast_hops_v6(hops) };
+        if let Ok(usual) = usual
+            && set(hops.into()).is_ok()
+        {
+            self.send_one(envelope, payload);
+            drop(set(usual));
+        }
+    }
+}

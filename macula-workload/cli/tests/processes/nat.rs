@@ -1,0 +1,268 @@
+//! Nodes behind NAT routers and firewalls. The tests need `nft`, and one needs `miniupnpd`.
+//!
+//! `MACULA_NAT_PAIRS=all` tries all pairs of networks.
+
+#[path = "nat/lab.rs"]
+mod lab;
+
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use lab::{
+    LabNode, Network, firewall, inside, join_lan, public_ip, shell, site, until, with_programs,
+};
+
+use super::Folders;
+
+/// Starts the relay, and the nodes `a` and `b` with these settings.
+fn start(folders: &Folders, sets: &[&str]) -> [LabNode; 3] {
+    [LabNode::seed(folders, &[]), LabNode::on(folders, "a", sets), LabNode::on(folders, "b", sets)]
+}
+
+fn two_sites(networks: [Network; 2]) {
+    site(1, networks[0], &["a"]);
+    site(2, networks[1], &["b"]);
+}
+
+/// Checks the path between two networks. A direct one works without the relay.
+fn check_pair(networks: [Network; 2], listen: &str) {
+    use Network::{NoUdp, Public, Symmetric, Unfiltered};
+    let folders = Folders::new(&format!("nat-{:?}-{:?}", networks[0], networks[1]));
+    two_sites(networks);
+    let [seed, a, b] = start(&folders, &[&format!("transport.listen={listen}")]);
+    until("a call", || a.calls(&b));
+    let reason = match networks {
+        [NoUdp, _] | [_, NoUdp] => Some("udp_blocked"),
+        [Symmetric, Symmetric] => Some("both_symmetric"),
+        // The probes of the many sockets reach this router, which then chooses other ports too.
+        [Symmetric, Unfiltered] | [Unfiltered, Symmetric] => Some("no_response"),
+        _ => None,
+    };
+    until(&format!("the path of {networks:?}"), || {
+        assert!(a.calls(&b), "a call has failed between {networks:?}");
+        match reason {
+            Some(reason) => a.sees(&b, "path_reason") == reason,
+            None => {
+                ["punched", "direct"].contains(&a.sees(&b, "path").as_str().unwrap_or_default())
+            }
+        }
+    });
+    let nat = match networks[0] {
+        Public => "none",
+        Network::Cone | Unfiltered => "cone",
+        Symmetric => "symmetric",
+        NoUdp => "udp_blocked",
+    };
+    until(nat, || a.ask(&["status"])["nat"] == nat);
+    if reason.is_none() {
+        drop(seed);
+        assert!(a.calls(&b), "no call without the relay between {networks:?}");
+    }
+    drop((a, b));
+    lab::remove_sites();
+}
+
+#[test]
+fn pairs_of_networks_get_best_path_without_failed_call() {
+    use Network::{Cone, NoUdp, Public, Symmetric, Unfiltered};
+    with_programs("pairs_of_networks_get_best_path_without_failed_call", &[], || {
+        if std::env::var("MACULA_NAT_PAIRS").is_ok_and(|pairs| pairs == "all") {
+            let all = [Public, Cone, Unfiltered, Symmetric, NoUdp];
+            for pair in all.into_iter().flat_map(|one| all.map(|other| [one, other])) {
+                ["[]", "0.0.0.0:7400"].into_iter().for_each(|listen| check_pair(pair, listen));
+            }
+        } else {
+            check_pair([Cone, Cone], "0.0.0.0:7400");
+            check_pair([Unfiltered, Unfiltered], "[]");
+            check_pair([Symmetric, Cone], "[]");
+        }
+    });
+}
+
+#[test]
+fn nodes_use_lan_that_is_not_their_default_route() {
+    with_programs("nodes_use_lan_that_is_not_their_default_route", &[], || {
+        let folders = Folders::new("nat-lan");
+        two_sites([Network::Symmetric; 2]);
+        join_lan(2, "a", 3);
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        a.until_path(&b, "lan");
+    });
+}
+
+#[test]
+fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
+    with_programs("node_without_udp_joins_over_port_443_and_returns_to_udp", &[], || {
+        let folders = Folders::new("nat-tcp");
+        two_sites([Network::NoUdp, Network::Cone]);
+        firewall("r1", "add rule inet lab through iifname lan tcp dport != 443 drop");
+        let seed = LabNode::seed(&folders, &["nat.tcp_ports=[443]"]);
+        let (a, b) = (LabNode::on(&folders, "a", &[]), LabNode::on(&folders, "b", &[]));
+        a.until_path(&b, "relayed_tcp");
+        assert_eq!(a.sees(&seed, "path"), "tcp");
+        assert!(a.ask(&["doctor"]).to_string().contains("UDP does not pass"));
+        firewall("r1", "flush chain inet lab through");
+        a.until_path(&b, "punched");
+    });
+}
+
+#[test]
+fn calls_continue_while_addresses_of_router_and_host_change() {
+    with_programs("calls_continue_while_addresses_of_router_and_host_change", &[], || {
+        let folders = Folders::new("nat-changes");
+        two_sites([Network::Cone; 2]);
+        let [seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        a.until_path(&b, "punched");
+        // More changes than a QUIC connection can follow.
+        for number in 3..10 {
+            let (ip, gateway) = (public_ip(2, number), public_ip(2, 1));
+            shell(
+                "r2",
+                &format!(
+                    "ip address flush dev wan; ip address add {ip}/28 dev wan; ip route add default via {gateway}"
+                ),
+            );
+            until(&ip, || {
+                b.ask(&["status"])["observed"].to_string().contains(&format!("{ip}:"))
+                    && a.calls(&b)
+            });
+        }
+        shell(
+            "b",
+            "ip address flush dev lan2; ip address add 192.168.2.77/24 dev lan2; ip route add default via 192.168.2.1",
+        );
+        a.until_path(&b, "punched");
+        until("the member", || seed.sees(&b, "status") == "alive");
+    });
+}
+
+#[test]
+fn direct_path_that_carries_no_data_is_left_for_relay() {
+    with_programs("direct_path_that_carries_no_data_is_left_for_relay", &[], || {
+        let folders = Folders::new("nat-stall");
+        two_sites([Network::Cone; 2]);
+        // No connection ends by its timeout while the test waits.
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]", "transport.idle_timeout=10m"]);
+        a.until_path(&b, "punched");
+        // Packets of `b` still arrive.
+        firewall("r1", &format!("add rule inet lab through ip daddr {} drop", public_ip(2, 2)));
+        a.until_path(&b, "relayed_udp");
+    });
+}
+
+#[test]
+fn member_behind_firewall_is_reported_and_then_reached_through_relay() {
+    with_programs("member_behind_firewall_is_reported_and_then_reached_through_relay", &[], || {
+        let folders = Folders::new("nat-firewall");
+        two_sites([Network::Public; 2]);
+        // Both pass the check of the seed, and cannot reach each other.
+        firewall(
+            "",
+            "table inet lab { chain through { type filter hook forward priority filter; drop; }; }",
+        );
+        let _seed = LabNode::seed(&folders, &[]);
+        let (a, b) = (
+            LabNode::on(&folders, "a", &["relay.use=never"]),
+            LabNode::on(&folders, "b", &["node.name=b"]),
+        );
+        until("the finding", || a.ask(&["doctor"]).to_string().contains("cannot connect to b"));
+        drop(a);
+        std::fs::remove_dir_all(folders.at("a")).unwrap();
+        LabNode::on(&folders, "a", &[]).until_path(&b, "relayed_udp");
+    });
+}
+
+/// Process that is killed with its test.
+struct Daemon(Child);
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+/// Runs `miniupnpd` on the router of site 2, with one of its protocols.
+fn miniupnpd(folders: &Folders, has_upnp: bool) -> Daemon {
+    firewall(
+        "r2",
+        "table inet filter {
+        chain miniupnpd {}; chain prerouting_miniupnpd {}; chain postrouting_miniupnpd {}
+        chain prerouting { type nat hook prerouting priority dstnat; jump prerouting_miniupnpd; }
+    }",
+    );
+    let (upnp, pcp) = if has_upnp { ("yes", "no") } else { ("no", "yes") };
+    let settings = format!(
+        "ext_ifname=wan\next_ip={}\nlistening_ip=lan\nenable_upnp={upnp}\nenable_natpmp={pcp}\nsecure_mode=yes\n\
+         uuid=3d3cec3a-8cf0-11e0-98ee-001a6bd2d07b\nallow 1024-65535 192.168.2.0/24 1024-65535\n",
+        public_ip(2, 2)
+    );
+    let file = folders.at("miniupnpd.conf");
+    std::fs::write(&file, settings).unwrap();
+    let mut command = inside("r2", "miniupnpd");
+    command.args(["-d", "-f", &file, "-P", &folders.at("miniupnpd.pid")]).stderr(Stdio::null());
+    let daemon = Daemon(command.spawn().unwrap());
+    until("miniupnpd", || {
+        shell("r2", "ss -uln").contains(if has_upnp { ":1900" } else { ":5351" })
+    });
+    daemon
+}
+
+#[test]
+fn port_mapping_connects_two_symmetric_nats_directly() {
+    with_programs("port_mapping_connects_two_symmetric_nats_directly", &["miniupnpd"], || {
+        for has_upnp in [false, true] {
+            let folders = Folders::new("nat-mapping");
+            two_sites([Network::Symmetric; 2]);
+            let _daemon = miniupnpd(&folders, has_upnp);
+            let _seed = LabNode::seed(&folders, &[]);
+            let (a, b) = (
+                LabNode::on(&folders, "a", &[]),
+                LabNode::on(&folders, "b", &["nat.port_mapping=true"]),
+            );
+            until("the announcement", || {
+                let mapped = b.ask(&["status"])["mapped"].clone();
+                a.sees(&b, "addresses")
+                    .as_array()
+                    .is_some_and(|announced| announced.contains(&mapped))
+            });
+            until("a direct path", || a.calls(&b) && a.sees(&b, "via").is_null());
+            assert!(a.ask(&["status"])["mapped"].is_null());
+            lab::remove_sites();
+        }
+    });
+}
+
+#[test]
+fn nodes_without_seeds_find_each_other_by_mdns() {
+    with_programs("nodes_without_seeds_find_each_other_by_mdns", &[], || {
+        let folders = Folders::new("nat-mdns");
+        site(1, Network::Cone, &["a", "b"]);
+        folders.init("seed", None);
+        let sets = ["mesh.seeds=[]", "nat.mdns=true"];
+        let (a, b) = (LabNode::on(&folders, "a", &sets), LabNode::on(&folders, "b", &sets));
+        a.until_path(&b, "lan");
+    });
+}
+
+#[test]
+fn nodes_with_loopback_seed_send_nothing_to_other_addresses() {
+    with_programs("nodes_with_loopback_seed_send_nothing_to_other_addresses", &[], || {
+        let folders = Folders::new("nat-loopback");
+        site(1, Network::Public, &["unused"]);
+        firewall(
+            "",
+            "table ip lab { chain out { type filter hook output priority filter; ip daddr != 127.0.0.0/8 counter; }; }",
+        );
+        let _seed = LabNode::seed(&folders, &["transport.listen=127.0.0.1:7400"]);
+        // The namespaces `a` and `b` are the internet itself.
+        shell("", &format!("ip netns attach a {0}; ip netns attach b {0}", std::process::id()));
+        let sets = ["transport.listen=[]", "mesh.seeds=127.0.0.1:7400"];
+        let (a, b) = (LabNode::on(&folders, "a", &sets), LabNode::on(&folders, "b", &sets));
+        a.until_path(&b, "relayed_udp");
+        assert_eq!([a.sees(&b, "path_reason"), b.sees(&a, "path_reason")], ["disabled"; 2]);
+        // Longer than the delay of any probe or TCP connection.
+        std::thread::sleep(Duration::from_secs(4));
+        assert!(shell("", "nft list chain ip lab out").contains("packets 0 "));
+    });
+}

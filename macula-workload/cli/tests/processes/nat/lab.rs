@@ -1,0 +1,222 @@
+//! Networks with NAT routers, in namespaces of a test. The test's own namespace is the internet, and has the relay.
+
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use serde_json::Value;
+
+use super::super::names::{in_namespaces, run};
+use super::super::{Folders, Running, macula, text, told};
+
+/// Address of the relay, in the block that amateur radio has set aside for tests. The QUIC library follows no peer to
+/// another address within the blocks for documentation, and `miniupnpd` refuses all reserved ones.
+pub(super) const SEED: &str = "44.128.0.1:7400";
+
+/// A bound for the worst machine.
+const WITHIN: Duration = Duration::from_secs(90);
+
+/// Only nodes with the role `callee` respond to `node.ping`.
+const RULES: &str = r#"access.rules=[{effect="allow",actions=["advertise"],roles=["callee"],names=["node.ping"]},
+    {effect="deny",actions=["advertise"],names=["node.ping"]}]"#;
+
+/// Network of a site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Network {
+    /// The host has a public address.
+    Public,
+    /// One public port for all peers, open to those that the host has sent to.
+    Cone,
+    /// The same, on a router that tracks unsolicited packets too.
+    Unfiltered,
+    /// A random port for each peer.
+    Symmetric,
+    /// The router drops UDP.
+    NoUdp,
+}
+
+/// Runs a test in namespaces of its own, if the machine has these programs.
+#[expect(clippy::print_stderr, reason = "a test that did not run has to say so")]
+pub(super) fn with_programs(test: &str, programs: &[&str], inside: impl FnOnce()) {
+    let is_missing = |program: &&&str| Command::new(program).arg("--version").output().is_err();
+    if let Some(missing) = programs.iter().chain(&["nft"]).find(is_missing) {
+        let is_required = std::env::var("MACULA_TOOLS").is_ok_and(|value| value == "required");
+        assert!(!is_required, "{missing} is not installed");
+        return eprintln!("{test} was not run: it needs {missing}");
+    }
+    in_namespaces(&format!("nat::{test}"), || {
+        run("mount", &["-t", "tmpfs", "tmpfs", "/run"]);
+        shell("", "ip address add 44.128.0.1/32 dev lo; echo 1 > /proc/sys/net/ipv4/ip_forward");
+        inside();
+    });
+}
+
+/// Returns a command in a namespace. The empty name is that of the internet.
+pub(super) fn inside(namespace: &str, program: &str) -> Command {
+    if namespace.is_empty() {
+        return Command::new(program);
+    }
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", namespace, program]);
+    command
+}
+
+/// Runs a script in a namespace, and returns its output.
+pub(super) fn shell(namespace: &str, script: &str) -> String {
+    let output = inside(namespace, "sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+/// Adds rules to the firewall of a namespace.
+pub(super) fn firewall(namespace: &str, rules: &str) {
+    let mut nft = inside(namespace, "nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().unwrap();
+    nft.stdin.take().unwrap().write_all(format!("{rules}\n").as_bytes()).unwrap();
+    assert!(nft.wait().unwrap().success(), "{rules}");
+}
+
+/// Returns the public address with this number of the site with an index from 1.
+pub(super) fn public_ip(site: u8, number: u8) -> String {
+    format!("44.128.0.{}", site * 16 + number)
+}
+
+/// Connects a host to the LAN of a site, whose router is `r1` for site 1.
+pub(super) fn join_lan(site: u8, host: &str, number: u8) {
+    shell(
+        "",
+        &format!("ip -n r{site} link add to-{host} type veth peer name lan{site} netns {host}"),
+    );
+    shell(&format!("r{site}"), &format!("ip link set to-{host} master lan up"));
+    shell(
+        host,
+        &format!(
+            "ip address add 192.168.{site}.{number}/24 dev lan{site}; ip link set lan{site} up"
+        ),
+    );
+}
+
+/// Creates a site with its hosts.
+pub(super) fn site(site: u8, network: Network, hosts: &[&str]) {
+    let router = if network == Network::Public { hosts[0].to_owned() } else { format!("r{site}") };
+    let (gateway, own) = (public_ip(site, 1), public_ip(site, 2));
+    shell(
+        "",
+        &format!(
+            "ip netns add {router}; ip link add site{site} type veth peer name wan netns {router}
+        ip address add {gateway}/28 dev site{site}; ip link set site{site} up"
+        ),
+    );
+    shell(
+        &router,
+        &format!(
+            "ip link set lo up; ip address add {own}/28 dev wan; ip link set wan up; ip route add default via {gateway}"
+        ),
+    );
+    if network == Network::Public {
+        return;
+    }
+    shell(
+        &router,
+        &format!(
+        "ip link add lan type bridge; ip address add 192.168.{site}.1/24 dev lan; ip link set lan up
+        echo 1 > /proc/sys/net/ipv4/ip_forward"
+    ),
+    );
+    let ports = if network == Network::Symmetric { "fully-random" } else { "" };
+    let unsolicited =
+        if network == Network::Unfiltered { "" } else { "iifname wan meta l4proto udp drop" };
+    let blocked = if network == Network::NoUdp { "meta l4proto udp drop" } else { "" };
+    firewall(&router, &format!(
+        "table inet lab {{
+          chain source {{ type nat hook postrouting priority srcnat; oifname wan masquerade {ports}; }}
+          chain own {{ type filter hook input priority filter; {unsolicited}; }}
+          chain through {{ type filter hook forward priority filter; {blocked}; }}
+        }}"
+    ));
+    for (number, host) in (2..).zip(hosts) {
+        shell("", &format!("ip netns add {host}; ip -n {host} link set lo up"));
+        join_lan(site, host, number);
+        shell(host, &format!("ip route add default via 192.168.{site}.1"));
+    }
+}
+
+/// Removes the sites 1 and 2.
+pub(super) fn remove_sites() {
+    shell("", "ip link delete site1; ip link delete site2; ip -all netns delete");
+}
+
+/// Waits until a condition holds.
+#[track_caller]
+pub(super) fn until(what: &str, holds: impl Fn() -> bool) {
+    let end = TokioClock.now() + WITHIN;
+    while !holds() {
+        assert!(TokioClock.now() < end, "not within {WITHIN:?}: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Running node of a lab.
+pub(super) struct LabNode {
+    pub(super) running: Running,
+    folder: String,
+}
+
+impl LabNode {
+    /// Starts the first node of the realm, on the internet.
+    pub(super) fn seed(folders: &Folders, sets: &[&str]) -> Self {
+        let listen = format!("transport.listen={SEED}");
+        Self::start(folders, "", &[], &[&[listen.as_str(), "relay.serve=true"], sets].concat())
+    }
+
+    /// Starts a node that listens on all addresses of its host. Host `b` responds to calls.
+    pub(super) fn on(folders: &Folders, host: &str, sets: &[&str]) -> Self {
+        let (seeds, realm) = (format!("mesh.seeds={SEED}"), folders.at("seed"));
+        let role = if host == "b" { "callee" } else { "caller" };
+        let sets = [&["transport.listen=0.0.0.0:7400", seeds.as_str()], sets].concat();
+        Self::start(folders, host, &["--join", &realm, "--role", role], &sets)
+    }
+
+    fn start(folders: &Folders, host: &str, init: &[&str], sets: &[&str]) -> Self {
+        let folder = folders.at(if host.is_empty() { "seed" } else { host });
+        let created =
+            told(&[&["init", &folder, "--json", "--listen", "127.0.0.1:0"], init].concat());
+        let mut command = inside(host, env!("CARGO_BIN_EXE_macula"));
+        command.args(["run", &folder]).env_remove("MACULA_LOG").env_remove("MACULA_SET");
+        command
+            .args([RULES, "admin.listen=none"].iter().chain(sets).flat_map(|set| ["--set", set]));
+        Self {
+            running: Running::run(command, created["node"].as_str().unwrap().to_owned()),
+            folder,
+        }
+    }
+
+    /// Runs a command against the node, and returns its object whatever the exit code.
+    pub(super) fn ask(&self, words: &[&str]) -> Value {
+        let output = macula(words).args(["--config", &self.folder, "--json"]).output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
+    /// Returns true if a call of another node works.
+    pub(super) fn calls(&self, other: &Self) -> bool {
+        self.ask(&["rpc", "call", "node.ping", "--within", "5s"])
+            .to_string()
+            .contains(&other.running.node)
+    }
+
+    /// Returns a field of what `macula peers` shows of another node.
+    pub(super) fn sees(&self, other: &Self, field: &str) -> Value {
+        let peers = self.ask(&["peers"])["peers"].as_array().cloned().unwrap_or_default();
+        peers
+            .iter()
+            .find(|peer| peer["node"] == other.running.node)
+            .map(|peer| peer[field].clone())
+            .unwrap_or_default()
+    }
+
+    /// Waits until calls of another node work on a kind of path.
+    #[track_caller]
+    pub(super) fn until_path(&self, other: &Self, path: &str) {
+        until(path, || self.calls(other) && self.sees(other, "path") == path);
+    }
+}

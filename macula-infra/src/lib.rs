@@ -39,6 +39,7 @@ pub mod metrics;
 pub mod names;
 pub mod nat;
 mod outbound;
+mod pacing;
 pub mod pool;
 pub mod port;
 pub mod pubsub;

@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use crate::contact::Contact;
 use crate::link::ConnectionGuard;
+use crate::pacing::DialPacer;
 use crate::pool::Pool;
 use crate::transport::lane::Lane;
 
@@ -100,11 +101,18 @@ pub(crate) struct FrameSender {
     waiting: Arc<Mutex<BTreeMap<NodeId, Vec<OutgoingFrame>>>>,
     /// Limits the long bodies in transfer.
     long_bodies: Arc<Semaphore>,
+    pacer: Option<Arc<DialPacer>>,
 }
 
 impl FrameSender {
     pub(crate) fn new(pool: Pool) -> Self {
-        Self { pool, waiting: Arc::default(), long_bodies: Arc::new(Semaphore::new(LONG_MAX)) }
+        let long_bodies = Arc::new(Semaphore::new(LONG_MAX));
+        Self { pool, waiting: Arc::default(), long_bodies, pacer: None }
+    }
+
+    /// Creates a sender whose dials give way to others while the machine lacks CPU.
+    pub(crate) fn paced(pool: Pool) -> Self {
+        Self { pacer: Some(Arc::default()), ..Self::new(pool) }
     }
 
     /// Returns the connection pool.
@@ -144,7 +152,13 @@ impl FrameSender {
     async fn dial(self, peer: NodeId) {
         // Even if this task panics, the senders of waiting frames are notified.
         let mut queue = DialQueue { sender: &self, peer, is_taken: false };
-        let linked = tokio::time::timeout(WITHIN, self.pool.link(peer)).await;
+        let linking = async {
+            if let Some(pacer) = &self.pacer {
+                pacer.admit().await;
+            }
+            self.pool.link(peer).await
+        };
+        let linked = tokio::time::timeout(WITHIN, linking).await;
         let frames = queue.take();
         match linked {
             Ok(Ok(in_flight)) => {

@@ -330,6 +330,7 @@ fn add_voter(
     let service = StoreServer::new(&config.kv, group.clone(), node, Arc::clone(&parts.kv));
     let service = service.map_err(InvalidClusterConfig::Kv)?;
     service.expect_voters(plan.expected_voters);
+    service.watch_mesh(&parts.mesh);
     // The worker ends with the member.
     let counting = kv::actor::worker(service.clone(), Arc::clone(&parts.directory))?;
     let ((worker, raft), (kv, counting)) =

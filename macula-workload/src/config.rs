@@ -34,6 +34,7 @@ mod entry;
 mod error;
 mod keys;
 mod layers;
+mod metered;
 mod reference;
 mod sections;
 mod sources;

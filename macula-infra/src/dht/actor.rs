@@ -39,6 +39,9 @@ const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// Interval at which this node's wall clock is checked for adjustments.
 const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
 
+/// Minimum pause of the process after which it issues its providers again.
+const PAUSE_MIN: Duration = Duration::from_secs(60);
+
 /// Maximum drift between the wall clock and the monotonic one before the DHT is notified.
 const DRIFT_MAX: Duration = Duration::from_millis(500);
 
@@ -120,13 +123,17 @@ async fn forget_former_members(parts: Arc<DhtParts>, saved: RoutingSnapshot) {
     }
 }
 
-/// Notifies the DHT when this node's wall clock has jumped, for as long as the future is polled.
+/// Notifies the DHT when this node's wall clock has jumped or its process was paused, for as long as the future is polled.
 async fn follow_clock(dht: Dht) {
     let read = || ClockReading { now: TokioClock.now(), since_epoch: dht.since_epoch() };
     let mut last = read();
     loop {
+        let slept_at = TokioClock.now();
         tokio::time::sleep(CLOCK_CHECK_EVERY).await;
         let read = read();
+        if read.now >= slept_at + PAUSE_MIN {
+            dht.actor().send(Input::Resumed);
+        }
         let expected = last.since_epoch + read.now.saturating_duration_since(last.now);
         let by = read.since_epoch.abs_diff(expected);
         if by <= DRIFT_MAX {

@@ -171,7 +171,7 @@ impl Dht {
         &self.0.actor
     }
 
-    pub(super) fn rules(&self) -> &Arc<RecordPolicy> {
+    pub(crate) fn rules(&self) -> &Arc<RecordPolicy> {
         &self.0.rules
     }
 

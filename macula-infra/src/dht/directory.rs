@@ -16,9 +16,6 @@ use super::provider::VerifiedProviderEntry;
 /// Time to live of a value unless it is put again. This node republishes it until then.
 const VALUE_TTL: Duration = Duration::from_secs(24 * 3_600);
 
-/// Time for which an announcement outlasts its node.
-const ANNOUNCED_TTL: Duration = Duration::from_secs(300);
-
 impl From<Error> for NameStoreError {
     fn from(error: Error) -> Self {
         match error {
@@ -117,7 +114,8 @@ impl NameStore for Dht {
         Box::pin(async move {
             let name = (self.space(), name.as_bytes());
             let quorum = Quorum::Majority;
-            let ttl = ANNOUNCED_TTL.min(self.rules().limits.provider_ttl_max);
+            // Each renewal dials up to k nodes. A provider ends earlier if its node departs.
+            let ttl = self.rules().limits.provider_ttl_max;
             reached(&self.publish_provider(name, metadata, ttl, quorum).await?)
         })
     }

@@ -151,6 +151,11 @@ impl Effects<Swim> for MembershipEffects {
                 Err(error) => tracing::error!(%error, "failed to encode a membership message"),
             },
             Output::CheckTraffic { nodes } => self.report_traffic(&nodes, inbox),
+            Output::PingTransport { node } => {
+                if let Some(in_flight) = self.frames.pool().try_acquire(node) {
+                    in_flight.link().peer().ping();
+                }
+            }
             Output::Event(event) => {
                 tracing::debug!(?event, "membership");
                 self.events.push(event);
@@ -224,6 +229,8 @@ impl MembershipEffects {
                 && let (Some(received_at), Some(round_trip)) =
                     (peer.received_at(), peer.round_trip())
             {
+                // The membership depends on this connection, so it is not idle.
+                drop(link.acquire());
                 inbox.push_unbounded(Input::Traffic { node, life, received_at, round_trip });
             }
         }

@@ -8,7 +8,7 @@ macula_core::settings! {
     /// Configuration of the membership.
     #[derive(Debug, Clone, PartialEq)]
     pub struct Config {
-        /// Interval at which the node probes a member.
+        /// Interval at which the node probes a member, unless its packets show that it is alive.
         pub probe_interval: Duration = ms(500), ms(50)..=MINUTE * 10;
         /// Minimum time limit for the response to a probe. The limit follows the measured round trips.
         pub timeout_min: Duration = ms(100), ms(10)..=secs(10);

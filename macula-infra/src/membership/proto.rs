@@ -9,6 +9,7 @@
 //! | `unverified` | reported nodes that do not count as members yet |
 //! | `neighbours` | the few members that this node probes and gossips with |
 //! | `probe_list` | order of probes, and random choices of members |
+//! | `heartbeats` | liveness of connected neighbours by the packets of the transport |
 //! | `probing` | direct and indirect pings |
 //! | `suspicion` | suspicion and removal of members |
 //! | `suspicion_timeout` | time in which a suspect can refute |
@@ -33,6 +34,7 @@ mod bug;
 mod first_view;
 mod gossip;
 mod health;
+mod heartbeats;
 mod lifecycle;
 mod merge;
 mod neighbours;

@@ -75,8 +75,11 @@ impl ConnectionHandler for MembershipConnection {
 
     fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
 
-    fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
-        self.membership.0.actor.send(Input::Lost { node: link.node() });
+    fn closed(&self, link: &Arc<PeerConnection>, closed: &Closed) {
+        // A probe would dial the node again, so that no idle connection would ever end.
+        if !closed.is_orderly() {
+            self.membership.0.actor.send(Input::Lost { node: link.node() });
+        }
     }
 
     fn as_any(&self) -> &(dyn Any + Send + Sync) {

@@ -166,7 +166,12 @@ impl Effects<Traversal> for NatEffects {
             Output::CloseSockets(sockets) => self.close_sockets(sockets),
             Output::Ping(conn) => nat.connection(conn).iter().for_each(|link| link.peer().ping()),
             Output::Redial(conn) => {
-                nat.connection(conn).into_iter().for_each(|link| pool.redial(link));
+                nat.connection(conn)
+                    .iter()
+                    .for_each(|link| pool.redial(link.node(), link.peer().address));
+            }
+            Output::UseIpv4 => {
+                nat.relay_over_ipv6().into_iter().for_each(|(relay, at)| pool.redial(relay, at))
             }
             Output::Leave(conn) => {
                 ::metrics::counter!(metrics::STALLED).increment(1);

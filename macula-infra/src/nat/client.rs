@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -136,11 +137,32 @@ impl Nat {
         };
         if self.0.interfaces.borrow().iter().any(|own| own.shares_lan(peer.address.ip())) {
             PathKind::Lan
-        } else if peer.path.is_punched && !is_open {
+        } else if !is_open && (peer.path.is_punched || self.are_both_hidden(peer.node)) {
             PathKind::Punched
         } else {
             PathKind::Direct
         }
+    }
+
+    /// Returns true if this node is behind a NAT, and a member needs relays. Their dials can punch a path by chance.
+    fn are_both_hidden(&self, member: NodeId) -> bool {
+        let contact = self.0.membership.contact(member);
+        self.0.reachability.borrow().nat.translates()
+            && contact.is_some_and(|it| it != it.without_relayed())
+    }
+
+    /// Returns a relay that this node has dialled over IPv6, with its address of IPv4.
+    pub(super) fn relay_over_ipv6(&self) -> Option<(NodeId, SocketAddr)> {
+        let relays = self.0.relays.lock().clone();
+        relays.into_iter().find_map(|(conn, relay)| {
+            let link = self.connection(conn)?;
+            let peer = Some(link.peer())
+                .filter(|peer| peer.side == Side::Dialler && peer.address.is_ipv6())?;
+            let announced =
+                self.0.membership.contact(relay).into_iter().flat_map(|it| it.addresses);
+            let mut addresses = peer.listen.iter().copied().chain(announced);
+            Some((relay, addresses.find(|address| address.is_ipv4() && is_public(*address))?))
+        })
     }
 
     /// Forgets the failed dials of a node that has connected, or whose record has changed.

@@ -1,7 +1,7 @@
 //! Choice of the network for a dial, and replacement of connections whose paths have failed.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use macula_core::identity::NodeId;
@@ -65,16 +65,16 @@ impl Pool {
         dialled.map(|connection| (connection, endpoint_gone))
     }
 
-    /// Dials the address of a connection again. The connection stays in use until the new one replaces it.
-    pub(crate) fn redial(&self, link: Arc<PeerConnection>) {
+    /// Dials the peer of a connection again. The connection stays in use until the new one replaces it.
+    pub(crate) fn redial(&self, peer: NodeId, address: SocketAddr) {
         let (Some((endpoint, endpoint_gone)), pool) = (self.endpoint(), self.clone()) else {
             return;
         };
         drop(tokio::spawn(async move {
-            match endpoint.dial(link.peer().address, Some(link.node())).await {
+            match endpoint.dial(address, Some(peer)).await {
                 Ok(connection) => pool.arrived(connection, endpoint_gone),
                 Err(error) => {
-                    tracing::debug!(peer = link.node().short(), %error, "failed to replace a connection");
+                    tracing::debug!(peer = peer.short(), %error, "failed to replace a connection");
                 }
             }
         }));

@@ -28,15 +28,6 @@ use crate::dht::validation::space;
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
 const INBOX_LEN_MAX: usize = 4_096;
 
-/// Lifetime of the relay's advertisement in the DHT after the node has ended.
-const TTL: Duration = Duration::from_secs(300);
-
-/// Lifetime of a node's record.
-const RECORD_TTL: Duration = Duration::from_secs(3_600);
-
-/// Interval at which the record is put again, with a new lifetime.
-const RECORD_EVERY: Duration = Duration::from_secs(1_200);
-
 /// Initial delay before a failed publication of the record is repeated.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 
@@ -97,7 +88,7 @@ impl RelayEffects {
         }
         self.tasks.spawn(async move {
             let key = (space::RELAY, KEY);
-            let provided = dht.publish_provider(key, Bytes::new(), TTL, Quorum::One).await;
+            let provided = dht.publish_provider(key, Bytes::new(), ttl(&dht), Quorum::One).await;
             if let Err(error) = provided {
                 tracing::info!(%error, "failed to announce this node as a relay");
             }
@@ -131,17 +122,23 @@ impl RelayEffects {
         self.publishing.spawn(async move {
             loop {
                 put_record(&dht, own, &record).await;
-                tokio::time::sleep(RECORD_EVERY).await;
+                tokio::time::sleep(ttl(&dht) * 5 / 6).await;
             }
         });
     }
+}
+
+/// Returns the time to live of a relay's advertisement and of a node's record: that of names.
+fn ttl(dht: &Dht) -> Duration {
+    let limits = dht.rules().limits;
+    limits.provider_ttl_max.min(limits.record_ttl_max)
 }
 
 /// Puts the record of this node's relays, again and again until enough nodes store it.
 async fn put_record(dht: &Dht, own: NodeId, record: &Bytes) {
     for failures in 1.. {
         let key = (space::NODE, own.as_bytes().as_slice());
-        let put = dht.put(key, record.clone(), RECORD_TTL, RecordCondition::Any, Quorum::Majority);
+        let put = dht.put(key, record.clone(), ttl(dht), RecordCondition::Any, Quorum::Majority);
         match put.await {
             Ok((_, stored)) if stored.is_reached() => return,
             Ok((_, stored)) => {

@@ -30,8 +30,9 @@ const AVOIDED_MAX: Duration = Duration::from_secs(30);
 /// Initial delay between searches while there are too few reservations.
 const SEARCH_INITIAL: Duration = Duration::from_millis(500);
 
-/// Maximum delay between searches.
+/// Maximum delay between searches, without and with a reservation. A new member starts a search in any case.
 const SEARCH_MAX: Duration = Duration::from_secs(30);
+const SPARE_SEARCH_MAX: Duration = Duration::from_secs(6 * 3_600);
 
 /// Minimum assumed lifetime of a reservation, whatever a relay reports.
 const LIFETIME_MIN: Duration = Duration::from_secs(10);
@@ -230,10 +231,14 @@ impl ReservationManager {
             self.timers.clear(Timer::Search);
         } else if self.timers.get(Timer::Search).is_none() {
             let searches = self.searches.saturating_add(1);
-            let wait = exponential_delay(SEARCH_INITIAL, SEARCH_MAX, searches);
+            let max = if held.is_empty() { SEARCH_MAX } else { SPARE_SEARCH_MAX };
+            let wait = exponential_delay(SEARCH_INITIAL, max, searches);
             self.timers.set(Timer::Search, now + wait);
         }
         if held != self.published {
+            if held.len() < self.published.len() {
+                self.changed(now);
+            }
             self.published.clone_from(&held);
             self.out.push_back(Output::Publish(held));
         }

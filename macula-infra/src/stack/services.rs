@@ -97,14 +97,14 @@ pub(super) fn build(
     };
     let pubsub_parts = pubsub::PubSubParts {
         pubsub: pubsub.clone(),
-        post: frames.clone(),
+        post: frames,
         life,
         is_alone: Arc::new(move || is_first && members.members().is_empty()),
     };
     let is_client = discovery.role == MemberRole::Client;
     let dht_parts = dht::DhtParts {
         dht: dht.clone(),
-        post: frames,
+        post: FrameSender::paced(pool.clone()),
         own: own.without_relayed(),
         mode: if is_client { DhtMode::Client } else { DhtMode::Server },
         config: discovery.dht,

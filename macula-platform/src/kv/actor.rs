@@ -29,6 +29,9 @@ const WITHDRAW_WITHIN: Duration = Duration::from_secs(1);
 /// Interval at which the directory is searched for other clusters.
 const SEARCH_EVERY: Duration = Duration::from_secs(15);
 
+/// Interval that these searches reach while no member joins or departs.
+const QUIET_SEARCH_MAX: Duration = Duration::from_secs(6 * 3_600);
+
 /// Interval at which gauges are updated.
 const METRICS_EVERY: Duration = Duration::from_secs(1);
 
@@ -119,8 +122,15 @@ pub(super) async fn find_other_clusters(
     member: VotingMember,
     directory: Arc<dyn NameStore>,
 ) {
+    let (mut mesh, mut quiet_searches) = (service.0.mesh_members.get().cloned(), 0);
     loop {
         tokio::time::sleep(SEARCH_EVERY).await;
+        // Each search dials up to k nodes, and another cluster comes with a change of the members.
+        if let Some(mesh) = mesh.as_mut().filter(|_| service.0.foreign_voters.lock().is_empty()) {
+            let pause = exponential_delay(SEARCH_EVERY, QUIET_SEARCH_MAX, quiet_searches + 1);
+            let changed = tokio::time::timeout(pause.saturating_sub(SEARCH_EVERY), mesh.changed());
+            quiet_searches = if changed.await.is_ok() { 0 } else { quiet_searches + 1 };
+        }
         let Some(own) = member.group() else { continue };
         // A failed search is repeated later.
         let Ok(voters) = directory.find(NAME, VOTERS_MAX).await else { continue };

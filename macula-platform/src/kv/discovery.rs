@@ -469,6 +469,21 @@ impl VoterDirectory {
         self.status_of_all(known, PATIENCE).await
     }
 
+    /// Returns the status of one of the voters that were found last, if it is in touch with their leader. That needs
+    /// no search, which would dial many nodes. `None` on a voter.
+    pub(super) async fn listed_voter_status(
+        &self,
+        within: Duration,
+    ) -> Option<ClusterMemberStatus> {
+        let (voter, group) = {
+            let known = self.known.lock();
+            (*known.found_voters.first().filter(|_| self.parts.local.is_none())?, known.found)
+        };
+        self.status_of(voter, within)
+            .await
+            .filter(|status| status.is_in_touch && status.group == group)
+    }
+
     /// Returns the status of each voter in the directory that answers.
     pub(super) async fn announced(
         &self,

@@ -118,7 +118,12 @@ impl ClusterAdmin {
 
     /// Returns which voters do not respond, or `None` if no voter is found at once.
     pub async fn health(&self) -> Option<VoterHealth> {
-        let status = self.of_leader(self.in_group().await?).await;
+        let known = match self.voters().listed_voter_status(ANSWER_WITHIN).await.filter(is_in_group)
+        {
+            Some(listed) => listed,
+            None => self.in_group().await?,
+        };
+        let status = self.of_leader(known).await;
         self.voters().note_listed_voters(&status);
         let voters = &status.members.voters;
         let lost = if let Some(lost) = &status.lost_voters {

@@ -2,9 +2,10 @@
 
 mod status;
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestClient, RequestHandler, RequestRefusal};
 use macula_core::rate_limit::TokenRate;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::audit::{ChangeReporter, ResignationReader};
 use super::command::{Command, KvRejection, KvSessionRequest};
@@ -74,6 +76,8 @@ pub(super) struct Inner {
     reporter: ChangeReporter,
     /// Known voters of other clusters.
     pub(super) foreign_voters: Mutex<Vec<ForeignVoter>>,
+    /// Members of the mesh, if the node knows them.
+    pub(super) mesh_members: OnceLock<watch::Receiver<BTreeSet<NodeId>>>,
     intent: VoterIntent,
 }
 
@@ -111,6 +115,7 @@ impl StoreServer {
             session_rates: Mutex::new(NodeRateLimiter::with_rate(OPENED)),
             reporter: ChangeReporter::default(),
             foreign_voters: Mutex::default(),
+            mesh_members: OnceLock::new(),
             intent: VoterIntent::default(),
         })))
     }

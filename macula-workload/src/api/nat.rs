@@ -13,4 +13,8 @@
 //! ```
 
 #[doc(inline)]
+#[expect(
+    clippy::module_name_repetitions,
+    reason = "`Kind` alone would not differ from `PathKind`"
+)]
 pub use macula_infra::nat::{Config, Nat, NatKind, PathKind, PeerPath, Reachability, RelayReason};

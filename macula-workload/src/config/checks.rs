@@ -16,7 +16,8 @@ type TableCheck = (&'static str, Result<(), InvalidValue>, fn(InvalidValue) -> P
 
 impl Config {
     /// Checks that the values are consistent. Each value alone is valid already.
-    pub(super) fn checked(self) -> Result<Self, Error> {
+    pub(super) fn checked(mut self) -> Result<Self, Error> {
+        self.apply_metered();
         let dht = self.dht.node.check().and_then(|()| self.dht.limits.check());
         let checks: [TableCheck; 11] = [
             ("transport", self.transport.check(), Problem::Transport),

@@ -59,7 +59,7 @@ macula_core::settings! {
         /// Folder of all files that the node writes, unless their own keys name other places. "auto":
         /// `tls.directory`. Set it if that directory is read-only, as a Secret of Kubernetes is. "none": no files.
         pub data_folder: DataPath = DataPath::Auto;
-        /// Further keys of the table `node`: its threads.
+        /// Further keys of the table `node`: its threads and its traffic.
         pub runtime: RuntimeSection = RuntimeSection::default();
         /// QUIC transport between nodes.
         pub transport: transport::Config = transport::Config::default();
@@ -136,7 +136,7 @@ macula_core::settings! {
 }
 
 macula_core::settings! {
-    /// Threads of a node.
+    /// Threads and traffic of a node.
     #[derive(Debug, Clone, PartialEq, Eq)]
     #[non_exhaustive]
     pub struct RuntimeSection {
@@ -144,6 +144,11 @@ macula_core::settings! {
         /// then keeps its membership, its votes and its elections. If false, the node uses the threads of the
         /// program, and calls are faster.
         pub isolated: bool = true, false..=true;
+        /// If true, an idle node moves far less data, and a crash is detected later: after up to half a minute. This
+        /// changes the defaults of `membership.probe_interval`, `sync_interval` and `reconnect_interval`, of
+        /// `transport.keep_alive` and `idle_timeout`, of `pool.lifetime` and of `dht.provider_ttl_max`. Set it on all
+        /// nodes of the mesh, once none runs release 0.1.0: those may not find the names of metered nodes.
+        pub metered: bool = false, false..=true;
     }
 }
 

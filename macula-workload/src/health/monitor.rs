@@ -1,6 +1,7 @@
 //! Background tasks that observe a node's disks, limits and voters, and log its findings.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::task::JoinSet;
 
@@ -21,18 +22,18 @@ const NOT_LOGGED: [FindingKind; 6] = [
     FindingKind::AdminEndpointDown,
 ];
 
-/// Starts the tasks. A node without `uses_store` never asks the voters.
+/// Starts the tasks. A node asks the voters only if it has the `sync_interval` of its membership to go by.
 pub(crate) fn monitor(
     tasks: &mut JoinSet<()>,
     check: &HealthCheck,
     folders: Vec<WatchedFolder>,
     limits: NodeLimits,
-    uses_store: bool,
+    sync_interval: Option<Duration>,
 ) {
     tasks.spawn(disk::watch(folders, check.reported.clone(), disk::write_page));
     tasks.spawn(limits::watch(check.clone(), limits));
-    if uses_store {
-        tasks.spawn(store::watch_voters(check.clone()));
+    if let Some(sync_interval) = sync_interval {
+        tasks.spawn(store::watch_voters(check.clone(), sync_interval));
     }
     let (check, mut log) = (check.clone(), FindingLog::default());
     tasks.spawn(async move { check.periodically(|health| log.update(health)).await });

@@ -16,8 +16,8 @@ const ASK_EVERY: Duration = Duration::from_secs(5);
 /// Interval for each member of the mesh, so that all members together ask at most 20 times a second.
 const PER_MEMBER: Duration = Duration::from_millis(50);
 
-/// Maximum interval while the node has never found a cluster. A realm may have none.
-const SEARCH_EVERY_MAX: Duration = Duration::from_secs(300);
+/// Maximum interval of a client in a mesh without changes, as a multiple of `membership.sync_interval`.
+const QUIET_SYNCS: u32 = 20;
 
 /// Time limit for the answers of the voters.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
@@ -26,19 +26,32 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const WARN_FROM_PERCENT: u8 = 80;
 
 /// Reports the voters that do not respond, until the future is dropped.
-pub(super) async fn watch_voters(check: HealthCheck) {
+///
+/// A client asks less and less often while all voters respond and no member joins or departs.
+pub(super) async fn watch_voters(check: HealthCheck, sync_interval: Duration) {
     let (mut pause, mut has_found_cluster) = (ASK_EVERY, false);
+    let mut peers = check.mesh.membership().peers();
     loop {
-        let members = u32::try_from(check.mesh.membership().members().len()).unwrap_or(u32::MAX);
-        tokio::time::sleep(pause.max(PER_MEMBER.saturating_mul(members))).await;
+        let members = u32::try_from(peers.borrow_and_update().len()).unwrap_or(u32::MAX);
+        let pause_min = ASK_EVERY.max(PER_MEMBER.saturating_mul(members));
+        tokio::time::sleep(pause_min).await;
+        let has_changed = tokio::select! {
+            biased;
+            Ok(()) = peers.changed(), if has_found_cluster => true,
+            () = tokio::time::sleep(pause.saturating_sub(pause_min)) => false,
+        };
         let operator = check.consensus.kv.operator();
         let voters = tokio::time::timeout(ANSWER_WITHIN, operator.health()).await.ok().flatten();
         has_found_cluster |= voters.is_some();
+        pause = pause.saturating_mul(2);
         if has_found_cluster {
-            check.reported.set("voters", lost_voters(voters.as_ref()));
-            pause = ASK_EVERY;
+            let finding = lost_voters(voters.as_ref());
+            let is_quiet = !has_changed && finding.is_none() && check.consensus.voter.is_none();
+            pause = if is_quiet { pause.min(sync_interval * QUIET_SYNCS) } else { ASK_EVERY };
+            check.reported.set("voters", finding);
         } else {
-            pause = pause.saturating_mul(2).min(SEARCH_EVERY_MAX);
+            // A realm may have no cluster.
+            pause = pause.min(sync_interval * QUIET_SYNCS / 2);
         }
     }
 }

@@ -136,7 +136,8 @@ impl AdminInterfaces {
             };
             let folders = watched_folders(config, check.consensus.voter.is_some());
             let uses_store = config.mesh.role != MemberRole::Bootstrap;
-            health::monitor(&mut tasks, check, folders, limits, uses_store);
+            let sync_interval = uses_store.then_some(config.membership.sync_interval);
+            health::monitor(&mut tasks, check, folders, limits, sync_interval);
         }
         tasks
     }

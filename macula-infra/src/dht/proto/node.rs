@@ -45,6 +45,7 @@ use std::time::{Duration, Instant};
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use macula_core::settings::DAY;
 
 use super::cache::Cache;
 use super::density::Estimator;
@@ -58,7 +59,7 @@ use super::table::{self, KBuckets};
 use super::time::ClockReading;
 use crate::contact::Contact;
 use crate::dht::key::KademliaId;
-use crate::dht::validation::RecordPolicy;
+use crate::dht::validation::{self, RecordPolicy};
 use crate::dht::wire::{DhtRejectReason, KademliaRpc};
 use leaving::Departure;
 use members::KnownMembers;
@@ -97,6 +98,9 @@ const EXCEED_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum delay until a record or provider is republished when too few nodes have stored it.
 const REISSUE_AFTER: Duration = Duration::from_secs(15);
 
+/// Maximum delay until a provider is reissued when its nodes may have changed, or when few nodes store it.
+const REPLICATE_WITHIN: Duration = Duration::from_secs(150);
+
 /// Purpose of a pending operation.
 #[derive(Debug)]
 enum Purpose {
@@ -124,6 +128,8 @@ pub struct Kademlia {
     own: KeyedContact,
     mode: DhtMode,
     rules: Arc<RecordPolicy>,
+    /// Rules for the results of searches. They accept the providers of metered nodes, which last longer.
+    reader_rules: RecordPolicy,
     config: Config,
     /// Reading of both clocks, from which later wall-clock times are derived.
     clocks: ClockReading,
@@ -150,6 +156,10 @@ pub struct Kademlia {
     /// Present once the node leaves.
     departure: Option<Departure>,
     next_query: u64,
+    /// Time at which a member has joined or departed last.
+    members_changed_at: Option<Instant>,
+    /// True once a member has departed.
+    has_lost_members: bool,
     /// True once the own key has been looked up through another node.
     joined: bool,
     out: VecDeque<Output>,
@@ -189,6 +199,10 @@ impl Kademlia {
             records: Records::new(key, config.records, entropy.split()),
             providers: Providers::new(key, config.providers, entropy.split()),
             published: Republisher::new(config.published, rules.limits.skew_max, entropy.split()),
+            reader_rules: RecordPolicy {
+                limits: validation::Limits { provider_ttl_max: DAY, ..rules.limits },
+                ..RecordPolicy::clone(&rules)
+            },
             rules,
             limits: Limits::new(config.limits),
             members: KnownMembers::default(),
@@ -202,6 +216,8 @@ impl Kademlia {
             transfers: Transfers::default(),
             departure: None,
             next_query: 0,
+            members_changed_at: None,
+            has_lost_members: false,
             joined: false,
             out: VecDeque::new(),
             stats: Stats::default(),

@@ -28,8 +28,11 @@ use crate::dht::provider::{SignedProviderEnvelope, VerifiedProviderEntry};
 /// Maximum number of deadlines handled by one call of [`Providers::handle_timeout`].
 const DUE_MAX: usize = 256;
 
-/// Usual time to live of a provider. It is reissued after half that time.
+/// Time to live for a provider that is to end soon after its node. It is reissued after half that time.
 pub const TTL: Duration = Duration::from_secs(300);
+
+/// Maximum time for which a provider is stored after its node has left the mesh.
+const OUTLASTS_MEMBER: Duration = Duration::from_secs(300);
 
 macula_core::settings! {
     /// Configuration of the store of providers.
@@ -274,10 +277,14 @@ impl Providers {
     }
 
     /// Handles a node that has joined or left the mesh.
-    pub(super) fn set_member(&mut self, node: NodeId, is_member: bool) {
+    pub(super) fn set_member(&mut self, now: Instant, node: NodeId, is_member: bool) {
         let keys: Vec<_> = self.by_node.get(&node).into_iter().flatten().copied().collect();
         for id in keys.into_iter().map(|key| (key, node)) {
-            let relayed_by = self.providers.get(&id).and_then(|stored| stored.relayed_by);
+            let Some(stored) = self.providers.get(&id) else { continue };
+            let (relayed_by, expires_at) = (stored.relayed_by, stored.rank.expires_at);
+            let lasts = is_member || stored.withdrawn;
+            self.timers
+                .set(id, if lasts { expires_at } else { expires_at.min(now + OUTLASTS_MEMBER) });
             self.account(id, relayed_by, is_member);
         }
     }

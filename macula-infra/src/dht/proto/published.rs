@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
+use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::settings::{DAY, HOUR, InvalidValue, Settings as _, secs};
 
@@ -25,6 +26,9 @@ const DUE_MAX: usize = 64;
 /// Minimum time between the issue times of two issues.
 const STEP: Duration = Duration::from_millis(1);
 
+/// Maximum time between an issue of a provider and the expiry of the one before, before its random variation.
+const OVERLAP_MAX: Duration = Duration::from_secs(600);
+
 macula_core::settings! {
     /// Configuration of the republication.
     #[derive(Debug, Clone, Copy, PartialEq)]
@@ -33,7 +37,8 @@ macula_core::settings! {
         pub count_max: usize = 4_096, 1..=1_000_000;
         /// Interval at which a record is published again until it expires.
         pub record_every: Duration = HOUR * 12, secs(1)..=DAY * 7;
-        /// Fraction of its time to live after which a provider is issued again.
+        /// Fraction of its time to live after which a provider is issued again, but no earlier than about ten
+        /// minutes before it expires.
         pub provider_part: f64 = 0.5, 0.1..=0.75;
         /// Random variation of both intervals, as a fraction of them to either side.
         pub jitter: f64 = 0.1, 0.0..=0.25, internal;
@@ -110,6 +115,11 @@ pub struct Republisher {
     /// that.
     skew_max: Duration,
     entropy: SeededRng,
+    /// [`OVERLAP_MAX`] with the variation of this node. Providers that were issued together stay together, and share
+    /// their connections.
+    overlap_max: Duration,
+    /// Limit of the time to live of providers, once another node has refused a longer one.
+    ttl_max: Duration,
     items: BTreeMap<RepublishKey, RepublishItem>,
     /// Number of records among the items.
     record_count: usize,
@@ -121,11 +131,13 @@ impl Republisher {
     /// Creates a republisher without records and providers. The clocks of two nodes may differ by
     /// up to `skew_max`.
     #[must_use]
-    pub const fn new(config: Config, skew_max: Duration, entropy: SeededRng) -> Self {
+    pub fn new(config: Config, skew_max: Duration, mut entropy: SeededRng) -> Self {
         Self {
             config,
             skew_max,
+            overlap_max: jittered(OVERLAP_MAX, config.jitter, &mut entropy).max(skew_max * 2),
             entropy,
+            ttl_max: Duration::MAX,
             items: BTreeMap::new(),
             record_count: 0,
             timers: TimerQueue::new(),
@@ -316,6 +328,39 @@ impl Republisher {
         }
     }
 
+    /// Handles a node that has refused the time to live of a provider: issues all providers again within `wait`, with
+    /// one that nodes accept by default.
+    pub(super) fn shorten_ttl(&mut self, now: Instant, wait: Duration) {
+        if std::mem::replace(&mut self.ttl_max, HOUR) != HOUR {
+            self.hurry_providers(now, wait);
+        }
+    }
+
+    /// Issues all providers again within `wait`.
+    pub(super) fn hurry_providers(&mut self, now: Instant, wait: Duration) {
+        self.hurry_where(now, wait, |_keepers| true);
+    }
+
+    /// Issues the providers again within `wait` whose last issue a node has received.
+    pub(super) fn hurry_kept_by(&mut self, now: Instant, node: NodeId, wait: Duration) {
+        self.hurry_where(now, wait, |keepers| keepers.iter().any(|keeper| keeper.node() == node));
+    }
+
+    fn hurry_where(
+        &mut self,
+        now: Instant,
+        wait: Duration,
+        is_due: impl Fn(&[KeyedContact]) -> bool,
+    ) {
+        let due = self.items.iter().filter_map(|(item_key, item)| match item {
+            RepublishItem::Provider { keepers, .. } if is_due(keepers) => Some(*item_key),
+            _ => None,
+        });
+        for item_key in due.collect::<Vec<_>>() {
+            self.hurry(now, item_key, wait);
+        }
+    }
+
     /// Republishes an entry within `wait`, at a random time: entries that have failed together are
     /// not tried together again.
     pub fn hurry(&mut self, now: Instant, item_key: RepublishKey, wait: Duration) {
@@ -336,7 +381,7 @@ impl Republisher {
                 // last issue.
                 let is_refused = newer > now + self.skew_max;
                 provider.issued_at = if is_refused { now } else { now.max(newer) };
-                provider.expires_at = provider.issued_at + *ttl;
+                provider.expires_at = provider.issued_at + self.ttl_max.min(*ttl);
                 Output::Issue { key, provider: (**provider).clone() }
             }
             _ => {
@@ -349,14 +394,16 @@ impl Republisher {
     }
 
     fn schedule(&mut self, now: Instant, item_key: RepublishKey) {
-        let wait = match self.items.get(&item_key) {
-            Some(RepublishItem::Record { .. }) => self.config.record_every,
+        let (wait, wait_min) = match self.items.get(&item_key) {
+            Some(RepublishItem::Record { .. }) => (self.config.record_every, Duration::ZERO),
             Some(RepublishItem::Provider { ttl, .. }) => {
-                ttl.mul_f64(self.config.provider_part.clamp(0.0, 1.0))
+                let (ttl, part) =
+                    (self.ttl_max.min(*ttl), self.config.provider_part.clamp(0.0, 1.0));
+                (ttl.mul_f64(part), ttl.saturating_sub(self.overlap_max))
             }
             None => return,
         };
-        let wait = jittered(wait, self.config.jitter, &mut self.entropy);
+        let wait = jittered(wait, self.config.jitter, &mut self.entropy).max(wait_min);
         let mut due = now + wait.max(Duration::from_millis(1));
         if let Some(RepublishItem::Record { until, .. }) = self.items.get(&item_key) {
             // The record is removed when it expires.

@@ -14,7 +14,7 @@
 //! A bucket in whose range there was no lookup for an hour requests a lookup of a random key in it
 //! ([`Refresh`](Output::Refresh)). That applies to the buckets down to the depth at which the k
 //! nearest nodes begin. Deeper ones are refreshed together, by a lookup of the own key, every ten
-//! minutes.
+//! minutes. The caller skips refreshes while the membership reports all nodes.
 //!
 //! [Limits](super::diversity) keep the nodes of one public network from filling a bucket. In private
 //! networks a full bucket admits nodes of other hosts in place of those of a host with many.
@@ -60,8 +60,9 @@ macula_core::settings! {
         pub cache_len: usize = 8, 0..=64, internal;
         /// Number of consecutive failures after which an entry is questionable: 1 to 16.
         pub failures_max: u8 = 2;
-        /// Time without a lookup after which a bucket is refreshed, plus or minus a tenth.
-        pub refresh_after: Duration = HOUR, MINUTE..=DAY;
+        /// Time without a lookup after which a bucket is refreshed, plus or minus a tenth. A node skips
+/// refreshes while the members of its mesh do not change.
+pub refresh_after: Duration = HOUR, MINUTE..=DAY;
         /// Time without a lookup after which the neighbourhood of this node is refreshed. Records
         /// are stored there, so nodes that join and leave must be noticed sooner.
         pub refresh_own_after: Duration = secs(600), secs(10)..=DAY;

@@ -236,8 +236,13 @@ pub enum Output {
     },
     /// Report the [traffic](Input::Traffic) on each connection to these nodes.
     CheckTraffic {
-        /// Members that do not respond, or are suspected.
+        /// Neighbours, and members that do not respond or are suspected.
         nodes: BTreeSet<NodeId>,
+    },
+    /// Send a packet that the transport of a connected member acknowledges.
+    PingTransport {
+        /// Silent neighbour.
+        node: NodeId,
     },
     /// Change of a member.
     Event(Event),

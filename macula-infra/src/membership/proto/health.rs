@@ -6,10 +6,16 @@ use std::time::{Duration, Instant};
 const HEALTH_MAX: u32 = 8;
 
 /// Minimum delay of a deadline that counts as a stall of this node.
-const STALL_MIN: Duration = Duration::from_millis(250);
+const STALL_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum time after a stall in which this node accuses no member.
-const RECOVERY_MAX: Duration = Duration::from_secs(1);
+/// Time after a stall in which this node accuses no member, as a multiple of the stall, and its limit. A response
+/// after a handshake takes about ten steps of the two nodes, each of which may be as late.
+const RECOVERY_FACTOR: u32 = 10;
+const RECOVERY_MAX: Duration = Duration::from_secs(2);
+
+/// Time of recoveries without a break after which each lasts only as long as its stall. Otherwise a short stall in
+/// each second would keep crashed members for ever.
+const OVERLOAD_MAX: Duration = Duration::from_secs(90);
 
 /// Lifeguard's local health multiplier: 0 for a node that receives all responses, 8 at most.
 ///
@@ -43,14 +49,20 @@ impl Awareness {
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     recovered_at: Option<Instant>,
+    /// Begin of the recovery that has not ended since.
+    since: Option<Instant>,
 }
 
 impl StallDetector {
-    /// Records that a deadline is handled now. After a stall, the node gets as much time to catch up.
+    /// Records that a deadline is handled now. After a stall, the node gets time to catch up.
     pub(super) fn observe(&mut self, now: Instant, deadline: Instant) {
         let delay = now.saturating_duration_since(deadline);
         if delay >= STALL_MIN {
-            self.recovered_at = self.recovered_at.max(Some(now + delay.min(RECOVERY_MAX)));
+            let since = self.since.filter(|_| self.recovered_at >= Some(deadline)).unwrap_or(now);
+            let factor = if now < since + OVERLOAD_MAX { RECOVERY_FACTOR } else { 1 };
+            let recovered_at = now + delay.saturating_mul(factor).min(RECOVERY_MAX);
+            (self.since, self.recovered_at) =
+                (Some(since), self.recovered_at.max(Some(recovered_at)));
         }
     }
 

@@ -325,6 +325,7 @@ impl Swim {
         self.probes.clear();
         self.probed.clear();
         self.watched.clear();
+        self.heartbeats.clear();
         self.indirect_pings.clear();
         self.stage = Stage::Leaving(DEPARTURES);
         self.sign_record(now, |record| {

@@ -74,6 +74,11 @@ impl ProbeList {
         self.is_small() || self.near.nodes.contains(&node)
     }
 
+    /// Returns the members that this node probes in each round.
+    pub(super) fn neighbours(&self) -> &[NodeId] {
+        if self.is_small() { &self.all.nodes } else { &self.near.nodes }
+    }
+
     /// Returns the next member to probe.
     pub(super) fn next(&mut self, entropy: &mut SeededRng) -> Option<NodeId> {
         if self.uses_all() { self.all.next(entropy) } else { self.near.next(entropy) }

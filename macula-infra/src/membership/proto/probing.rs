@@ -34,13 +34,15 @@ impl Swim {
         timeout.clamp(self.config.timeout_min, self.config.timeout_max)
     }
 
-    /// Probes the next member.
+    /// Probes the next member, unless its traffic shows that it is alive.
     pub(super) fn probe_next(&mut self, now: Instant) {
         let wait = self.health.scale_timeout(self.config.probe_interval);
         self.timers.set(Timer::Tick, now + wait);
-        if let Some(target) = self.probe_list.next(&mut self.entropy) {
+        let next = self.probe_list.next(&mut self.entropy);
+        if let Some(target) = next.filter(|target| !self.has_heartbeat(*target)) {
             self.probe(now, target);
         }
+        self.check_heartbeats();
         self.check_unverified(now);
     }
 

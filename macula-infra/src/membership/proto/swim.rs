@@ -17,6 +17,7 @@ use super::api::{GossipBody, Input, MembershipViolation, Message, Output, UPDATE
 use super::broadcasts::BroadcastQueue;
 use super::first_view::FirstView;
 use super::health::{Awareness, StallDetector};
+use super::heartbeats::Heartbeat;
 use super::probe_list::ProbeList;
 use super::table::{Departed, MemberEntry, ViewChecksums};
 use super::unverified::Unverified;
@@ -60,6 +61,8 @@ pub(super) enum Timer {
     Suspicion(NodeId),
     /// The next check of the traffic of members that do not respond.
     Traffic,
+    /// Acknowledgement of a ping of the transport.
+    Heartbeat(NodeId),
     /// Push of updates.
     Push,
     /// The next comparison of views.
@@ -82,6 +85,7 @@ impl Timer {
             Self::Relay(_) => "indirect answer",
             Self::Suspicion(_) => "suspicion",
             Self::Traffic => "traffic",
+            Self::Heartbeat(_) => "heartbeat",
             Self::Push => "push",
             Self::Sync => "sync",
             Self::Reconnect => "reconnect",
@@ -173,6 +177,7 @@ pub struct Swim {
     pub(super) indirect_pings: BTreeMap<u64, IndirectPing>,
     /// Members whose traffic is checked, until they respond or depart.
     pub(super) watched: BTreeSet<NodeId>,
+    pub(super) heartbeats: BTreeMap<NodeId, Heartbeat>,
     pub(super) health: Awareness,
     stalls: StallDetector,
     pub(super) round_trip: RttEstimator,
@@ -230,6 +235,7 @@ impl Swim {
             probed: BTreeSet::new(),
             indirect_pings: BTreeMap::new(),
             watched: BTreeSet::new(),
+            heartbeats: BTreeMap::new(),
             health: Awareness::default(),
             stalls: StallDetector::default(),
             round_trip: RttEstimator::default(),
@@ -421,6 +427,7 @@ impl Machine for Swim {
                     self.remove_member(now, node, self.local.node(), DepartureKind::Crashed);
                 }
                 Timer::Traffic => self.check_traffic(now),
+                Timer::Heartbeat(node) => self.heartbeat_due(node),
                 Timer::Push => self.push(now),
                 Timer::Sync => self.sync(now),
                 Timer::Reconnect => self.reconnect(now),

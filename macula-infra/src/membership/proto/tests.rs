@@ -3,6 +3,7 @@
 mod directed;
 mod first_view;
 mod healing;
+mod heartbeats;
 mod mesh;
 mod model;
 mod storm;
@@ -138,7 +139,7 @@ impl sim::MachineAdapter for Mesh {
     fn effect(output: Output) -> OutputEffect<Message, Saw> {
         match output {
             Output::Send { to, message } => OutputEffect::Send(place(to.node), message),
-            Output::CheckTraffic { .. } => OutputEffect::Nothing,
+            Output::CheckTraffic { .. } | Output::PingTransport { .. } => OutputEffect::Nothing,
             Output::Event(event) => OutputEffect::Seen(Saw::Event(event)),
             Output::Misbehaved { peer, why } => OutputEffect::Seen(Saw::Misbehaved(peer, why)),
             Output::Exceeded { life } => OutputEffect::Seen(Saw::Exceeded(life)),

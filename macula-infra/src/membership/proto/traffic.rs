@@ -46,7 +46,7 @@ impl Swim {
         received_at: Instant,
         round_trip: Duration,
     ) {
-        let member = self.members.get_mut(&node).filter(|_| self.watched.contains(&node));
+        let member = self.members.get_mut(&node);
         // A later process of the node does not keep the known incarnation alive.
         let Some(member) = member.filter(|member| life <= member.state.seen.stamp().life) else {
             return;
@@ -57,5 +57,6 @@ impl Swim {
             self.set_suspicion_timer(now, node);
         }
         self.probe_traffic(node, received_at);
+        self.heartbeat(now, node, received_at, round_trip);
     }
 }

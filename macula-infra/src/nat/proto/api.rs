@@ -193,6 +193,8 @@ pub enum Output {
     Ping(ConnId),
     /// Dial the address of a connection again, over UDP. The new connection replaces it.
     Redial(ConnId),
+    /// Replace one connection to a relay over IPv6 with one over IPv4, if there is such a one.
+    UseIpv4,
     /// Drain a connection, and connect to its peer in any way.
     Leave(ConnId),
     /// The network of this node has changed: earlier failures mean nothing.

@@ -69,6 +69,9 @@ impl Traversal {
     pub(super) fn connected_by_relay(&mut self, now: Instant, peer: NodeId) {
         self.pairs.entry(peer).or_default().is_unsupported = false;
         self.set_reason(peer, self.refusal(now, peer).unwrap_or(RelayReason::Punching));
+        if self.refusal(now, peer).is_none() {
+            self.observe_ipv4(now);
+        }
         let wait = if self.me.node < peer { Duration::ZERO } else { SIGNAL_WAIT };
         if self.pairs.get(&peer).is_some_and(|pair| pair.attempt.is_none()) {
             self.schedule(now + wait, peer);

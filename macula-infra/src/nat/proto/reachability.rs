@@ -46,6 +46,9 @@ const CHANGE_LASTS: Duration = Duration::from_secs(15);
 /// Time for which the node uses relays after a member could not dial it.
 const WANTED_FOR: Duration = Duration::from_secs(3_600);
 
+/// Minimum interval at which a connection over IPv4 is tried.
+const IPV4_EVERY: Duration = Duration::from_secs(30);
+
 /// What the node knows about its addresses.
 #[derive(Debug, Default)]
 pub(super) struct OwnAddresses {
@@ -61,6 +64,8 @@ pub(super) struct OwnAddresses {
     changes: Option<TokenBucket>,
     /// Peer that has last reported another address than before.
     moved: Option<(NodeId, Instant)>,
+    /// Time at which the node has last asked for a connection over IPv4.
+    asked_for_ipv4_at: Option<Instant>,
     /// True while a member wants a relay to this node.
     is_wanted: bool,
     mapped: Option<SocketAddr>,
@@ -245,6 +250,19 @@ impl Traversal {
         let conns: Vec<ConnId> =
             links.into_iter().map(|(conn, _)| conn).take(OBSERVERS_MAX).collect();
         conns.into_iter().for_each(|conn| self.report(conn, Report::Observe));
+    }
+
+    /// Asks for a connection over IPv4 if peers see this node only over IPv6. The addresses of IPv6 are known from the
+    /// interfaces, but that of a NAT only from a peer.
+    pub(super) fn observe_ipv4(&mut self, now: Instant) {
+        let own = &mut self.own;
+        if own.local().iter().any(SocketAddr::is_ipv4)
+            && own.observations.values().all(|seen| seen.address.is_ipv6())
+            && own.asked_for_ipv4_at.is_none_or(|at| now >= at + IPV4_EVERY)
+        {
+            own.asked_for_ipv4_at = Some(now);
+            self.out.push_back(Output::UseIpv4);
+        }
     }
 
     /// Sends a packet to the peers whose reports count. They report a new address by themselves.

@@ -1,11 +1,16 @@
-//! Members whose packets arrive, but no responses.
+//! Members whose packets arrive, but no responses, and the connections of idle members.
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use macula_core::path::ChildId;
+use macula_core::supervision::{Supervisor, TreeOptions};
 
-use super::discovery::{has_members, joined};
+use super::discovery::{POLL_INTERVAL, WITHIN, has_members, joined, joining};
+use super::{Config, authority, credentials, spec};
 use crate::membership::Event;
+use crate::mesh::Mesh;
+use crate::pool;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_responds_to_no_probe_stays_until_its_packets_end() {
@@ -21,4 +26,34 @@ async fn member_that_responds_to_no_probe_stays_until_its_packets_end() {
     two.root.stop().await;
     has_members(&one, 0).await;
     one.root.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_members_keep_connections_only_to_their_neighbours() {
+    let first = joined(1, None).await;
+    let mut nodes = Vec::new();
+    // These serve no names. The wall clock of the tests stands still, so names are published again in each second.
+    for seed in 2..=10 {
+        let pool = pool::Config { idle_ttl: Duration::from_secs(1), ..pool::Config::default() };
+        let config = Config::new(credentials(&authority(), seed), 1);
+        let (spec, infra) =
+            spec(Config { discovery: joining(Some(&first)), pool, ..config }).unwrap();
+        let root = Supervisor::new("root").unwrap().child(spec);
+        nodes.push((root.start(TreeOptions::default()).await.unwrap(), infra.mesh));
+    }
+    has_members(&first, 9).await;
+    first.root.stop().await;
+    let is_settled = |mesh: &Mesh| {
+        mesh.membership().members().len() == 8 && mesh.calling.pool.links().len() <= 6
+    };
+    let mut samples_in_a_row = 0;
+    let settled = async {
+        while samples_in_a_row < 500 {
+            let has_settled = nodes.iter().all(|(_, mesh)| is_settled(mesh));
+            samples_in_a_row = if has_settled { samples_in_a_row + 1 } else { 0 };
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(WITHIN, settled).await.expect("idle connections stay");
+    join_all(nodes.iter().map(|(root, _)| root.stop())).await;
 }

@@ -22,6 +22,11 @@ impl StoreServer {
         self.0.intent.expected_voters.store(count, Ordering::Relaxed);
     }
 
+    /// Sets the members of the mesh, whose changes may bring another cluster.
+    pub(crate) fn watch_mesh(&self, mesh: &crate::consensus::MeshView) {
+        self.0.mesh_members.get_or_init(|| mesh.members.clone());
+    }
+
     /// Sets whether the node prepares for its stop, and returns the previous value.
     pub(crate) fn set_draining(&self, is_draining: bool) -> bool {
         self.0.intent.is_draining.swap(is_draining, Ordering::Relaxed)

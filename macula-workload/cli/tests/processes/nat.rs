@@ -91,6 +91,24 @@ fn nodes_use_lan_that_is_not_their_default_route() {
 }
 
 #[test]
+fn node_that_reaches_relay_over_ipv6_punches_to_peer_with_only_ipv4() {
+    with_programs("node_that_reaches_relay_over_ipv6_punches_to_peer_with_only_ipv4", &[], || {
+        let folders = Folders::new("nat-dual-stack");
+        two_sites([Network::Cone; 2]);
+        shell(
+            "",
+            "ip link add six type veth peer name six netns a; ip address add 2001:db8::1/64 dev six nodad; ip link set six up",
+        );
+        shell("a", "ip address add 2001:db8::2/64 dev six nodad; ip link set six up");
+        let listen = format!("transport.listen=[\"{}\", \"[2001:db8::1]:7400\"]", lab::SEED);
+        let _seed = LabNode::seed(&folders, &[&listen]);
+        let b = LabNode::on(&folders, "b", &[]);
+        let sets = ["transport.listen=[\"[::]:7400\"]", "mesh.seeds=[\"[2001:db8::1]:7400\"]"];
+        LabNode::on(&folders, "a", &sets).until_path(&b, "punched");
+    });
+}
+
+#[test]
 fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
     with_programs("node_without_udp_joins_over_port_443_and_returns_to_udp", &[], || {
         let folders = Folders::new("nat-tcp");
@@ -147,6 +165,23 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
         // Packets of `b` still arrive.
         firewall("r1", &format!("add rule inet lab through ip daddr {} drop", public_ip(2, 2)));
         a.until_path(&b, "relayed_udp");
+    });
+}
+
+#[test]
+fn nodes_punch_again_after_restart_of_their_actors() {
+    with_programs("nodes_punch_again_after_restart_of_their_actors", &[], || {
+        let folders = Folders::new("nat-restart");
+        two_sites([Network::Cone; 2]);
+        firewall("r1", &format!("add rule inet lab through ip daddr {} drop", public_ip(2, 2)));
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        a.until_path(&b, "relayed_udp");
+        for node in [&a, &b] {
+            let restarted = node.ask(&["restart", "infrastructure/services/nat"]);
+            assert!(restarted.is_object() && restarted["error"].is_null(), "{restarted}");
+        }
+        firewall("r1", "flush chain inet lab through");
+        a.until_path(&b, "punched");
     });
 }
 

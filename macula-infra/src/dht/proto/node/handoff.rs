@@ -23,6 +23,8 @@ impl Kademlia {
         let records = self.records.keys(now).take(QUEUED_MAX).filter(belongs);
         let providers = self.providers.keys().take(QUEUED_MAX).filter(belongs).flat_map(|key| {
             let nodes = self.providers.kept(now, &key).map(Signed::author);
+            // The newcomer would store the providers of a departed member until they expire.
+            let nodes = nodes.filter(|node| self.is_preferred(*node));
             nodes.map(move |node| TransferItem::Provider(key, node))
         });
         let published = self.published.keys().filter(|item_key| {
@@ -82,6 +84,12 @@ impl Kademlia {
             }
             DhtOperationOutcome::TooLong { .. } => self.transfers.sent(node),
             DhtOperationOutcome::Answered(result) => {
+                let is_too_long =
+                    matches!(result, OpResult::Refused(DhtRejectReason::LivesTooLong));
+                if is_too_long && matches!(item, TransferItem::Published(RepublishKey::Provider(_)))
+                {
+                    self.published.shorten_ttl(now, super::EXCEED_WITHIN);
+                }
                 if let (Some(departure), TransferItem::Record(key)) = (&mut self.departure, item) {
                     departure.answered(key, result);
                 }

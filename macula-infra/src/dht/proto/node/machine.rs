@@ -5,7 +5,7 @@ use std::time::Instant;
 use macula_core::machine::Machine;
 
 use super::serving::DhtRequester;
-use super::{DhtOperationContext, Input, Kademlia, Output, Purpose, UPKEEP_WITHIN};
+use super::{DhtOperationContext, Input, Kademlia, Output, Purpose, SETTLED_WITHIN, UPKEEP_WITHIN};
 use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::DhtPenaltyReason;
@@ -21,6 +21,7 @@ impl Kademlia {
                 self.requested(now, output);
             } else if let Some(output) = self.table.poll_output() {
                 match output {
+                    table::Output::Refresh { key } if !self.needs_refresh(now, key) => {}
                     table::Output::Refresh { key } => self.refresh(now, key),
                     table::Output::Question { peer } => {
                         let deadline = now + UPKEEP_WITHIN;
@@ -120,19 +121,21 @@ impl Machine for Kademlia {
             Input::Begun(contact) => self.on_contact(now, &contact.into(), true),
             Input::Heard(contacts) => {
                 for contact in contacts {
-                    self.set_member(contact.node, true);
+                    self.set_member(now, contact.node, true);
                     self.table.add_candidate(now, &contact.into());
                 }
             }
             Input::Lost { node, is_connected } => self.requests.lost(now, node, is_connected),
             Input::Gone(node) => {
-                self.set_member(node, false);
+                self.set_member(now, node, false);
+
                 self.table.forget(&Contact::new(node, []).into());
                 self.transfers.cancel(node);
                 // Pending requests to the peer will get no response.
                 self.requests.lost(now, node, false);
             }
             Input::Calendar(since_epoch) => self.set_clock(now, since_epoch),
+            Input::Resumed => self.published.hurry_providers(now, SETTLED_WITHIN),
             Input::Mode(mode) => self.mode = mode,
         }
         self.settle(now);

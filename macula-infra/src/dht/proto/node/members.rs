@@ -1,10 +1,13 @@
 //! Members of the mesh, whose entries have precedence over those of unknown authors.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use macula_core::identity::NodeId;
 
-use super::Kademlia;
+use super::{Kademlia, REPLICATE_WITHIN};
+use crate::dht::key::KademliaId;
+use crate::dht::proto::table;
 use crate::dht::proto::usage::EntryOrigin;
 
 /// Maximum number of remembered members. The entries of others have no precedence.
@@ -27,11 +30,32 @@ impl KnownMembers {
 
 impl Kademlia {
     /// Handles a node that has joined or left the mesh.
-    pub(super) fn set_member(&mut self, node: NodeId, is_member: bool) {
-        if self.members.set(node, is_member) {
-            self.records.set_member(node, is_member);
-            self.providers.set_member(node, is_member);
+    pub(super) fn set_member(&mut self, now: Instant, node: NodeId, is_member: bool) {
+        if !self.members.set(node, is_member) {
+            return;
         }
+        self.records.set_member(node, is_member);
+        self.providers.set_member(now, node, is_member);
+        self.members_changed_at = Some(now);
+        if !is_member {
+            self.has_lost_members = true;
+            self.published.hurry_kept_by(now, node, REPLICATE_WITHIN);
+        } else if self.has_lost_members {
+            // A partition may have healed, whose other side has dropped the providers of this node.
+            self.published.hurry_providers(now, REPLICATE_WITHIN);
+        }
+    }
+
+    /// Returns true if a refresh of a key may find a node that the routing table lacks. The membership reports each new
+    /// node, so that is only so if the table is incomplete, and the members have changed since the last refresh.
+    pub(super) fn needs_refresh(&self, now: Instant, key: KademliaId) -> bool {
+        let (KnownMembers(members), table) = (&self.members, self.table.stats());
+        let table::Config { refresh_after, refresh_own_after, .. } = self.config.table;
+        let interval = if key == self.own.key() { refresh_own_after } else { refresh_after };
+        let has_changed = self.members_changed_at.is_some_and(|at| now < at + interval * 5 / 4);
+        members.is_empty()
+            || table.questionable > 0
+            || (has_changed && table.entries + table.cached < members.len())
     }
 
     /// Returns true for a member. Without known members, all nodes are equal.

@@ -270,23 +270,24 @@ impl Kademlia {
             DhtOperationOutcome::Busy(_)
                 | DhtOperationOutcome::Answered(OpResult::Refused(DhtRejectReason::Busy { .. }))
         );
-        let input = match query.kind.add_response(node, outcome, (since_epoch, key), &self.rules) {
-            Ok((contacts, found)) => {
-                let contacts = contacts.into_iter().take(lookup::PEERS_MAX);
-                let peers = contacts.map(KeyedContact::new).collect();
-                lookup::Input::Answered { node, peers, found }
-            }
-            Err(refusal) => {
-                if let Some(refusal) = refusal {
-                    let offence = DhtPenaltyReason::of_answered(&refusal);
-                    self.refuse(node, RecordRole::Reader, refusal.into());
-                    if let Some(offence) = offence {
-                        self.penalize(now, node, offence);
-                    }
+        let input =
+            match query.kind.add_response(node, outcome, (since_epoch, key), &self.reader_rules) {
+                Ok((contacts, found)) => {
+                    let contacts = contacts.into_iter().take(lookup::PEERS_MAX);
+                    let peers = contacts.map(KeyedContact::new).collect();
+                    lookup::Input::Answered { node, peers, found }
                 }
-                lookup::Input::Failed { node }
-            }
-        };
+                Err(refusal) => {
+                    if let Some(refusal) = refusal {
+                        let offence = DhtPenaltyReason::of_answered(&refusal);
+                        self.refuse(node, RecordRole::Reader, refusal.into());
+                        if let Some(offence) = offence {
+                            self.penalize(now, node, offence);
+                        }
+                    }
+                    lookup::Input::Failed { node }
+                }
+            };
         self.feed(now, id, input);
         self.end_if_enough(now, id);
     }

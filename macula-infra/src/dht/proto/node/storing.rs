@@ -9,7 +9,7 @@ use super::queries::{OVERLOADED, silence};
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
 use super::{
     DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, EXCEED_WITHIN, Kademlia, Purpose,
-    Quorum, REISSUE_AFTER, UPKEEP_WITHIN,
+    Quorum, REISSUE_AFTER, REPLICATE_WITHIN, UPKEEP_WITHIN,
 };
 use crate::dht::key::KademliaId;
 use crate::dht::proto::density::advise;
@@ -20,12 +20,15 @@ use crate::dht::proto::records::RecordCondition;
 use crate::dht::proto::requests::{DhtOperationOutcome, DhtOutboundFailure};
 use crate::dht::provider::SignedProviderEnvelope;
 use crate::dht::record::SignedRecordEnvelope;
-use crate::dht::wire::OpResult;
+use crate::dht::wire::{DhtRejectReason, OpResult};
 
 /// Maximum time between the deadline of store requests and that of their command; an eighth of the
 /// remaining time, if that is less. The caller waits until the same deadline, and the result needs
 /// a moment to arrive.
 const RESULT_WITHIN_MAX: Duration = Duration::from_millis(500);
+
+/// Minimum number of nodes that store a provider, for it to wait long for its next issue.
+const REPLICAS_SAFE: usize = 4;
 
 impl Kademlia {
     /// Stores with the nodes that a lookup has found, or widens the lookup.
@@ -138,6 +141,12 @@ impl Kademlia {
             self.published.exceed(at, key, stored, EXCEED_WITHIN);
         }
         let mut stored = store.result();
+        let too_long = DhtStoreStatus::Refused(DhtRejectReason::LivesTooLong);
+        if matches!(key, RepublishKey::Provider(_))
+            && stored.nodes.iter().any(|(_, status)| *status == too_long)
+        {
+            self.published.shorten_ttl(now, EXCEED_WITHIN);
+        }
         if store.command.is_some() {
             match &store.item {
                 DhtStoreItem::Provider { .. } => stored.is_renewed = true,
@@ -155,6 +164,10 @@ impl Kademlia {
         }
         if !stored.is_reached() {
             self.published.hurry(now, key, REISSUE_AFTER);
+        } else if matches!(key, RepublishKey::Provider(_))
+            && stored.kept < REPLICAS_SAFE.max(stored.nodes.len() / 2)
+        {
+            self.published.hurry(now, key, REPLICATE_WITHIN);
         }
         match (store.command, failure) {
             (None, _) => {}

@@ -4,6 +4,7 @@
 mod handover;
 mod liars;
 pub(crate) mod mesh;
+mod upkeep;
 
 pub(super) use liars::Lies;
 

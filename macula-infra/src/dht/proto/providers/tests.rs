@@ -181,7 +181,7 @@ fn provider_query_returns_members_before_others() {
     }
     assert_eq!(put(&mut store, 1, "name"), ProvideOutcome::Stored);
     let joined = keypair(120).node_id();
-    store.set_member(joined, true);
+    store.set_member(at.now, joined, true);
     let found = store.find(at.now, &provider(1, "name").key(), 16);
     let first: BTreeSet<_> = found.iter().take(2).map(SignedProviderEnvelope::author).collect();
     assert_eq!((found.len(), first), (16, BTreeSet::from([joined, keypair(1).node_id()])));

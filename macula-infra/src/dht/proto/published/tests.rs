@@ -167,3 +167,18 @@ fn republisher_frees_place_of_record_when_it_expires_or_is_superseded() {
     published.superseded(&new);
     assert_eq!((published.is_full(), published.poll_timeout()), (false, None));
 }
+
+#[test]
+fn republisher_shortens_ttl_that_another_node_has_refused() {
+    let (mut published, mut at) = (published(), begin());
+    published.provide(at, provider(1, "name"), 24 * HOUR).unwrap();
+    let mut next_issue = |published: &mut Republisher| {
+        let Some(Output::Issue { provider, .. }) = next(published, &mut at) else { panic!() };
+        (provider.issued_at - NOW, provider.expires_at - provider.issued_at)
+    };
+    assert_eq!(next_issue(&mut published).1, 24 * HOUR);
+    published.shorten_ttl(begin().now, Duration::from_secs(1));
+    let (issued_after, ttl) = next_issue(&mut published);
+    assert!(issued_after <= Duration::from_secs(1) && ttl == HOUR, "{issued_after:?}, {ttl:?}");
+    assert!(next_issue(&mut published).0 < HOUR);
+}

@@ -66,6 +66,8 @@ impl Observer {
 
     fn wake_at(&mut self, now: Instant) -> Vec<Event> {
         self.now = now;
+        // As in a mesh with pending updates, heartbeats replace no probe.
+        self.swim.heartbeats.clear();
         let outputs = wake(&mut self.swim, now);
         self.respond(&outputs)
     }
@@ -186,7 +188,19 @@ fn starved_node_declares_no_member_crashed_until_it_runs_again() {
     let mut observer = Observer::new(ms(1));
     observer.report_slow_member_down();
     for _ in 0..100 {
-        assert_eq!(observer.wake_at(observer.now + ms(600)), []);
+        assert_eq!(observer.wake_at(observer.now + ms(250)), []);
     }
-    assert_eq!(observer.next_event(secs(1)), Some(crashed()));
+    assert_eq!(observer.next_event(secs(2)), Some(crashed()));
+}
+
+#[test]
+fn node_with_a_short_stall_in_each_second_removes_crashed_member_in_the_end() {
+    let mut observer = Observer::new(ms(1));
+    observer.report_slow_member_down();
+    let event = (0..200).find_map(|_| {
+        let (deadline, _) = observer.swim.poll_timeout().unwrap();
+        let late = observer.wake_at(deadline + ms(150)).first().copied();
+        late.or_else(|| observer.next_event(ms(500)))
+    });
+    assert_eq!(event, Some(crashed()));
 }

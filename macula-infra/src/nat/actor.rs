@@ -171,7 +171,7 @@ impl Effects<Traversal> for NatEffects {
                     .for_each(|link| pool.redial(link.node(), link.peer().address));
             }
             Output::UseIpv4 => {
-                nat.relay_over_ipv6().into_iter().for_each(|(relay, at)| pool.redial(relay, at))
+                nat.relay_over_ipv6().into_iter().for_each(|(relay, at)| pool.redial(relay, at));
             }
             Output::Leave(conn) => {
                 ::metrics::counter!(metrics::STALLED).increment(1);

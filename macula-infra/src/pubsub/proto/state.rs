@@ -138,8 +138,8 @@ pub(crate) struct PubSubState {
     connected: BTreeMap<NodeId, usize>,
     /// Nodes that have left the mesh, and whether gracefully.
     departed: BTreeMap<NodeId, bool>,
-    /// Subscriptions of crashed nodes, and the time until which they count.
-    crashed: BTreeMap<NodeId, (Instant, Vec<Pattern>)>,
+    /// Subscriptions of crashed nodes.
+    crashed: BTreeMap<NodeId, peers::CrashedSubscriber>,
     deferred: PubSubDeferred,
     /// Buffer for the recipients of a message, reused to avoid allocations.
     targets: Vec<(NodeId, DeliveryTarget)>,

@@ -74,7 +74,7 @@ impl PubSubState {
         let Some(topic) = self.topics.get_mut(id) else { return };
         topic.progress.sought(now);
         self.timers.set(Timer::Seek(id), now + FOUND_TTL);
-        self.crashed.retain(|_, (until, _)| *until > now);
+        self.crashed.retain(|_, crashed| crashed.until > now);
         for prefix in self.topics.seek(id, now) {
             self.out.push_back(Output::Find { prefix, max: FOUND_MAX });
         }
@@ -212,7 +212,7 @@ impl PubSubState {
     fn update_doubt(&mut self, id: TopicId) {
         let Some(topic) = self.topics.get(id) else { return };
         let is_silent = |node: &NodeId| {
-            !self.crashed.contains_key(node)
+            self.crashed.get(node).is_none_or(|crashed| crashed.patterns.is_none())
                 && self.senders.get(node).is_none_or(|sender| !sender.has_answered(&topic.prefixes))
         };
         let silent = self.topics.nodes_of(id).into_iter().filter(is_silent);
@@ -221,8 +221,10 @@ impl PubSubState {
             true => Doubt::Dead { node },
             false => Doubt::Unanswered { node },
         });
-        let matches = |patterns: &[Pattern]| patterns.iter().any(|of| of.matches(&topic.name));
-        let crashed = self.crashed.iter().find(|(_, (_, patterns))| matches(patterns));
+        let crashed = self.crashed.iter().find(|(_, crashed)| {
+            crashed.patterns.iter().flatten().any(|pattern| pattern.matches(&topic.name))
+                || crashed.unanswered.iter().any(|prefix| topic.prefixes.contains(prefix))
+        });
         let crashed = crashed.map(|(node, _)| Doubt::Dead { node: *node });
         let doubt = match self.topics.is_answered(id) {
             true => doubts.min().or(crashed),

@@ -1,8 +1,10 @@
 //! Nodes that connect, leave, crash and return.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_core::topic::Pattern;
 
 use super::super::ids::SessionId;
 use super::super::message::{PREFIXES_MAX, SessionMessage};
@@ -32,6 +34,17 @@ const CRASHED_FOR: Duration = Duration::from_secs(300);
 /// Time after which a node that has not come back is removed from all tables. Its announcements
 /// have long expired.
 const FORGET_AFTER: Duration = Duration::from_secs(3_600);
+
+/// Subscriptions that a crashed node had, or may have had.
+#[derive(Debug)]
+pub(super) struct CrashedSubscriber {
+    /// Time until which they count.
+    pub(super) until: Instant,
+    /// Patterns that the node has sent; `None` if it has never responded.
+    pub(super) patterns: Option<Vec<Pattern>>,
+    /// Prefixes that the node has announced, and whose patterns it has not sent.
+    pub(super) unanswered: Vec<Arc<str>>,
+}
 
 impl PubSubState {
     /// Processes a new connection, and notifies the node of the subscriptions here.
@@ -122,12 +135,17 @@ impl PubSubState {
     /// exist, its subscriptions are not known to be over.
     fn remember_crashed(&mut self, now: Instant, node: NodeId) {
         let has_left = self.has_left(node);
-        let sender = self.senders.get(&node).filter(|sender| sender.subscriber.is_some());
-        if let Some(sender) = sender.filter(|_| !has_left)
+        if let Some(sender) = self.senders.get(&node).filter(|_| !has_left)
             && self.crashed.len() < CRASHED_MAX
         {
-            let patterns = sender.patterns(CRASHED_PATTERNS_MAX);
-            self.crashed.insert(node, (now + CRASHED_FOR, patterns));
+            let patterns =
+                sender.subscriber.is_some().then(|| sender.patterns(CRASHED_PATTERNS_MAX));
+            let announced = self.topics.prefixes_of(node).into_iter();
+            let unanswered =
+                announced.filter(|prefix| !sender.has_answered(std::slice::from_ref(prefix)));
+            let unanswered = unanswered.take(CRASHED_PATTERNS_MAX).collect();
+            self.crashed
+                .insert(node, CrashedSubscriber { until: now + CRASHED_FOR, patterns, unanswered });
         }
     }
 

@@ -94,6 +94,20 @@ fn publisher_distinguishes_dead_subscriber_from_no_subscribers() {
 }
 
 #[test]
+fn subscriber_that_crashes_before_its_first_response_is_reported_as_dead() {
+    let mut world = World::new(14, 2, Faults::NONE);
+    world.subscribe(TWO, "news.*", None, 100);
+    world.run(ms(100));
+    world.sim.crash(TWO);
+    let (id, two) = (world.open(ONE, "news.today"), node(TWO));
+    world.run(ms(100));
+    world.sim.input(ONE, |_| Input::Gone { node: two });
+    world.run(ms(3_000));
+    let doubt = world.records.borrow()[&ONE].doubts.get(&id).copied();
+    assert_eq!(doubt, Some(Some(Doubt::Dead { node: two })));
+}
+
+#[test]
 fn unanswered_lookup_is_not_reported_as_no_subscribers() {
     let mut world = World::new(13, 2, Faults::NONE);
     world.is_directory_silent = true;

@@ -133,7 +133,17 @@ impl Nat {
         let peer = link.peer();
         let is_open = match peer.side {
             Side::Dialler => peer.listen.contains(&peer.address),
-            Side::Acceptor => self.0.reachability.borrow().verified.iter().copied().any(is_public),
+            Side::Acceptor => {
+                let is_same_family = |own: &SocketAddr| own.is_ipv4() == peer.address.is_ipv4();
+                self.0
+                    .reachability
+                    .borrow()
+                    .verified
+                    .iter()
+                    .copied()
+                    .filter(is_same_family)
+                    .any(is_public)
+            }
         };
         if self.0.interfaces.borrow().iter().any(|own| own.shares_lan(peer.address.ip())) {
             PathKind::Lan

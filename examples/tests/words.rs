@@ -23,10 +23,10 @@ fn words_are_counted_and_reported_after_crash_of_a_node() -> test::Result {
 fn texts_of_both_sides_of_a_partition_are_counted() -> test::Result {
     LocalMesh::simulated(3).run(async |mesh| {
         let texts = |index| mesh.node(index).crdt().counter("words/texts");
-        texts(0).count(1).await?;
+        texts(0).increment(1).await?;
         mesh.isolate(2).await;
-        texts(0).count(1).await?;
-        texts(2).count(1).await?; // needs no majority
+        texts(0).increment(1).await?;
+        texts(2).increment(1).await?; // needs no majority
 
         mesh.heal_all().await;
         for index in 0..3 {

@@ -9,11 +9,14 @@
 pub mod audit;
 pub mod backoff;
 pub mod clock;
+mod compat;
 pub mod counters;
 pub mod deadlines;
 pub mod driver;
+pub mod error_code;
 pub mod escape;
 pub mod fair_shares;
+pub mod features;
 pub mod hlc;
 pub mod identity;
 pub mod json_lines;

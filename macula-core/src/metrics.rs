@@ -2,7 +2,7 @@
 //!
 //! Each subsystem declares its metrics with [`metrics!`](crate::metrics!) in its own module. The
 //! help text is the documentation of the constant. The recorder of a node describes all metrics. A
-//! test compares them with a list, so that no dashboard breaks unnoticed.
+//! test compares them with `docs/metrics.md`, so that no dashboard breaks unnoticed.
 
 /// The kind of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::features::FeatureSet;
 use crate::identity::NodeId;
 
 pub use caller::{Caller, CallerRights, OPERATOR, ReservedOperation, VOTER};
@@ -127,12 +128,22 @@ pub trait RequestClient: Debug + Send + Sync {
     fn call<'a>(
         &'a self,
         node: NodeId,
-        question: Bytes,
+        request: Bytes,
         within: Duration,
     ) -> BoxedFuture<'a, Result<Bytes, RequestClientError>>;
 
     /// Returns the time that is left for the call that the current task answers, or `None` if it answers none.
     fn time_left(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Returns the measured round-trip time to a node, or `None` without a connection to it.
+    fn round_trip(&self, _node: NodeId) -> Option<Duration> {
+        None
+    }
+
+    /// Returns the features that a member of the mesh announces, or this node itself. `None` for any other node.
+    fn features_of(&self, _node: NodeId) -> Option<FeatureSet> {
         None
     }
 
@@ -146,16 +157,16 @@ pub trait RequestClient: Debug + Send + Sync {
 /// Handler of requests that other nodes send by [`RequestClient`].
 pub trait RequestHandler: Debug + Send + Sync {
     /// Returns the response to a node's request, or the reason for a refusal.
-    fn serve(&self, from: NodeId, question: Bytes) -> BoxedFuture<'static, Result<Bytes, String>>;
+    fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>>;
 
     /// Returns the response to the request of a caller with certain rights. Services whose access
     /// rules distinguish requests implement this method. By default all callers are equal.
     fn serve_caller(
         &self,
         caller: Caller,
-        question: Bytes,
+        request: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
-        let served = self.serve(caller.node(), question);
+        let served = self.serve(caller.node(), request);
         Box::pin(async move { served.await.map_err(RequestRefusal::Failed) })
     }
 }

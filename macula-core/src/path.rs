@@ -104,6 +104,9 @@ impl Debug for ChildId {
     }
 }
 
+/// Part of a pattern that stands for any one id.
+const ANY: &str = "*";
+
 /// Position of an actor in the supervision tree: the ids below the root, joined by `/`. The root is
 /// empty.
 ///
@@ -124,18 +127,49 @@ impl Path {
         Self::default()
     }
 
-    /// Reads a path, checking each of its ids.
+    /// Reads a path, checking each of its ids. The root is `root` or empty, and a path may begin with `root/`.
     ///
     /// # Errors
     ///
     /// [`InvalidId`] for the first part that is not an id.
     pub fn parse(text: &str) -> Result<Self, InvalidId> {
-        if !text.is_empty() {
-            for part in text.split('/') {
-                ChildId::new(part)?;
-            }
+        Self::parse_with(text, |_part| false)
+    }
+
+    /// Reads a path in which `*` may stand for any one id, such as `workload/matches/*`.
+    ///
+    /// # Errors
+    ///
+    /// As [`parse`](Self::parse).
+    pub fn parse_pattern(text: &str) -> Result<Self, InvalidId> {
+        Self::parse_with(text, |part| part == ANY)
+    }
+
+    fn parse_with(text: &str, is_wildcard: fn(&str) -> bool) -> Result<Self, InvalidId> {
+        if text.is_empty() || text == "root" {
+            return Ok(Self::root());
+        }
+        let text = text.strip_prefix("root/").unwrap_or(text);
+        for part in text.split('/').filter(|part| !is_wildcard(part)) {
+            ChildId::new(part)?;
         }
         Ok(Self(text.into()))
+    }
+
+    /// Returns the number of `*` in a [pattern](Self::parse_pattern).
+    #[must_use]
+    pub fn wildcards(&self) -> usize {
+        self.0.matches(ANY).count()
+    }
+
+    /// Returns `true` if `path` is the same, or fits this [pattern](Self::parse_pattern).
+    #[must_use]
+    pub fn matches(&self, path: &Self) -> bool {
+        let mut ids = path.0.split('/');
+        self.0
+            .split('/')
+            .all(|part| ids.next().is_some_and(|id| id == part || (part == ANY && !id.is_empty())))
+            && ids.next().is_none()
     }
 
     /// The path of a child.
@@ -162,12 +196,6 @@ impl Path {
                 .0
                 .strip_prefix(&*self.0)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `contains`")]
-    pub fn holds(&self, other: &Self) -> bool {
-        self.contains(other)
     }
 
     /// The last id, or `root`.
@@ -208,6 +236,28 @@ mod tests {
         assert_eq!(ChildId::new("a/b").unwrap_err(), InvalidId::Character("a/b".into(), '/'));
         assert_eq!(ChildId::new("x".repeat(ID_LEN_MAX + 1)).unwrap_err(), InvalidId::TooLong(129));
         assert_eq!(ChildId::new("room-7").unwrap().as_str(), "room-7");
+    }
+
+    #[test]
+    fn root_is_a_path_and_may_begin_one() {
+        assert_eq!(Path::parse("root"), Ok(Path::root()));
+        assert_eq!(Path::parse("root/workload"), Path::parse("workload"));
+        assert!(Path::parse("root/").is_err());
+    }
+
+    #[test]
+    fn wildcard_of_pattern_matches_one_whole_id() {
+        let matches = |pattern, path| {
+            Path::parse_pattern(pattern).unwrap().matches(&Path::parse(path).unwrap())
+        };
+        assert!(matches("a/*", "a/b") && matches("a/*/c", "a/b/c") && matches("a", "a"));
+        assert!(
+            !matches("a/*", "a")
+                && !matches("a/*", "a/b/c")
+                && !matches("a/*", "b/b")
+                && !matches("*", "")
+        );
+        assert!(Path::parse_pattern("a/b*").is_err() && Path::parse("a/*").is_err());
     }
 
     #[test]

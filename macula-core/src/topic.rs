@@ -131,6 +131,15 @@ impl Topic {
     }
 }
 
+/// A topic is accepted wherever a name is taken as `&str`.
+impl std::ops::Deref for Topic {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
 impl Pattern {
     /// The pattern as text.
     #[must_use]

@@ -55,8 +55,8 @@
 mod body;
 mod canonical;
 mod decode;
-mod deserializer;
 mod error;
+mod exact;
 mod frame;
 mod limits;
 mod scan;

@@ -45,7 +45,7 @@ impl<I> ActorSender<I> {
     /// Tries to send an input, or returns the reason of the failure.
     pub(crate) fn try_send(&self, input: I) -> Result<(), TrySendError> {
         let inbox = self.0.read();
-        let inbox = inbox.as_ref().ok_or(TrySendError::Nobody)?;
+        let inbox = inbox.as_ref().ok_or(TrySendError::NoActor)?;
         inbox.try_push(input).map_err(|_full| TrySendError::Full)
     }
 
@@ -62,7 +62,7 @@ impl<I> ActorSender<I> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TrySendError {
     /// The actor is restarting.
-    Nobody,
+    NoActor,
     /// The inbox is full.
     Full,
 }
@@ -87,7 +87,7 @@ mod tests {
     fn actor_sender_delivers_to_current_incarnation() {
         let sender = ActorSender::default();
         let (first, second) = (InputQueue::new(2), InputQueue::new(2));
-        assert_eq!(sender.try_send(1), Err(TrySendError::Nobody));
+        assert_eq!(sender.try_send(1), Err(TrySendError::NoActor));
         sender.send_unbounded(2);
         let attached = sender.attach(&first);
         assert!(sender.send(3) && sender.clone().send(4));

@@ -82,12 +82,6 @@ impl Contact {
         let direct = self.addresses.iter().copied().filter(|address| !is_overlay(*address));
         Self::new(self.node, direct)
     }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `without_relayed`")]
-    pub fn directly(&self) -> Self {
-        self.without_relayed()
-    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ pub mod proto;
 pub mod provider;
 mod publications;
 pub mod record;
-mod renamed;
 mod session;
 pub mod signed;
 #[cfg(any(test, feature = "test-util"))]

@@ -26,9 +26,11 @@ pub mod access;
 mod actor_inbox;
 mod audit;
 pub mod bootstrap;
+mod compat;
 pub mod contact;
 pub mod dht;
 mod entitlement;
+mod error_codes;
 #[cfg(feature = "test-util")]
 pub mod idle_connections;
 pub mod link;

@@ -17,6 +17,7 @@ use crate::dht::Dht;
 use crate::entitlement::EntitledDirectory;
 use crate::link::PeerConnection;
 use crate::membership::Membership;
+use crate::names::service::{ActorService, ServiceClient};
 use crate::names::{LocateError, NamedHandle, Resolver};
 use crate::nat::{Nat, PeerPath};
 use crate::pool::{ConnectError, ProtectReason, Stats};
@@ -132,12 +133,6 @@ impl Mesh {
         self.names.locate(name).await
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `resolve`")]
-    pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
-        self.resolve(name).await
-    }
-
     /// Waits until the directory has all names that this node serves now. This may never happen,
     /// for example when no node stores them.
     ///
@@ -153,6 +148,17 @@ impl Mesh {
     #[must_use]
     pub fn named<Q, R>(&self, name: &str) -> NamedHandle<Q, R> {
         self.names.handle(name)
+    }
+
+    /// Begins to describe an actor that takes several types of request under a name.
+    pub fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M> {
+        ActorService::new(self.calling.served.clone(), name)
+    }
+
+    /// Returns the client of the [service](Self::service) with a name.
+    #[must_use]
+    pub fn client(&self, name: &str) -> ServiceClient {
+        ServiceClient::new(&self.names, name)
     }
 
     /// Returns the names of served actors and procedures, with the numbers of their calls.
@@ -219,23 +225,11 @@ impl Mesh {
         self.calling.pool.introduce(node, addresses);
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `add_address`")]
-    pub fn introduce(&self, node: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
-        self.add_address(node, addresses);
-    }
-
     /// Returns the nodes with known addresses.
     #[must_use]
     pub fn known_peers(&self) -> BTreeMap<NodeId, Vec<SocketAddr>> {
         let book = self.calling.pool.book();
         book.peers().into_iter().map(|peer| (peer, book.addresses(peer))).collect()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `known_peers`")]
-    pub fn known(&self) -> BTreeMap<NodeId, Vec<SocketAddr>> {
-        self.known_peers()
     }
 
     /// Connects to a node, unless a connection exists.
@@ -256,12 +250,6 @@ impl Mesh {
     /// Removes the protection of this class from a connection.
     pub fn unprotect(&self, node: NodeId, class: ProtectReason) {
         self.calling.pool.release(node, class);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `unprotect`")]
-    pub fn release(&self, node: NodeId, class: ProtectReason) {
-        self.unprotect(node, class);
     }
 
     /// Returns the membership of the mesh.
@@ -318,12 +306,6 @@ impl Mesh {
         links.retain(|link| link.node() == node && !link.is_draining());
         let relayed = links.iter().all(|link| is_overlay(link.peer().address));
         if relayed && !links.is_empty() { self.relay.via(node) } else { None }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `relay_of`")]
-    pub fn via(&self, node: NodeId) -> Option<NodeId> {
-        self.relay_of(node)
     }
 
     /// Returns publish and subscribe.

@@ -11,6 +11,8 @@ mod found;
 mod handle;
 pub(crate) mod metrics;
 mod search;
+#[expect(clippy::module_name_repetitions, reason = "programs import the types without the module")]
+pub mod service;
 
 pub use error::{LocateError, NODES_MAX};
 pub use handle::NamedHandle;
@@ -174,12 +176,12 @@ impl Resolver {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
             let began = TokioClock.now();
-            let (providers, doubt) = self.listed(name, Freshness::Within(RECENT)).await;
+            let (providers, lookup_error) = self.listed(name, Freshness::Within(RECENT)).await;
             let has_other = providers.iter().any(|of| of.node != self.0.calling.node());
-            if providers.is_empty() || (doubt.is_some() && !has_other) {
+            if providers.is_empty() || (lookup_error.is_some() && !has_other) {
                 return self.listed(name, Freshness::Since(began)).await;
             }
-            (providers, doubt)
+            (providers, lookup_error)
         })
     }
 
@@ -197,17 +199,17 @@ impl Resolver {
         needed: Freshness,
     ) -> (Vec<AnnouncedProvider>, Option<LocateError>) {
         let began = TokioClock.now();
-        let FoundNodes { nodes, checked_at, doubt } = self.lookup(name, needed, None).await;
-        let (nodes, doubt) = match doubt {
+        let FoundNodes { nodes, checked_at, lookup_error } = self.lookup(name, needed, None).await;
+        let (nodes, lookup_error) = match lookup_error {
             _ if checked_at.is_none_or(|at| at + RECENT < began) => {
                 (&*nodes, Some(slow_directory()))
             }
             Some(LocateError::Nobody(_)) => (&[][..], None),
-            doubt => (&*nodes, doubt),
+            lookup_error => (&*nodes, lookup_error),
         };
         let mut providers = self.with_own(name, nodes);
         providers.retain(|provider| !self.has_gone(provider.node));
-        (providers, doubt)
+        (providers, lookup_error)
     }
 
     /// Returns other providers of a name and this node, if it is one, in the order of their ids.
@@ -284,7 +286,7 @@ impl Resolver {
                 name: Arc::clone(asked.name),
                 headers: asked.headers.clone(),
                 within: asked.deadline.saturating_duration_since(TokioClock.now()),
-                patient: true,
+                waits_for_capacity: true,
                 waits: false,
             };
             call.ask(asked.body.clone()).await

@@ -28,7 +28,7 @@ use crate::transport::lane::Lane;
 const DIALS_MAX: usize = 256;
 
 /// Part of these that can be peers which are known only from reports of third nodes.
-const HEARSAY_DIALS_MAX: usize = DIALS_MAX / 2;
+const UNVERIFIED_DIALS_MAX: usize = DIALS_MAX / 2;
 
 /// Maximum number of frames that wait for one peer.
 const WAITING_MAX: usize = 64;
@@ -126,8 +126,8 @@ impl FrameSender {
             return frame.send_on(in_flight, &self.long_bodies);
         }
         self.pool.add_hint(to.node, &to.addresses);
-        let is_hearsay = self.pool.book().is_hearsay(to.node);
-        let dials_max = if is_hearsay { HEARSAY_DIALS_MAX } else { DIALS_MAX };
+        let is_unverified = self.pool.book().is_unverified(to.node);
+        let dials_max = if is_unverified { UNVERIFIED_DIALS_MAX } else { DIALS_MAX };
         let mut waiting = self.waiting.lock();
         let dials = waiting.len();
         let refused = match waiting.entry(to.node) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{
     BoxedFuture, Caller, CallerRights, RequestClient, RequestClientError as PortError,
@@ -82,7 +83,7 @@ impl RequestClient for RemotePortClient {
                 name: Arc::clone(&self.name),
                 headers: Headers::default(),
                 within,
-                patient: true,
+                waits_for_capacity: true,
                 waits: false,
             };
             let response = call.ask(body).await.map_err(port_error)?;
@@ -92,6 +93,14 @@ impl RequestClient for RemotePortClient {
 
     fn time_left(&self) -> Option<Duration> {
         Context::current().map(|call| call.left())
+    }
+
+    fn round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.calling.pool.round_trip(node)
+    }
+
+    fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
+        self.calling.membership.features_of(node)
     }
 
     fn own_rights(&self) -> Option<Arc<dyn CallerRights>> {

@@ -40,7 +40,9 @@ pub use node::Remote;
 pub(crate) use outbound::{OutboundCall, decode, encode, send_frame};
 pub use reply::ReplyTo;
 pub(crate) use reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, respond};
-pub(crate) use serve::{CallHandler, InboundRequest, actor, as_procedure, port, procedure};
+pub(crate) use serve::{
+    CallHandler, InboundRequest, actor, as_procedure, converting_actor, port, procedure,
+};
 pub use serve::{ServeError, ServedName, ServiceRegistration, ServiceRegistry};
 pub(crate) use session::RemoteService;
 pub(crate) use wire::CallFailure;

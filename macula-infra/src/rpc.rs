@@ -1,6 +1,6 @@
 //! Procedures: functions and actors that any node calls by name, on whichever nodes provide them.
 //!
-//! A node [advertises](Rpc::advertise) a procedure in the directory. A [call](Rpc::call) looks up
+//! A node [advertises](Rpc::serve) a procedure in the directory. A [call](Rpc::request) looks up
 //! the providers, selects one, and sends it a request as `remote` does for actors. Load balancing,
 //! retries and hedged requests are decided in `proto`, without IO.
 //!
@@ -18,19 +18,21 @@
 //! the call that it answers, and end with it.
 
 mod broadcast;
-mod builder;
 mod call;
+mod calling;
 mod client;
 mod handler;
 pub(crate) mod metrics;
 mod options;
 pub(crate) mod proto;
+mod serving;
 mod stream;
 
 pub use broadcast::Broadcast;
-pub use builder::{ProcedureBuilder, RequestBuilder};
+pub use calling::{RequestBuilder, StreamBuilder};
 pub use client::{Advertisement, ProcedureProvider, Rpc, TASKS_MAX};
 pub use options::{CallOptions, METADATA_LEN_MAX, Options};
 pub use proto::balance::Balance;
+pub use serving::ProcedureBuilder;
 pub(crate) use stream::StreamService;
 pub use stream::{StreamReceiver, StreamSender};

@@ -29,11 +29,12 @@ use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::network::{NameStore, RequestClient, RequestHandler};
 use macula_core::path::InvalidId;
+use macula_core::settings::Settings as _;
 use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Handle, Strategy, Supervisor};
 
 use crate::election::{self, Elections};
-use crate::kv::known_voters::KnownVotersServer;
+use crate::kv::client::known_voters::KnownVotersServer;
 use crate::kv::{self, Kv, StoreServer};
 use crate::raft;
 use crate::raft::actor::{self, RaftMsg, RaftSlot};
@@ -45,6 +46,7 @@ use departure::Departures;
 use joining::{JoinState, JoinTask};
 use plan::VoterPlan;
 
+pub use crate::kv::StoreSize;
 pub use config::{ClusterRole, Config, InvalidClusterConfig};
 pub use plan::{ClusterFormation, MeshView};
 pub use problem::VoterProblem;
@@ -67,6 +69,8 @@ pub struct RaftKvParts {
     pub mesh: MeshView,
     /// Settings by which several nodes form a cluster.
     pub formation: ClusterFormation,
+    /// Size of the key-value store.
+    pub store_size: StoreSize,
     /// Client for the Raft members of other nodes.
     pub raft: Arc<dyn RequestClient>,
     /// Client for the key-value services of other nodes.
@@ -239,6 +243,7 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     let files = config.folder.as_deref().filter(|folder| has_voter_files(folder));
     Config { folder: config.folder.clone().filter(|_| files.is_none()), ..config.clone() }
         .check()?;
+    parts.store_size.check_ranges().map_err(InvalidClusterConfig::Range)?;
     let plan = VoterPlan::new(config, parts.formation, parts.has_seeds);
     if let (Some(folder), false) = (files, plan.is_configured) {
         tracing::warn!(
@@ -330,7 +335,8 @@ fn add_voter(
     let service = StoreServer::new(&config.kv, group.clone(), node, Arc::clone(&parts.kv));
     let service = service.map_err(InvalidClusterConfig::Kv)?;
     service.expect_voters(plan.expected_voters);
-    service.watch_mesh(&parts.mesh);
+    service.watch_mesh(&parts.mesh.members);
+    service.limit_size(parts.store_size);
     // The worker ends with the member.
     let counting = kv::actor::worker(service.clone(), Arc::clone(&parts.directory))?;
     let ((worker, raft), (kv, counting)) =

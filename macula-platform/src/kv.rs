@@ -16,7 +16,7 @@
 //! a prefix as values of one type, and [`Presence`] the nodes that take part in something. Requests go to the leader's
 //! [`StoreServer`], or to any voter's where that suffices. Guarantees:
 //!
-//! - An [`Error`] [reports](Error::may_be_done) whether the request may have been applied all the
+//! - An [`Error`] [reports](Error::may_have_run) whether the request may have been applied all the
 //!   same.
 //! - A [lease](Kv::grant) is held until [`LeaseGrant::until`], which counts from the time of the request.
 //!   The [leader](lease_timers) waits longer before it deletes the lease's keys.
@@ -29,59 +29,32 @@
 //!                                             leases, at the leader
 //! ```
 
-pub mod actor;
-pub(crate) mod audit;
-mod availability;
-mod backup;
-mod client;
-mod clusters;
+pub(crate) mod client;
 pub mod command;
 mod config;
-mod deletion;
-mod discovery;
-mod error;
-pub(crate) mod known_voters;
-mod lease_list;
-pub mod lease_timers;
-mod leases;
 pub mod limits;
-mod log_entry;
-mod map;
 pub(crate) mod metrics;
-mod operator;
-pub(crate) mod permissions;
-mod presence;
-mod quorum;
-mod rates;
-mod raw_node_id;
-mod reconfigure;
-pub(crate) mod report;
-mod router;
-mod service;
-mod session;
-mod shares;
+pub(crate) mod server;
 pub mod state;
-mod ttl;
-mod typed;
 mod validate;
 mod voters;
-mod watch;
-mod wire;
+pub(crate) mod wire;
 
-pub use backup::{Backup, InvalidBackup, Restore, RestoreReport};
+pub use client::backup::{Backup, InvalidBackup, Restore, RestoreReport};
+pub use client::discovery::StoreClientParts;
+pub use client::error::{Error, WatchError};
+pub use client::lease_list::{LeasePage, LeaseStatus};
+pub use client::map::{Entries, Entry, ForEachLive, LiveMap, Map};
+pub use client::operator::{ClusterAdmin, VoterHealth};
+pub use client::presence::Presence;
+pub use client::ttl::TtlPutResponse;
+pub use client::typed::TypedStore;
+pub use client::watch::{Watch, WatchUpdate};
 pub use client::{Kv, LeaseGrant, Pages, TxnResponse};
-pub use config::{Config, InvalidStoreConfig};
-pub use discovery::StoreClientParts;
-pub use error::{Error, WatchError};
-pub use lease_list::{LeasePage, LeaseStatus};
-pub use map::{Entries, Entry, ForEachLive, LiveMap, Map};
-pub use operator::{ClusterAdmin, VoterHealth};
-pub use presence::Presence;
-pub use service::StoreServer;
-pub use ttl::TtlPutResponse;
-pub use typed::TypedStore;
+pub use config::{Config, InvalidStoreConfig, StoreSize};
+pub use server::permissions::{access_name, access_pattern};
+pub use server::{StoreServer, actor, lease_timers};
 pub use voters::NAME;
-pub use watch::{Watch, WatchUpdate};
 pub use wire::{ClusterMemberStatus, Consistency, ForeignVoter, LostVoter};
 
 #[cfg(test)]

@@ -18,9 +18,11 @@ macro_rules! planted {
     }};
 }
 
+mod compat;
 pub mod consensus;
 pub mod crdt;
 pub mod election;
+mod error_codes;
 pub mod kv;
 pub mod metrics;
 pub mod raft;

@@ -15,6 +15,8 @@
 //!   granted it.
 //! - A leader can transfer leadership [to another voter](ConsensusNode::transfer), which need not wait for
 //!   the lease.
+//! - A leader steps down if no majority responds, or if its disk hangs.
+//! - Timeouts follow the round trips to the other members.
 //! - Unreachable members are tried again after a delay. Snapshots are sent in
 //!   [chunks](snapshots::CHUNK_LEN_MAX), each with its own timeout.
 //!
@@ -52,6 +54,7 @@ pub(crate) mod metrics;
 mod network;
 mod pace;
 mod restored;
+mod runtime;
 mod service;
 pub mod snapshots;
 pub mod timer;
@@ -63,8 +66,9 @@ pub use election::election_timer;
 pub use election::leader_lease::{DRIFT, minus_drift};
 pub use error::{ConsensusStartError, ProposeError};
 pub use machine::ReplicatedState;
+pub(crate) use member::Proposal;
 pub use member::{ClusterMembers, ConsensusNode, ConsensusNodeParts};
-pub(crate) use pace::transfer_time;
+pub(crate) use pace::{round_trips, transfer_time};
 
 /// Returns true if a folder has the log of a voter.
 pub(crate) fn has_log(folder: &std::path::Path) -> bool {

@@ -206,7 +206,11 @@ impl Singleton {
     }
 
     /// Returns the supervisor of the child for one leadership.
-    fn reign(&self, leadership: Leadership, shutdown: Duration) -> Result<Supervisor, InvalidId> {
+    fn instance(
+        &self,
+        leadership: Leadership,
+        shutdown: Duration,
+    ) -> Result<Supervisor, InvalidId> {
         let (intensity, period) = self.intensity;
         let holder = leadership.clone();
         let child = (self.make)(leadership)?;
@@ -218,7 +222,7 @@ impl Singleton {
         let leads = holder.clone();
         let may = move || leads.check().map(drop).map_err(|over| ExitReason::from_error(&over));
         let child = child.start_if(may);
-        Ok(Supervisor::new(controller::REIGN)?
+        Ok(Supervisor::new(controller::INSTANCE)?
             .strategy(Strategy::OneForOne)
             .intensity(intensity, period)
             .auto_shutdown(AutoShutdown::AnySignificant)

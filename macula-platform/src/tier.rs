@@ -117,6 +117,7 @@ mod tests {
             has_seeds: false,
             mesh: <_>::default(),
             formation: <_>::default(),
+            store_size: <_>::default(),
             drain: <_>::default(),
             raft: way(Lane::Raft),
             kv: way(Lane::Kv),

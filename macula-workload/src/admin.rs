@@ -1,36 +1,56 @@
-//! Admin socket: the interface between the `macula` command and a running node.
+//! Admin interfaces of a running node: a socket for the `macula` command, and HTTP.
 //!
-//! The socket is a Unix socket that only its owner may open. A client sends one line of JSON, a
-//! [`Request`]. The response is one line: `{"ok": ..}`, `{"error": ".."}`, or `{"wrong": ".."}` if
-//! the request is invalid.
+//! Programs use HTTP, which `/api/v1/openapi.json` describes. The socket is a Unix socket that only its owner may open.
+//! A client sends one line of JSON, with the field `command`. The response is one line: `{"ok": ..}`, `{"wrong": ".."}`
+//! if the request is invalid, or `{"error": ".."}` with a further line `{"code": ".."}`.
 
 mod actor;
 mod any_value;
 mod client;
+mod compat;
 mod context;
+mod dispatch;
+mod download;
 mod exact_value;
-mod handlers;
+mod failure;
 pub(crate) mod http;
 mod limits;
+mod naming;
 pub mod nodes;
-mod request;
+#[doc(hidden)]
+pub mod op;
+mod operation;
+mod scope;
 mod short;
-mod streams;
-mod topics;
+mod stream;
+mod table;
+mod token_leases;
 pub mod txn;
 
 pub(crate) use actor::worker;
 pub use any_value::AnyValue;
-pub use client::{Error, ask, follow};
+#[expect(
+    clippy::module_name_repetitions,
+    reason = "`Request` is the name of its earlier form"
+)]
+pub use client::{AdminRequest, Error};
 pub(crate) use context::{AdminEndpointAddress, NodeContext};
 pub use exact_value::ExactValue;
 pub(crate) use limits::{AdminLimits, CONNECTIONS_MIN};
-pub use request::{CrdtUpdate, ExtendedRequest, Request, WITHIN_MAX};
+pub use op::CrdtUpdate;
+pub use operation::{Operation, WITHIN_MAX};
+#[expect(
+    clippy::module_name_repetitions,
+    reason = "the configuration uses the name by itself"
+)]
+pub use scope::{AdminScope, AdminToken};
 pub(crate) use short::LEN_MAX as SOCKET_PATH_LEN_MAX;
 
-// Names of release 546fc10.
+// Names of release 0.1.0.
 #[doc(hidden)]
 pub use self::CrdtUpdate as Deed;
+#[expect(deprecated, reason = "programs may still use them")]
+pub use compat::{Request, ask, follow};
 
 /// Name of the socket in the folder of a node's identity.
 pub const SOCKET: &str = "admin.sock";

@@ -52,6 +52,7 @@ pub use crate::setting::Setting;
 pub use address::{dialled, listened};
 pub use error::{Diagnostic, Error, FAULTS_MAX, NoChildrenReason, Problem, SourceLocation};
 pub use layers::FILE_LEN_MAX;
+pub use macula_core::features::{Feature, Rollout};
 pub(crate) use sections::CONSENSUS;
 pub use sections::{
     AdminEndpointSection, AdminSection, Config, ConsensusSection, CrdtSection, DataPath,

@@ -1,7 +1,10 @@
 //! The error of programs, which all errors of this crate convert into.
 
+mod codes;
+
 use std::fmt::Debug;
 
+use macula_core::error_code::ErrorCode;
 use macula_core::identity::InvalidNodeId;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{
@@ -21,7 +24,7 @@ use macula_platform::{crdt, registers};
 use crate::node::{CancelDrainError, RunError, SingletonError, StopError};
 #[cfg(feature = "log")]
 use crate::telemetry::LogSetupError;
-use crate::{config, identity, node};
+use crate::{config, dht, identity, node};
 
 /// Result with the [`Error`] of this crate, unless another type is given.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -139,6 +142,12 @@ pub enum Error {
     #[cfg(feature = "log")]
     #[error(transparent)]
     Log(#[from] LogSetupError),
+    /// An operation of the distributed hash table failed.
+    #[error(transparent)]
+    Dht(#[from] dht::Error),
+    /// Another part of Macula failed. The box has its error.
+    #[error("{1}")]
+    Subsystem(ErrorCode, #[source] Box<dyn std::error::Error + Send + Sync>),
     /// A file or socket failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),

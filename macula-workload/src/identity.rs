@@ -171,12 +171,6 @@ impl EphemeralRealm {
         self.member_as(&[])
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `issue`")]
-    pub fn member(&self) -> Result<Credentials, Error> {
-        self.issue()
-    }
-
     /// Returns credentials for a new node to which the realm gives these roles: each 1 to 64
     /// letters, digits or `- _ .`.
     ///

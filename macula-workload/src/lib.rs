@@ -99,6 +99,7 @@
 
 pub mod admin;
 mod api;
+mod compat;
 pub mod config;
 mod drain;
 mod error;
@@ -120,5 +121,6 @@ pub use api::{
 };
 pub use config::Config;
 pub use error::{Error, Result};
+pub use macula_core::error_code::ErrorCode;
 pub use macula_core::identity::NodeId;
 pub use node::Node;

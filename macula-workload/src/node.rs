@@ -26,6 +26,7 @@ use futures_util::future::BoxFuture;
 use macula_core::audit::ChangeRecorder;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::counters::{Counters, INCARNATION};
+use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::path::Path;
 use macula_core::random::SeededRng;
@@ -36,6 +37,7 @@ use macula_core::supervision::{
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::{Mesh, ShutdownGuard};
+use macula_infra::names::service::{ActorService, ServiceClient};
 use macula_infra::names::{LocateError, NamedHandle};
 use macula_infra::pool::AddressBook;
 use macula_infra::pubsub::PubSub;
@@ -288,13 +290,14 @@ fn tree(
     if is_bootstrap && !workloads.is_empty() {
         return Err(Error::Workloads(workloads.len()));
     }
-    let mut dice = infrastructure.seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
+    let mut rng = infrastructure.seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
     let (new_life, counters) = (infrastructure.incarnation, infrastructure.counters.clone());
     let contacts = voter::contacts(config, &infrastructure.discovery.saved);
     let (infrastructure_spec, infrastructure) =
         macula_infra::stack::spec_with(infrastructure, config.nat.clone())?;
     let mesh = &infrastructure.mesh;
-    let parts = consensus_parts(config, mesh, contacts, new_life, counters, dice.next_u64());
+    mesh.membership().set_features(FeatureSet::ALL.without(&config.runtime.held_features));
+    let parts = consensus_parts(config, mesh, contacts, new_life, counters, rng.next_u64());
     let (mut consensus, mut settings) = (config.consensus(), config.crdt());
     if is_bootstrap {
         // A bootstrap node is a client of the voters, and stores nothing.
@@ -302,7 +305,7 @@ fn tree(
             consensus::Config { role: consensus::ClusterRole::Client, folder: None, ..consensus };
         settings = crdt::ReplicationConfig::default();
     }
-    let origin = crdt::tree::ReplicaOrigin { node: mesh.node(), new_life, seed: dice.next_u64() };
+    let origin = crdt::tree::ReplicaOrigin { node: mesh.node(), new_life, seed: rng.next_u64() };
     let wiring = crdt::tree::ReplicationTransport {
         call: Arc::new(mesh.asking(CRDT)),
         near: mesh.membership().peers(),
@@ -351,6 +354,7 @@ fn consensus_parts(
         node: mesh.node(),
         mesh: consensus::MeshView { members, is_known, contacts },
         formation: config.formation,
+        store_size: config.store_size,
         has_seeds: !config.mesh.bootstrap.seeds.is_empty() || !config.peers.is_empty(),
         raft: Arc::new(mesh.asking(RAFT)),
         kv: Arc::new(mesh.asking(KV)),
@@ -595,12 +599,6 @@ impl Node {
         self.0.infrastructure.mesh.resolve(name).await
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `resolve`")]
-    pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
-        self.resolve(name).await
-    }
-
     /// Returns a typed handle to the actor with a name, on any node of the mesh.
     ///
     /// ```no_run
@@ -613,6 +611,19 @@ impl Node {
     #[must_use]
     pub fn named<Q, R>(&self, name: &str) -> NamedHandle<Q, R> {
         self.0.infrastructure.mesh.named(name)
+    }
+
+    /// Begins to describe an actor that takes several types of request under a name.
+    ///
+    /// The page on calls in the manual has an example.
+    pub fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M> {
+        self.mesh().service(name)
+    }
+
+    /// Returns the client of the [service](Self::service) with a name, on any node of the mesh.
+    #[must_use]
+    pub fn client(&self, name: &str) -> ServiceClient {
+        self.mesh().client(name)
     }
 
     /// Returns the client for procedures, on whatever node they are.
@@ -639,7 +650,7 @@ impl Node {
     /// ```no_run
     /// # async fn example(node: macula_workload::Node) -> Result<(), macula_workload::crdt::Error> {
     /// let players = node.crdt().or_set::<String>("lobby/players");
-    /// players.add(&"ada".to_owned()).await?;
+    /// players.insert(&"ada".to_owned()).await?;
     /// assert!(players.contains(&"ada".to_owned()).await?);
     /// # Ok(())
     /// # }

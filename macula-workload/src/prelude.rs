@@ -8,6 +8,7 @@ pub use macula_core::supervision::{
     Worker, WorkerPool,
 };
 
+pub use crate::names::ServiceRequest;
 pub use crate::node::Node;
 pub use crate::remote::{CallError, RemoteHandle, ReplyTo};
 pub use macula_core::identity::NodeId;

@@ -1,10 +1,11 @@
 //! Values of the configuration with their sources, as operators see them.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 /// The value of a key that is set.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct Setting {
     /// The value.
     pub value: Value,

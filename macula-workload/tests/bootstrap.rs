@@ -76,7 +76,7 @@ async fn bootstrap_node_connects_others_and_refuses_workloads() {
     let _serving = one.serve("workload/doubler", &actor, Double).unwrap();
     tokio::time::timeout(WITHIN, one.mesh().announced()).await.unwrap();
     let doubler = two.named::<u64, u64>("workload/doubler").wait_for_ready();
-    assert_eq!(doubler.call_within(WITHIN, &21).await, Ok(42));
+    assert_eq!(doubler.timeout(WITHIN).call(&21).await, Ok(42));
     for node in [two, one, bootstrap] {
         node.stop().await.unwrap();
     }

@@ -6,7 +6,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use macula_workload::prelude::*;
-use macula_workload::rpc::Options;
 
 /// Far longer than anything takes.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -16,14 +15,11 @@ async fn started() -> (Node, Weak<()>) {
     let node = Node::builder().start().await.unwrap();
     let served = Arc::new(());
     let left = Arc::downgrade(&served);
-    let echo = move |number: u64, _| {
+    let echo = move |number: u64| {
         let _lives_on: &Arc<()> = &served;
         std::future::ready(Ok::<_, String>(number))
     };
-    node.rpc()
-        .advertise(&"ending.echo".parse().unwrap(), &Options::default(), echo)
-        .unwrap()
-        .keep();
+    node.rpc().serve("ending.echo", echo).scoped().unwrap().keep();
     assert!(left.upgrade().is_some());
     (node, left)
 }

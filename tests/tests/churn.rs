@@ -35,9 +35,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::topic::Topic;
 use macula_infra::pubsub::SubscribeOptions;
-use macula_infra::rpc::Options;
 use macula_workload::kv::command::Compare;
 use macula_workload::{Config, Node};
 
@@ -255,10 +253,10 @@ async fn subscribe(owner: &Node, user: Option<&Node>, topics: &[String]) -> Resu
 }
 
 async fn serve(owner: &Node, user: Option<&Node>, names: &[String]) -> Result<()> {
-    let double = async |number: u32, _context| Ok::<_, String>(2 * number);
+    let double = async |number: u32| Ok::<_, String>(2 * number);
     let mut served = Vec::new();
     for name in names {
-        served.push(owner.rpc().advertise(&Topic::new(name)?, &Options::default(), double)?);
+        served.push(owner.rpc().serve(name, double).scoped()?);
     }
     owner.rpc().announced().await;
     if let (Some(user), Some(name)) = (user, names.last()) {

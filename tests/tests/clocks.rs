@@ -196,7 +196,7 @@ fn node_rejoins_after_loss_of_its_counters() -> Result<(), FailedSeed> {
 #[test]
 fn injected_wall_clock_incarnation_is_detected() {
     let case = Case { target: "clocks", test: "planted" };
-    let bug = MembershipDefect::KeepsItsLife;
+    let bug = MembershipDefect::KeepsIncarnation;
     seeds::must_find(case, 0..BUG_SEEDS, bug, |seed| {
         let world = world(seed).loses_counters();
         run(world.config(|config| config.membership.bug = Some(bug))).map(drop)

@@ -136,7 +136,8 @@ async fn caller(echo: RemoteHandle<u64, u64>, load: Arc<Load>) -> Vec<Outcome> {
     while !load.over.load(Ordering::Relaxed) {
         let number = load.next.fetch_add(1, Ordering::Relaxed);
         let begin = TokioClock.now();
-        let call = echo.call_timeout(WITHIN, &number);
+        let echo = echo.timeout(WITHIN);
+        let call = echo.call(&number);
         // A call that does not end in time counts as lost, and is no longer awaited.
         if let Ok(answer) = tokio::time::timeout(WITHIN + GRACE, call).await {
             if answer.is_ok() {
@@ -171,7 +172,7 @@ async fn killer(
         let begin = TokioClock.now();
         let back = async {
             // No other caller uses this number.
-            while echo.call_timeout(WITHIN, &u64::MAX).await.is_err() {
+            while echo.timeout(WITHIN).call(&u64::MAX).await.is_err() {
                 tokio::task::yield_now().await;
             }
         };

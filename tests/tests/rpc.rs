@@ -12,8 +12,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use macula_core::topic::Topic;
-use macula_infra::remote::{CallError, Context};
-use macula_infra::rpc::{CallOptions, Options, Rpc};
+use macula_infra::remote::CallError;
+use macula_infra::rpc::{CallOptions, Rpc};
 use macula_tests::world::{Faults, Life, Log, Look, Scenario, What, World};
 use tokio::sync::mpsc;
 
@@ -57,7 +57,7 @@ impl Drop for Guard {
 
 async fn inner(life: &Life<Seen>, rpc: &Rpc) {
     let (tell, mut told) = mpsc::channel(16);
-    let handler = move |(): (), _: Context| {
+    let handler = move |(): ()| {
         let tell = tell.clone();
         async move {
             tell.try_send(Seen::Begun).unwrap();
@@ -67,7 +67,7 @@ async fn inner(life: &Life<Seen>, rpc: &Rpc) {
             Ok::<_, Infallible>(())
         }
     };
-    rpc.advertise(&topic("inner"), &Options::default(), handler).unwrap().keep();
+    rpc.serve("inner", handler).scoped().unwrap().keep();
     while let Some(seen) = told.recv().await {
         life.saw(seen);
     }
@@ -75,15 +75,15 @@ async fn inner(life: &Life<Seen>, rpc: &Rpc) {
 
 fn outer(rpc: &Rpc) {
     let calls = rpc.clone();
-    let handler = move |(): (), _: Context| {
+    let handler = move |(): ()| {
         let rpc = calls.clone();
         async move {
             let long = Duration::from_secs(3_600);
             let options = CallOptions { within: long, ..CallOptions::default() };
-            rpc.call_with::<_, ()>(&topic("inner"), &(), &options).await
+            rpc.request::<_, ()>("inner", &()).options(options.clone()).await
         }
     };
-    rpc.advertise(&topic("outer"), &Options::default(), handler).unwrap().keep();
+    rpc.serve("outer", handler).scoped().unwrap().keep();
 }
 
 /// Makes the call once both procedures are found. Then cancels it after a while, or lets it time
@@ -92,7 +92,7 @@ async fn call(rpc: &Rpc, gives_up: bool) -> Seen {
     let within = if gives_up { PATIENCE * 2 } else { PATIENCE };
     let (outer, options) = (topic("outer"), CallOptions { within, ..CallOptions::default() });
     loop {
-        let called = rpc.call_with::<_, ()>(&outer, &(), &options);
+        let called = rpc.request::<_, ()>(&outer, &()).options(options.clone());
         match tokio::time::timeout(PATIENCE + PATIENCE / 2, called).await {
             Err(_elapsed) => return Seen::GivenUp,
             Ok(Err(CallError::TimedOut { .. })) => return Seen::TimedOut,

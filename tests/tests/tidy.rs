@@ -2,6 +2,8 @@
 //!
 //! Each rule reads all tracked source files and returns a line for each violation.
 
+#[path = "tidy/api.rs"]
+mod api;
 #[path = "tidy/packaging.rs"]
 mod packaging;
 #[path = "tidy/threats.rs"]
@@ -48,8 +50,8 @@ const PURE_MODULES: [&str; 40] = [
     "macula-platform/src/crdt/replication",
     "macula-platform/src/crdt/types",
     "macula-platform/src/election/proto",
-    "macula-platform/src/kv/lease_timers.rs",
-    "macula-platform/src/kv/rates.rs",
+    "macula-platform/src/kv/server/lease_timers.rs",
+    "macula-platform/src/kv/server/rates.rs",
     "macula-platform/src/kv/state",
     "macula-platform/src/kv/validate.rs",
     "macula-platform/src/raft/election/election_timer.rs",

@@ -73,7 +73,7 @@ fn found_in_pool(bug: proto::PoolDefect, first: u64) -> FailedSeed {
 
 #[test]
 fn injected_pool_that_keeps_duplicate_connections_is_detected() {
-    let why = found_in_pool(proto::PoolDefect::NobodyLetsGo, 1).why;
+    let why = found_in_pool(proto::PoolDefect::KeepsBothConnections, 1).why;
     assert!(why.contains("healed"), "{why}");
 }
 

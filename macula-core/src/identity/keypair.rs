@@ -105,13 +105,6 @@ impl Keypair {
         derive_key(purpose, self.0.as_bytes())
     }
 
-    #[doc(hidden)]
-    #[must_use]
-    #[deprecated(note = "use `derive_secret`, whose result is wiped from memory")]
-    pub fn derive(&self, purpose: &str) -> [u8; 32] {
-        *self.derive_secret(purpose)
-    }
-
     /// The key as PKCS#8 (RFC 8410), without its public half.
     #[must_use]
     pub fn to_pkcs8_der(&self) -> Zeroizing<Vec<u8>> {

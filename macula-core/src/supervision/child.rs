@@ -106,7 +106,7 @@ impl ChildSpec {
         Spec {
             id: self.id.clone(),
             policy: own.map_or(self.policy, |path| overrides.apply(&path, self.policy)),
-            lives: status.incarnation,
+            last_incarnation: status.incarnation,
             failures: status.failures,
             payload: Arc::clone(&self.launcher),
         }

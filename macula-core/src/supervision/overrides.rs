@@ -1,6 +1,6 @@
 //! Policy overrides from the configuration, by path in the tree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::path::Path;
@@ -57,6 +57,21 @@ impl Override {
         }
     }
 
+    /// Returns these overrides, with those of `general` where a field is not set.
+    fn or(self, general: Self) -> Self {
+        Self {
+            restart: self.restart.or(general.restart),
+            shutdown: self.shutdown.or(general.shutdown),
+            significant: self.significant.or(general.significant),
+            backoff: self.backoff.or(general.backoff),
+            liveness: self.liveness.or(general.liveness),
+            strategy: self.strategy.or(general.strategy),
+            intensity: self.intensity.or(general.intensity),
+            period: self.period.or(general.period),
+            auto_shutdown: self.auto_shutdown.or(general.auto_shutdown),
+        }
+    }
+
     /// Returns `true` if a field is set that only supervisors have.
     #[must_use]
     pub const fn speaks_of_flags(&self) -> bool {
@@ -97,36 +112,60 @@ impl BackoffOverride {
 }
 
 /// Overrides for all paths.
+///
+/// A path may be a [pattern](Path::parse_pattern). If several fit a child, each value comes from the one with the fewest
+/// wildcards that sets it.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Overrides {
     policies: BTreeMap<Path, Override>,
     backoffs: BTreeMap<Path, BackoffOverride>,
+    /// Keys of both maps that have wildcards, by their number.
+    patterns: BTreeSet<(usize, Path)>,
 }
 
 impl Overrides {
     /// Sets the overrides of a path, and replaces earlier ones.
     pub fn set(&mut self, path: Path, overrides: Override) {
+        self.note_pattern(&path);
         self.policies.insert(path, overrides);
     }
 
     /// Sets single values of the back-off at a path, and replaces earlier ones. They apply after
     /// [`Override::backoff`].
     pub fn set_backoff(&mut self, path: Path, values: BackoffOverride) {
+        self.note_pattern(&path);
         self.backoffs.insert(path, values);
     }
 
     /// Returns the overrides of a path, without single values of its back-off.
     #[must_use]
     pub fn get(&self, path: &Path) -> Override {
-        self.policies.get(path).copied().unwrap_or_default()
+        self.fitting(path)
+            .into_iter()
+            .filter_map(|key| self.policies.get(key))
+            .fold(Override::default(), |general, own| own.or(general))
     }
 
     /// Applies all overrides of a path to the policy of the child there.
     #[must_use]
     pub fn apply(&self, path: &Path, policy: ChildPolicy) -> ChildPolicy {
-        let policy = self.get(path).apply(policy);
-        let backoff = self.backoffs.get(path).copied().unwrap_or_default().apply(policy.backoff);
-        ChildPolicy { backoff, ..policy }
+        self.fitting(path).into_iter().fold(policy, |policy, key| {
+            let policy = self.policies.get(key).map_or(policy, |overrides| overrides.apply(policy));
+            let backoff = self.backoffs.get(key).copied().unwrap_or_default().apply(policy.backoff);
+            ChildPolicy { backoff, ..policy }
+        })
+    }
+
+    /// Returns the keys that fit a path, the most general first, and the path itself last.
+    fn fitting<'a>(&'a self, path: &'a Path) -> Vec<&'a Path> {
+        let patterns = self.patterns.iter().rev().map(|(_wildcards, pattern)| pattern);
+        patterns.filter(|pattern| *pattern != path && pattern.matches(path)).chain([path]).collect()
+    }
+
+    fn note_pattern(&mut self, path: &Path) {
+        if path.wildcards() > 0 {
+            self.patterns.insert((path.wildcards(), path.clone()));
+        }
     }
 
     /// Returns the overrides of all paths, without single values of their back-offs.
@@ -139,7 +178,36 @@ impl Overrides {
 mod tests {
     use std::time::Duration;
 
-    use super::{Backoff, BackoffOverride};
+    use super::{Backoff, BackoffOverride, ChildPolicy, Override, Overrides, Path, Restart};
+
+    #[test]
+    fn each_value_comes_from_the_most_specific_path_that_sets_it() {
+        let path = |text| Path::parse_pattern(text).unwrap();
+        let (mut overrides, none) = (Overrides::default(), Override::default());
+        let initial = Some(Duration::from_secs(1));
+        overrides.set(
+            path("a/b/c"),
+            Override { backoff: Some(Backoff::NONE), intensity: Some(3), ..none },
+        );
+        overrides.set(
+            path("a/b/*"),
+            Override { restart: Some(Restart::Transient), intensity: Some(2), ..none },
+        );
+        overrides.set(
+            path("a/*/*"),
+            Override { restart: Some(Restart::Temporary), intensity: Some(1), ..none },
+        );
+        overrides
+            .set_backoff(path("a/*/*"), BackoffOverride { initial, ..BackoffOverride::default() });
+        let at = |text| {
+            let policy = overrides.apply(&path(text), ChildPolicy::worker());
+            (policy.restart, policy.backoff.initial.as_secs(), overrides.get(&path(text)).intensity)
+        };
+        assert_eq!(at("a/b/c"), (Restart::Transient, 0, Some(3)));
+        assert_eq!(at("a/b/d"), (Restart::Transient, 1, Some(2)));
+        assert_eq!(at("a/c/c"), (Restart::Temporary, 1, Some(1)));
+        assert_eq!(at("a/b"), (Restart::Permanent, 0, None));
+    }
 
     #[test]
     fn first_delay_is_also_maximum_for_child_without_backoff() {

@@ -212,12 +212,6 @@ impl Supervisor {
         Self { restarts_dynamic: true, ..self }
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `restart_dynamic_children`")]
-    pub fn durable(self) -> Self {
-        self.restart_dynamic_children()
-    }
-
     /// Applies the intensity to each child alone: a child without a back-off of its own that
     /// exceeds it is delayed by this supervisor's [`backoff`](Self::backoff), and the supervisor
     /// never gives up. For children that have nothing to do with one another. Without a back-off it

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
@@ -208,6 +209,17 @@ where
             Ok(task) => task.join().await,
             Err(reason) => Err(reason),
         })
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Result<F::Output, ExitReason>>
+    where
+        I: Send + 'static,
+        I::Item: Send,
+        W: Send + 'static,
+    {
+        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
     }
 }
 

@@ -150,16 +150,6 @@ impl<A: Actor> Worker<A> {
         Self::build(None, make, launcher).restart(Restart::Temporary)
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `temporary`")]
-    pub fn once(actor: A, arguments: A::Arguments) -> Self
-    where
-        A: Sync,
-        A::Arguments: Send,
-    {
-        Self::temporary(actor, arguments)
-    }
-
     fn build(
         id: Option<ChildId>,
         make: impl Fn(&StartContext) -> Result<Start<A>, ExitReason> + Send + Sync + 'static,
@@ -236,7 +226,7 @@ impl<A: Actor> Worker<A> {
         let record = Arc::new(WorkerRecord::new(self.mailbox));
         let launch = WorkerLaunch { make: self.make, hook: self.hook, record: Arc::clone(&record) };
         let launcher = (self.launcher)(launch);
-        (ChildSpec { id: self.id, policy: self.policy, launcher }, Handle(record))
+        (ChildSpec { id: self.id, policy: self.policy, launcher }, Handle(record, None))
     }
 }
 

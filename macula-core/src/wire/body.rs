@@ -6,11 +6,11 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use rmp_serde::Serializer;
 use serde::{Deserialize, Serialize};
 
-use super::deserializer::{BodyDeserializer, DecodeError};
 use super::error::{BodyError, EncodeError, SerializeError};
+use super::exact::Exact;
 use super::frame::{FixedHeader, HEADER_LEN, HeaderFlags, MessageKind, VERSION};
 use super::limits::Limits;
-use super::scan::{DEPTH_CAP, validate, whole};
+use super::scan::{DEPTH_CAP, split_first, validate, whole};
 use crate::escape::is_hidden;
 
 /// Initial capacity of a buffer, in bytes. Most bodies fit without growing it.
@@ -222,7 +222,7 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, SerializeError>
 /// [`BodyError::Invalid`] if it is not a `T`.
 pub fn from_body<'a, T: Deserialize<'a>>(body: &'a [u8], limits: &Limits) -> Result<T, BodyError> {
     validate(body, limits)?;
-    read(&mut BodyDeserializer::new(body))
+    read(body)
 }
 
 /// Decodes exactly one MessagePack value from bytes whose length the caller has capped, such as a
@@ -235,28 +235,31 @@ pub fn from_body<'a, T: Deserialize<'a>>(body: &'a [u8], limits: &Limits) -> Res
 /// [`BodyError::Trailing`] if bytes are left over, and as [`from_body`] otherwise.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, BodyError> {
     whole(bytes)?;
-    read(&mut BodyDeserializer::new(bytes))
+    read(bytes)
 }
 
 /// Decodes the first of several values, and removes its bytes.
 ///
 /// # Errors
 ///
-/// [`BodyError::Invalid`]; `bytes` is unchanged.
+/// As [`from_body`]; `bytes` is unchanged.
 pub fn decode_next<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, BodyError> {
-    let mut deserializer = BodyDeserializer::new(bytes);
-    let value = read(&mut deserializer)?;
-    *bytes = deserializer.rest();
+    let (first, rest) = split_first(bytes)?;
+    let value = read(first)?;
+    *bytes = rest;
     Ok(value)
 }
 
-fn read<'a, T: Deserialize<'a>>(from: &mut BodyDeserializer<'a>) -> Result<T, BodyError> {
-    T::deserialize(from).map_err(|error| BodyError::Invalid(reason(&error)))
+/// Decodes bytes that the scan has accepted.
+#[expect(clippy::disallowed_methods, reason = "the scan has found the end of the value")]
+fn read<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, BodyError> {
+    let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
+    T::deserialize(Exact(&mut reader)).map_err(|error| BodyError::Invalid(reason(&error)))
 }
 
 /// Returns the reader's error text, cut and without hidden characters. The error may quote the
 /// body, and a peer must determine neither its length nor its line breaks.
-fn reason(error: &DecodeError) -> String {
+fn reason(error: &rmp_serde::decode::Error) -> String {
     let plain = |c: char| if is_hidden(c) { char::REPLACEMENT_CHARACTER } else { c };
     error.to_string().chars().take(REASON_CHARS_MAX).map(plain).collect()
 }

@@ -6,6 +6,9 @@ use super::limits::Limits;
 /// Greatest nesting that can be allowed. The scan keeps a counter for each level on its stack.
 pub(super) const DEPTH_CAP: usize = 64;
 
+/// Greatest nesting of a stored value. The reader recurses, and does not count the levels of enums.
+const STORED_DEPTH_MAX: usize = 1_023;
+
 /// Checks that a body is exactly one MessagePack value within the limits.
 ///
 /// The scan allocates nothing and does not recurse. A text or a blob of any length takes one step.
@@ -20,48 +23,24 @@ pub fn validate(body: &[u8], limits: &Limits) -> Result<(), BodyError> {
         return Err(BodyError::TooLong { len: body.len(), max: limits.frame_len_max });
     }
     let mut walk = Walk { rest: body, len: body.len() };
-    // A single string or number needs no list of levels.
-    if walk.value()?.is_none() {
-        return walk.finish();
-    }
-    walk.rest = body;
-    let max = limits.depth_max.min(DEPTH_CAP);
-    // Number of values that each open level still lacks, except the innermost, which is `left`.
-    let mut open = [0_usize; DEPTH_CAP];
-    let (mut depth, mut count, mut left) = (0_usize, 0_usize, 1_usize);
-    loop {
-        while left == 0 {
-            let Some(outer) = depth.checked_sub(1) else {
-                return walk.finish();
-            };
-            depth = outer;
-            left = open.get(depth).copied().unwrap_or_default();
-        }
-        left -= 1;
-        let offset = walk.offset();
-        let Some(values) = walk.value()? else { continue };
-        count = count.saturating_add(values);
-        if count > limits.count_max {
-            return Err(BodyError::TooMany { offset, max: limits.count_max });
-        }
-        if depth >= max {
-            return Err(BodyError::TooDeep { offset, max });
-        }
-        // Each value has one byte at least.
-        walk.holds(values)?;
-        if let Some(level) = open.get_mut(depth) {
-            *level = left;
-        }
-        depth += 1;
-        left = values;
-    }
+    walk.limited_value::<DEPTH_CAP>(limits.depth_max, limits.count_max)?;
+    walk.finish()
 }
 
-/// Checks that bytes are exactly one MessagePack value, of any depth.
+/// Checks that bytes are exactly one MessagePack value, with any number of elements.
 pub(super) fn whole(bytes: &[u8]) -> Result<(), BodyError> {
+    Walk { rest: split_first(bytes)?.1, len: bytes.len() }.finish()
+}
+
+/// Returns the first MessagePack value of some bytes, and the rest.
+pub(super) fn split_first(bytes: &[u8]) -> Result<(&[u8], &[u8]), BodyError> {
     let mut walk = Walk { rest: bytes, len: bytes.len() };
-    walk.whole_value()?;
-    walk.finish()
+    // Few values need the long list of levels.
+    if walk.limited_value::<DEPTH_CAP>(DEPTH_CAP, usize::MAX).is_err() {
+        walk.rest = bytes;
+        walk.limited_value::<STORED_DEPTH_MAX>(STORED_DEPTH_MAX, usize::MAX)?;
+    }
+    Ok(bytes.split_at(walk.offset()))
 }
 
 /// Returns the bytes of each element of an array, or of the keys and values of a map in turn.
@@ -144,6 +123,50 @@ impl Walk<'_> {
         };
         self.rest = rest;
         Ok(digits.iter().fold(0, |number, digit| (number << 8) | usize::from(*digit)))
+    }
+
+    /// Walks over a value with all its elements, within limits.
+    fn limited_value<const LEVELS: usize>(
+        &mut self,
+        depth_max: usize,
+        count_max: usize,
+    ) -> Result<(), BodyError> {
+        let start = self.rest;
+        // A single string or number needs no list of levels.
+        if self.value()?.is_none() {
+            return Ok(());
+        }
+        self.rest = start;
+        let max = depth_max.min(LEVELS);
+        // Number of values that each open level still lacks, except the innermost, which is `left`.
+        let mut open = [0_usize; LEVELS];
+        let (mut depth, mut count, mut left) = (0_usize, 0_usize, 1_usize);
+        loop {
+            while left == 0 {
+                let Some(outer) = depth.checked_sub(1) else {
+                    return Ok(());
+                };
+                depth = outer;
+                left = open.get(depth).copied().unwrap_or_default();
+            }
+            left -= 1;
+            let offset = self.offset();
+            let Some(values) = self.value()? else { continue };
+            count = count.saturating_add(values);
+            if count > count_max {
+                return Err(BodyError::TooMany { offset, max: count_max });
+            }
+            if depth >= max {
+                return Err(BodyError::TooDeep { offset, max });
+            }
+            // Each value has one byte at least.
+            self.holds(values)?;
+            if let Some(level) = open.get_mut(depth) {
+                *level = left;
+            }
+            depth += 1;
+            left = values;
+        }
     }
 
     /// Walks over a value with all its elements.

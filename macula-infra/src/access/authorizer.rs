@@ -9,7 +9,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::topic::Pattern;
 
 use super::principal::{Principal, ProtectedResource};
-use super::rules::{Action, DenyReason, RuleSet};
+use super::rules::{Action, DenyReason, RuleSet, names_part_of};
 use super::verdict::NodeMemory;
 use crate::audit::Audit;
 use crate::transport::PeerHandle;
@@ -35,7 +35,7 @@ pub(super) struct Shared {
     realm: [u8; 32],
     rules: ArcSwap<RuleSet>,
     /// Patterns of the rules that can name a part of a service.
-    pub(super) part_patterns: ArcSwap<Vec<Pattern>>,
+    part_patterns: ArcSwap<Vec<Pattern>>,
     pub(super) memory: NodeMemory,
 }
 
@@ -78,6 +78,27 @@ impl Authorizer {
     pub fn restricts(&self, operation: &str) -> bool {
         self.0.credentials.reserves_operations()
             || self.0.rules.load().restricts_calls_of(ProtectedResource::Dotted(operation))
+    }
+
+    /// Checks whether a client of this node, which has these roles and is no node itself, may perform an action.
+    ///
+    /// # Errors
+    ///
+    /// The reason of the denial, which is not audited.
+    pub fn check_roles(&self, roles: &[String], action: Action, name: &str) -> Result<(), String> {
+        let decided =
+            self.0.rules.load().decide_for_roles(roles, action, ProtectedResource::Dotted(name));
+        decided.map_err(|why| why.to_string())
+    }
+
+    /// Returns true if a rule names a [part of a service](crate::access#parts-of-a-service), such as `macula.kv`.
+    #[must_use]
+    pub fn has_part_rules(&self, service: &str) -> bool {
+        self.names_part_of(ProtectedResource::Dotted(service))
+    }
+
+    pub(super) fn names_part_of(&self, service: ProtectedResource<'_>) -> bool {
+        self.0.part_patterns.load().iter().any(|pattern| names_part_of(pattern, service))
     }
 
     /// Returns true if only authenticated peers can connect. With `tls.enforcement = "report"` any node can.

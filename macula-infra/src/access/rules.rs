@@ -153,8 +153,11 @@ impl PermissionRule {
 
     /// Returns true if the rule applies to a node with these roles.
     pub(super) fn is_for(&self, node: NodeId, roles: &[String]) -> bool {
+        self.nodes.contains(&node) || self.is_for_roles(roles)
+    }
+
+    fn is_for_roles(&self, roles: &[String]) -> bool {
         self.nodes.is_empty() && self.roles.is_empty()
-            || self.nodes.contains(&node)
             || self.roles.iter().any(|role| roles.contains(role))
     }
 }
@@ -182,10 +185,25 @@ impl RuleSet {
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), DenyReason> {
-        match (self.decide_by_rule(subject, action, name), self.default) {
-            (Some(decision), _) => decision,
-            (None, RuleEffect::Allow) => Ok(()),
-            (None, RuleEffect::Deny) => Err(DenyReason::Default),
+        self.first_decision(|rule| rule.fits(subject, action, name))
+            .unwrap_or_else(|| self.default_decision())
+    }
+
+    /// Decides for roles alone. Rules that name only nodes do not apply.
+    pub(super) fn decide_for_roles(
+        &self,
+        roles: &[String],
+        action: Action,
+        name: ProtectedResource<'_>,
+    ) -> Result<(), DenyReason> {
+        let fits = |rule: &PermissionRule| rule.is_about(action, name) && rule.is_for_roles(roles);
+        self.first_decision(fits).unwrap_or_else(|| self.default_decision())
+    }
+
+    const fn default_decision(&self) -> Result<(), DenyReason> {
+        match self.default {
+            RuleEffect::Allow => Ok(()),
+            RuleEffect::Deny => Err(DenyReason::Default),
         }
     }
 
@@ -196,8 +214,14 @@ impl RuleSet {
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Option<Result<(), DenyReason>> {
-        let fits = |(_, rule): &(usize, &PermissionRule)| rule.fits(subject, action, name);
-        let (index, rule) = self.rules.iter().enumerate().find(fits)?;
+        self.first_decision(|rule| rule.fits(subject, action, name))
+    }
+
+    fn first_decision(
+        &self,
+        fits: impl Fn(&PermissionRule) -> bool,
+    ) -> Option<Result<(), DenyReason>> {
+        let (index, rule) = self.rules.iter().enumerate().find(|(_, rule)| fits(rule))?;
         Some(match rule.effect {
             RuleEffect::Allow => Ok(()),
             RuleEffect::Deny => Err(DenyReason::Rule(index + 1)),

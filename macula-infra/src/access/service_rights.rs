@@ -6,7 +6,7 @@ use macula_core::network::{CallerRights, ReservedOperation};
 
 use super::authorizer::Authorizer;
 use super::principal::{Principal, ProtectedResource};
-use super::rules::{Action, names_part_of};
+use super::rules::Action;
 use crate::transport::PeerHandle;
 
 /// Maximum length of a name in the audit, in bytes. Keys can be longer.
@@ -45,9 +45,7 @@ impl ServiceRights {
 
 impl CallerRights for ServiceRights {
     fn has_part_rules(&self) -> bool {
-        let service = ProtectedResource::Path(&self.service);
-        let patterns = self.access.0.part_patterns.load();
-        patterns.iter().any(|pattern| names_part_of(pattern, service))
+        self.access.names_part_of(ProtectedResource::Path(&self.service))
     }
 
     fn check_part(&self, part: &str) -> Result<(), String> {

@@ -346,7 +346,7 @@ impl Dht {
         let mut guard = DhtCommandGuard { dht: self, id, is_answered: false };
         let command = Input::Command { id, command, deadline };
         self.0.actor.try_send(command).map_err(|error| match error {
-            TrySendError::Nobody => Error::Restarting,
+            TrySendError::NoActor => Error::Restarting,
             TrySendError::Full => Error::Failed(DhtQueryError::Busy(FULL)),
         })?;
         let answer = tokio::time::timeout_at(deadline.into(), answer).await;

@@ -90,7 +90,8 @@ pub(crate) fn worker(
         let credentials = shared.credentials.clone();
         let keypair = credentials.keypair().clone();
         let signer = NodeRecordSigner { keypair, name: name.clone() };
-        let signer = Box::new(CertifiedSigner { signer, credentials });
+        let features = *shared.features.lock();
+        let signer = Box::new(CertifiedSigner { signer, credentials, features });
         let mut swim = Swim::new(local, signer, parts.config.clone(), entropy());
         // Former members stay members until they are found to have failed. If they were forgotten
         // now, no event would report their failure.

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::wire::Limits as BodyLimits;
 use parking_lot::Mutex;
@@ -79,6 +80,8 @@ pub(super) struct Shared {
     pub(super) peers: watch::Sender<BTreeSet<NodeId>>,
     /// Last version of this node's record.
     pub(super) version: Mutex<RecordVersion>,
+    /// Features that this node announces.
+    pub(super) features: Mutex<FeatureSet>,
     pub(super) seeds: Mutex<Vec<Contact>>,
     /// Addresses and role that this node announces, once the actor is created.
     pub(super) own: Mutex<Option<(Vec<SocketAddr>, MemberRole)>>,
@@ -109,6 +112,7 @@ impl Membership {
             names: DashMap::new(),
             peers: watch::Sender::default(),
             version: Mutex::default(),
+            features: Mutex::new(FeatureSet::ALL),
             seeds: Mutex::new(seeds),
             own: Mutex::default(),
             departures: DepartureWaiters::default(),
@@ -161,6 +165,21 @@ impl Membership {
             return Some(Arc::from(RELEASE));
         }
         self.0.members.get(&node).and_then(|entry| entry.value().0.release().cloned())
+    }
+
+    /// Returns the features that a member or this node announces. `None` for a node that is no member.
+    #[must_use]
+    pub fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
+        if node == self.0.credentials.node() {
+            return Some(*self.0.features.lock());
+        }
+        self.0.members.get(&node).map(|entry| entry.value().0.features())
+    }
+
+    /// Sets the features that this node announces from its start on.
+    #[doc(hidden)]
+    pub fn set_features(&self, features: FeatureSet) {
+        *self.0.features.lock() = features;
     }
 
     /// Stores the current name of a node.

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 
 use super::client::Membership;
@@ -14,7 +15,7 @@ use super::metrics;
 use super::update::{NodeRecord, Proof, SignedNodeRecord};
 use super::wire::certificates::{CHAIN_LEN_MAX, NodeCertificate};
 use super::wire::{KnownNodes, NodeRecordSigner, RELEASE, Seal};
-use crate::transport::tls::{CertificateChain, Credentials, Standing};
+use crate::transport::tls::{CertificateChain, Credentials, TrustStatus};
 
 /// Sender of a message, as its connection has proved it.
 #[derive(Debug, Clone, Copy)]
@@ -41,20 +42,20 @@ impl KnownNodes for Receiver<'_> {
             // Nodes of earlier releases send no certificates. This node does it for them.
             let is_proof = credentials.trusts_certificates() && is_short(self.sender.chain);
             let certificate = is_proof.then(|| Arc::clone(self.sender.chain));
-            return Proof { standing: Standing::Proven, certificate };
+            return Proof { trust_status: TrustStatus::Proven, certificate };
         }
         let certificate = certificate.and_then(NodeCertificate::chain);
         let known = self.record(node);
         let verified = known.as_ref().and_then(|record| record.certificate());
         if verified.is_some() && (certificate.is_none() || certificate.as_ref() == verified) {
-            return Proof { standing: Standing::Proven, certificate };
+            return Proof { trust_status: TrustStatus::Proven, certificate };
         }
-        let standing = credentials.standing(node, certificate.as_ref());
-        if certificate.is_some() && standing != Standing::Proven {
+        let trust_status = credentials.trust_status(node, certificate.as_ref());
+        if certificate.is_some() && trust_status != TrustStatus::Proven {
             ::metrics::counter!(metrics::REFUSED, "reason" => "certificate").increment(1);
         }
-        let certificate = certificate.filter(|_| standing == Standing::Proven);
-        Proof { standing, certificate }
+        let certificate = certificate.filter(|_| trust_status == TrustStatus::Proven);
+        Proof { trust_status, certificate }
     }
 }
 
@@ -62,11 +63,12 @@ fn is_short(chain: &CertificateChain) -> bool {
     !chain.is_empty() && chain.iter().map(Vec::len).sum::<usize>() <= CHAIN_LEN_MAX
 }
 
-/// Signer that adds the certificates of this node and its version of Macula to its records.
+/// Signer that adds the certificates of this node, its version of Macula and its features to its records.
 #[derive(Debug)]
 pub(super) struct CertifiedSigner {
     pub(super) signer: NodeRecordSigner,
     pub(super) credentials: Credentials,
+    pub(super) features: FeatureSet,
 }
 
 impl CertifiedSigner {
@@ -77,8 +79,9 @@ impl CertifiedSigner {
 
 impl Seal for CertifiedSigner {
     fn seal(&self, record: NodeRecord) -> SignedNodeRecord {
-        let (standing, certificate) = (Standing::Proven, self.certificate());
-        self.signer.seal_with(record, Some(RELEASE)).proved_by(Proof { standing, certificate })
+        let (trust_status, certificate) = (TrustStatus::Proven, self.certificate());
+        let sealed = self.signer.seal_with(record, Some((RELEASE, self.features)));
+        sealed.proved_by(Proof { trust_status, certificate })
     }
 
     fn is_current(&self, record: &SignedNodeRecord) -> bool {

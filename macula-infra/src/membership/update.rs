@@ -5,11 +5,12 @@ use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use macula_core::features::FeatureSet;
 use macula_core::identity::{Envelope, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::contact::Contact;
-use crate::transport::tls::{CertificateChain, Standing};
+use crate::transport::tls::{CertificateChain, TrustStatus};
 
 /// Role of a node.
 #[derive(
@@ -76,6 +77,8 @@ pub struct SignedNodeRecord {
     #[serde(skip)]
     release: Option<Arc<str>>,
     #[serde(skip)]
+    features: FeatureSet,
+    #[serde(skip)]
     proof: Proof,
 }
 
@@ -83,14 +86,14 @@ pub struct SignedNodeRecord {
 #[derive(Debug, Clone)]
 pub(super) struct Proof {
     /// Standing of the node, as far as a report shows it.
-    pub(super) standing: Standing,
+    pub(super) trust_status: TrustStatus,
     /// Certificates that prove the standing to other nodes too.
     pub(super) certificate: Option<CertificateChain>,
 }
 
 impl Proof {
     /// Proof of a node about which nothing but its record is known.
-    pub(super) const NONE: Self = Self { standing: Standing::Unproven, certificate: None };
+    pub(super) const NONE: Self = Self { trust_status: TrustStatus::Unproven, certificate: None };
 }
 
 impl SignedNodeRecord {
@@ -102,7 +105,17 @@ impl SignedNodeRecord {
         name: Option<Arc<str>>,
         release: Option<Arc<str>>,
     ) -> Self {
-        Self { record, envelope, name, release, proof: Proof::NONE }
+        Self { record, envelope, name, release, features: FeatureSet::NONE, proof: Proof::NONE }
+    }
+
+    /// Returns the record with the features that its envelope names.
+    pub(super) fn with_features(self, features: Option<FeatureSet>) -> Self {
+        Self { features: features.unwrap_or_default(), ..self }
+    }
+
+    /// Returns the features that the node announces.
+    pub(super) const fn features(&self) -> FeatureSet {
+        self.features
     }
 
     /// Returns the version of Macula that the node runs. `None` if the record has an invalid one.
@@ -122,8 +135,8 @@ impl SignedNodeRecord {
     }
 
     /// Returns the standing of the node.
-    pub(super) const fn standing(&self) -> Standing {
-        self.proof.standing
+    pub(super) const fn trust_status(&self) -> TrustStatus {
+        self.proof.trust_status
     }
 
     /// Returns the certificates of the node, if they are known and valid.

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_core::features::FeatureSet;
 use macula_core::identity::{BadSignature, Envelope, Keypair, NodeId};
 use macula_core::wire::{BodyError, EncodeError, Limits, MessageKind, from_body, to_body};
 use serde::{Deserialize, Serialize};
@@ -100,6 +101,9 @@ struct NodeRecordPayload {
     /// Version of Macula that the node runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     release: Option<String>,
+    /// Features that the node announces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    features: Option<FeatureSet>,
 }
 
 /// Signs a node record, with at most as many addresses as a contact has, and with the node's name if
@@ -108,7 +112,7 @@ fn seal(
     record: &NodeRecord,
     keypair: &Keypair,
     name: Option<&str>,
-    release: Option<&str>,
+    release: Option<(&str, FeatureSet)>,
 ) -> Envelope {
     let NodeRecord { contact, stamp, role, leaving } = record;
     let mut signed = NodeRecordPayload {
@@ -118,7 +122,8 @@ fn seal(
         leaving: *leaving,
         addresses: contact.addresses.iter().copied().take(ADDRESSES_MAX).collect(),
         name: name.map(str::to_owned),
-        release: release.map(str::to_owned),
+        release: release.map(|(version, _)| version.to_owned()),
+        features: release.map(|(_, features)| features),
     };
     let body = to_body(&signed, PRESENCE_LEN_MAX).or_else(|_too_long| {
         signed.name = None;
@@ -150,7 +155,8 @@ fn is_release(release: &str) -> bool {
 pub fn open(envelope: Envelope) -> Result<SignedNodeRecord, InvalidPresence> {
     let limits = Limits { frame_len_max: PRESENCE_LEN_MAX, ..Limits::default() };
     let signed: NodeRecordPayload = from_body(envelope.verify(CONTEXT)?, &limits)?;
-    let NodeRecordPayload { life, version, role, leaving, addresses, name, release } = signed;
+    let NodeRecordPayload { life, version, role, leaving, addresses, name, release, features } =
+        signed;
     if addresses.len() > ADDRESSES_MAX {
         return Err(InvalidPresence::Addresses { found: addresses.len() });
     }
@@ -159,7 +165,7 @@ pub fn open(envelope: Envelope) -> Result<SignedNodeRecord, InvalidPresence> {
     let name = name.filter(|name| is_name(name)).map(Arc::from);
     let release = release.as_deref().unwrap_or(FIRST_RELEASE);
     let release = is_release(release).then(|| Arc::from(release));
-    Ok(SignedNodeRecord::new(record, envelope, name, release))
+    Ok(SignedNodeRecord::new(record, envelope, name, release).with_features(features))
 }
 
 /// Signer of the records of a state machine's node.
@@ -183,8 +189,12 @@ pub struct NodeRecordSigner {
 }
 
 impl NodeRecordSigner {
-    /// Signs a record together with the version of Macula that the node runs.
-    pub(super) fn seal_with(&self, record: NodeRecord, release: Option<&str>) -> SignedNodeRecord {
+    /// Signs a record together with the version of Macula that the node runs, and the features that it announces.
+    pub(super) fn seal_with(
+        &self,
+        record: NodeRecord,
+        release: Option<(&str, FeatureSet)>,
+    ) -> SignedNodeRecord {
         let envelope = seal(&record, &self.keypair, self.name.as_deref(), release);
         // Return the record as others will decode it: an address loses its scope in the encoding.
         open(envelope.clone())

@@ -55,7 +55,7 @@ pub(super) struct FoundNodes {
     /// Beginning of the last lookup that has ended.
     pub(super) checked_at: Option<Instant>,
     /// Reason why that lookup did not give a complete list of nodes.
-    pub(super) doubt: Option<LocateError>,
+    pub(super) lookup_error: Option<LocateError>,
 }
 
 /// Receiver of the result of a lookup.
@@ -229,7 +229,7 @@ impl CachedName {
         self.found.checked_at = began;
         let name = || as_procedure(&lookup.name).unwrap_or(&lookup.name).to_owned();
         let is_partial = failure.is_some();
-        self.found.doubt = match failure {
+        self.found.lookup_error = match failure {
             Some(error) => Some(error.into()),
             None if nodes.is_empty() => Some(LocateError::Nobody(name())),
             None => (nodes.len() > NODES_MAX).then(|| LocateError::TooMany(name())),

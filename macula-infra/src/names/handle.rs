@@ -35,13 +35,13 @@ pub struct NamedHandle<Q, R> {
     name: Arc<str>,
     /// True if a call waits until the name is served.
     waits: bool,
+    timeout: Duration,
     _types: PhantomData<fn(Q) -> R>,
 }
 
 impl<Q, R> Clone for NamedHandle<Q, R> {
     fn clone(&self) -> Self {
-        let (names, name) = (self.names.clone(), Arc::clone(&self.name));
-        Self { names, name, waits: self.waits, _types: PhantomData }
+        self.with_types()
     }
 }
 
@@ -53,7 +53,24 @@ impl<Q, R> Debug for NamedHandle<Q, R> {
 
 impl<Q, R> NamedHandle<Q, R> {
     pub(super) fn new(names: Resolver, name: &str) -> Self {
-        Self { names, name: name.into(), waits: false, _types: PhantomData }
+        Self { names, name: name.into(), waits: false, timeout: WITHIN, _types: PhantomData }
+    }
+
+    /// Returns a handle to the same name, for other types.
+    pub(super) fn with_types<Request, Reply>(&self) -> NamedHandle<Request, Reply> {
+        NamedHandle {
+            names: self.names.clone(),
+            name: Arc::clone(&self.name),
+            waits: self.waits,
+            timeout: self.timeout,
+            _types: PhantomData,
+        }
+    }
+
+    /// Returns a handle whose calls have another time limit than five seconds.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
     }
 
     /// Returns a handle whose calls wait until a reachable node serves the name, as long as their
@@ -85,24 +102,11 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
     ///
     /// If the future is dropped, the handler is notified of the cancellation; the request may still
     /// be handled.
-    pub async fn call(&self, question: &Q) -> Result<R, CallError> {
-        self.call_within(WITHIN, question).await
-    }
-
-    /// Calls as [`call`](Self::call) does, with another timeout.
-    ///
-    /// # Errors
-    ///
-    /// As [`call`](Self::call).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`call`](Self::call).
-    pub async fn call_within(&self, within: Duration, question: &Q) -> Result<R, CallError> {
-        let (within, _headers) = inherited(within, Headers::default());
+    pub async fn call(&self, request: &Q) -> Result<R, CallError> {
+        let (within, _headers) = inherited(self.timeout, Headers::default());
         let deadline = TokioClock.now() + within;
         let len_max = self.names.calling().body_len_max();
-        let body = encode(question, len_max)?;
+        let body = encode(request, len_max)?;
         loop {
             let answer = ask_any(&self.names, &self.name, (within, deadline), &body).await;
             let is_over = TokioClock.now() + ASK_AGAIN >= deadline;

@@ -105,7 +105,9 @@ impl<'a> ProviderSearch<'a> {
             Some(began) => {
                 self.is_over = shortage != ProviderShortage::Missing || began >= published_at;
                 self.since = began + Duration::from_nanos(1);
-                let error = found.doubt.filter(|doubt| matches!(doubt, LocateError::Directory(_)));
+                let error = found
+                    .lookup_error
+                    .filter(|lookup_error| matches!(lookup_error, LocateError::Directory(_)));
                 self.outcome = Some(error.map_or(Ok(()), Err));
             }
             None => self.is_over = true,

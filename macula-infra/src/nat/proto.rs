@@ -28,11 +28,16 @@
 //! of an address, so it is replaced after the second.
 
 mod api;
+mod attempt;
 #[cfg(any(test, feature = "turmoil"))]
 mod bug;
+mod link_table;
 mod links;
+mod own_addresses;
 mod pair;
+mod pair_state;
 mod port_probing;
+mod port_state;
 mod punching;
 mod reachability;
 mod traversal;

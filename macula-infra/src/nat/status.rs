@@ -56,7 +56,7 @@ impl NatKind {
     }
 }
 
-/// How other nodes reach this one.
+/// Way in which other nodes reach this one.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Reachability {
@@ -127,7 +127,7 @@ impl PathKind {
 pub enum RelayReason {
     /// The first attempt has not ended.
     Punching,
-    /// This node has `nat.punch = false`, or only loopback connections.
+    /// The node has `nat.punch = false`, or only loopback connections.
     Disabled,
     /// The peer does not take part now.
     Declined,
@@ -137,7 +137,7 @@ pub enum RelayReason {
     UdpBlocked,
     /// Both nodes are behind symmetric NATs.
     BothSymmetric,
-    /// One node is behind a symmetric NAT, and its ports were not probed.
+    /// Either node is behind a symmetric NAT, and its ports were not probed.
     SymmetricNat,
     /// No probe got a response.
     NoResponse,

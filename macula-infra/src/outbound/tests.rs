@@ -9,7 +9,7 @@ use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::wire::MessageKind;
 
-use super::{DIALS_MAX, FrameSender, HEARSAY_DIALS_MAX, OutgoingFrame, WAITING_MAX};
+use super::{DIALS_MAX, FrameSender, OutgoingFrame, UNVERIFIED_DIALS_MAX, WAITING_MAX};
 use crate::contact::Contact;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::record::Record;
@@ -130,10 +130,10 @@ async fn reported_peers_take_at_most_half_of_dials() {
     for number in 1..=u32::try_from(DIALS_MAX).unwrap() {
         post.send(&nowhere(node(number)), unsent.parcel(vec![KademliaRpc::Ping]));
     }
-    assert_eq!(unsent.count(), DIALS_MAX - HEARSAY_DIALS_MAX);
+    assert_eq!(unsent.count(), DIALS_MAX - UNVERIFIED_DIALS_MAX);
     post.pool().introduce(node(1_000), nowhere(node(1_000)).addresses);
     post.send(&nowhere(node(1_000)), unsent.parcel(vec![KademliaRpc::Ping]));
-    assert_eq!(unsent.count(), DIALS_MAX - HEARSAY_DIALS_MAX, "another peer is dialled");
+    assert_eq!(unsent.count(), DIALS_MAX - UNVERIFIED_DIALS_MAX, "another peer is dialled");
 }
 
 #[tokio::test(start_paused = true)]

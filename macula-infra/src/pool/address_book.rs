@@ -277,7 +277,7 @@ impl AddressBook {
     }
 
     /// Returns true if a peer is known only from reports of third nodes, or not at all.
-    pub(crate) fn is_hearsay(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_unverified(&self, peer: NodeId) -> bool {
         self.0.lock().peers.get(&peer).is_none_or(|entry| entry.origin == Origin::Reported)
     }
 
@@ -395,9 +395,11 @@ mod tests {
             assert_eq!(book.peers(), nodes);
         };
         knows(&[1, 2, 3, 18, 19]);
-        assert!(book.is_hearsay(node(19)) && book.is_hearsay(node(4)));
+        assert!(book.is_unverified(node(19)) && book.is_unverified(node(4)));
         assert!(
-            !book.is_hearsay(node(1)) && !book.is_hearsay(node(2)) && !book.is_hearsay(node(3))
+            !book.is_unverified(node(1))
+                && !book.is_unverified(node(2))
+                && !book.is_unverified(node(3))
         );
         // A reported peer that was connected stays.
         book.learn(node(18), at("10.0.0.2:7400"), &address);

@@ -196,6 +196,12 @@ impl Pool {
         Err(ConnectError::Failed { why })
     }
 
+    /// Returns the round-trip time of the connection to a peer, if there is one.
+    pub(crate) fn round_trip(&self, peer: NodeId) -> Option<std::time::Duration> {
+        let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
+        used?.peer().round_trip()
+    }
+
     /// Acquires the connection to a peer, if there is one.
     pub(crate) fn try_acquire(&self, peer: NodeId) -> Option<ConnectionGuard> {
         let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
@@ -206,8 +212,9 @@ impl Pool {
     /// draining, or if the policy was restarted.
     async fn request(&self, peer: NodeId) -> Result<Option<ConnectionGuard>, ConnectError> {
         let id = AcquireId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
-        let (addresses, is_hearsay) = (self.0.book.addresses(peer), self.0.book.is_hearsay(peer));
-        let want = Input::Want { ticket: id, peer, addresses, is_hearsay };
+        let (addresses, is_unverified) =
+            (self.0.book.addresses(peer), self.0.book.is_unverified(peer));
+        let want = Input::Want { ticket: id, peer, addresses, is_unverified };
         drop(self.0.opening.write());
         let granted = self.0.registry.request(id, want).await?;
         let pending = PendingAcquire { pool: self, id };
@@ -227,7 +234,7 @@ impl Pool {
                 retry_in: until.saturating_duration_since(TokioClock.now()),
             },
             AcquireError::Full { live, high } => ConnectError::Full { live, high },
-            AcquireError::Hearsay => ConnectError::NotReady(
+            AcquireError::Unverified => ConnectError::NotReady(
                 "too many nodes that are known only from reports are dialled",
             ),
             AcquireError::Failed(failure) => {

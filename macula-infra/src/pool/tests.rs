@@ -162,7 +162,7 @@ async fn acquire_of_earlier_policy_ends_when_new_policy_starts() {
     pool.0.registry.attach(&first);
     // The first incarnation has ended, which is not yet noticed.
     let (ticket, peer, addresses) = (AcquireId(1), node(2), Vec::new());
-    let want = Input::Want { ticket, peer, addresses, is_hearsay: false };
+    let want = Input::Want { ticket, peer, addresses, is_unverified: false };
     let granted = pool.0.registry.request(AcquireId(1), want).await.unwrap();
     pool.0.registry.attach(&second);
     let told = tokio::time::timeout(WITHIN, granted).await.unwrap();

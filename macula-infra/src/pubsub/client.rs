@@ -388,12 +388,6 @@ impl PubSub {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `flush`")]
-    pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
-        self.flush(topic).await
-    }
-
     /// Returns the delivery report of all topics together.
     #[must_use]
     pub fn delivery_report_of_all(&self) -> DeliveryReport {

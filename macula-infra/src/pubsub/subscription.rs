@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::topic::Pattern;
 use serde::de::DeserializeOwned;
 
@@ -79,6 +80,14 @@ impl Subscription {
         let event = self.next_unacknowledged().await;
         self.acknowledge_outside_of_group();
         event
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns.
+    ///
+    /// Polling acknowledges the previous message, so an adapter that reads ahead acknowledges early.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Event> {
+        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
     }
 
     /// Waits for the next message, and returns `None` once the node's pub/sub has ended. Skips the

@@ -49,7 +49,7 @@ const RELAYS_MAX: usize = 256;
 pub enum Input {
     /// Nodes that relay.
     Found(Vec<NodeId>),
-    /// One further node that relays.
+    /// A further node that relays.
     Offered(NodeId),
     /// New or renewed reservation at a relay.
     Reserved {

@@ -22,7 +22,13 @@ impl Remote {
     /// responses `R`. Nothing is sent before the first call.
     #[must_use]
     pub fn handle<Q, R>(&self, name: &str) -> RemoteHandle<Q, R> {
-        RemoteHandle { remote: self.clone(), name: name.into(), waits: false, _types: PhantomData }
+        RemoteHandle {
+            remote: self.clone(),
+            name: name.into(),
+            waits: false,
+            timeout: WITHIN,
+            _types: PhantomData,
+        }
     }
 }
 
@@ -31,7 +37,7 @@ impl Remote {
 /// ```no_run
 /// # use std::time::Duration;
 /// # async fn example(scores: macula_infra::remote::RemoteHandle<String, u32>) -> Result<(), macula_infra::remote::CallError> {
-/// match scores.call_timeout(Duration::from_secs(1), &"ada".to_owned()).await {
+/// match scores.timeout(Duration::from_secs(1)).call(&"ada".to_owned()).await {
 ///     Ok(points) => println!("{points} points"),
 ///     // The error says whether the actor may have handled the request.
 ///     Err(error) => println!("no points: {error}"),
@@ -44,10 +50,17 @@ pub struct RemoteHandle<Q, R> {
     name: Arc<str>,
     /// True if a call waits until the node can be reached.
     waits: bool,
+    timeout: Duration,
     _types: PhantomData<fn(Q) -> R>,
 }
 
 impl<Q, R> RemoteHandle<Q, R> {
+    /// Returns a handle whose calls have another time limit than five seconds.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
     /// Makes calls wait until the node can be reached, within their own timeout. Otherwise a call
     /// fails at once if no connection exists and none can be made.
     #[must_use]
@@ -59,7 +72,7 @@ impl<Q, R> RemoteHandle<Q, R> {
 impl<Q, R> Clone for RemoteHandle<Q, R> {
     fn clone(&self) -> Self {
         let (remote, name) = (self.remote.clone(), Arc::clone(&self.name));
-        Self { remote, name, waits: self.waits, _types: PhantomData }
+        Self { remote, name, waits: self.waits, timeout: self.timeout, _types: PhantomData }
     }
 }
 
@@ -84,30 +97,7 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     /// If the future is dropped, the handler is notified that the caller no longer waits. The
     /// request may still be handled.
     pub async fn call(&self, request: &Q) -> Result<R, CallError> {
-        self.call_timeout(WITHIN, request).await
-    }
-
-    /// Like [`call`](Self::call), with another timeout.
-    ///
-    /// The timeout covers connecting, sending, handling and responding. A call that times out
-    /// before the connection had capacity fails with [`CallRefusal::Busy`](super::CallRefusal::Busy), and
-    /// was not handled.
-    ///
-    /// # Errors
-    ///
-    /// As [`call`](Self::call).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`call`](Self::call).
-    pub async fn call_timeout(&self, within: Duration, request: &Q) -> Result<R, CallError> {
-        self.ask(within, true, request).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `call_timeout`")]
-    pub async fn call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
-        self.call_timeout(within, request).await
+        self.ask(true, request).await
     }
 
     /// Like [`call`](Self::call), but never waits for capacity. If the queue of the connection is
@@ -122,31 +112,18 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     ///
     /// As [`call`](Self::call).
     pub async fn try_call(&self, request: &Q) -> Result<R, CallError> {
-        self.try_call_within(WITHIN, request).await
+        self.ask(false, request).await
     }
 
-    /// Like [`try_call`](Self::try_call), with another timeout.
-    ///
-    /// # Errors
-    ///
-    /// As [`call`](Self::call).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`call`](Self::call).
-    pub async fn try_call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
-        self.ask(within, false, request).await
-    }
-
-    async fn ask(&self, within: Duration, patient: bool, request: &Q) -> Result<R, CallError> {
+    async fn ask(&self, waits_for_capacity: bool, request: &Q) -> Result<R, CallError> {
         let len_max = self.remote.calling.body_len_max();
         let body = encode(request, len_max)?;
         let call = OutboundCall {
             remote: self.remote.clone(),
             name: Arc::clone(&self.name),
             headers: Headers::default(),
-            within,
-            patient,
+            within: self.timeout,
+            waits_for_capacity,
             waits: self.waits,
         };
         decode(&call.ask(body).await?, len_max)

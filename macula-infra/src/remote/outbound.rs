@@ -44,7 +44,7 @@ pub(crate) struct OutboundCall {
     /// Timeout of the call.
     pub(crate) within: Duration,
     /// True if the call waits for capacity on the connection.
-    pub(crate) patient: bool,
+    pub(crate) waits_for_capacity: bool,
     /// True if the call waits until the node can be reached.
     pub(crate) waits: bool,
 }
@@ -258,17 +258,19 @@ impl PendingRemoteRequest<'_> {
     /// Sends a request that fits in a frame. For a longer one, returns the stream for its body, on
     /// which nothing was sent.
     async fn send(&self, body: &[u8]) -> Result<Option<BulkSender>, CallError> {
-        let (link, is_patient) = (self.guard.link(), self.call.patient);
+        let (link, waits_for_capacity) = (self.guard.link(), self.call.waits_for_capacity);
         loop {
             match self.try_send(body) {
                 Ok(()) => return Ok(None),
-                Err(SendFrameError::Full { .. }) if is_patient => link.lane(Lane::Rpc).room().await,
+                Err(SendFrameError::Full { .. }) if waits_for_capacity => {
+                    link.lane(Lane::Rpc).room().await;
+                }
                 Err(SendFrameError::Full { .. }) => return Err(self.busy()),
                 Err(SendFrameError::Encode(EncodeError::TooLong { .. })) => break,
                 Err(error) => return Err(error.into()),
             }
         }
-        if !is_patient && !link.bulks().is_free() {
+        if !waits_for_capacity && !link.bulks().is_free() {
             return Err(self.busy());
         }
         link.bulks().open().await.map(Some).map_err(|closed| CallError::unsent(&closed))

@@ -138,6 +138,19 @@ impl InboundRequest {
         let request = from_body(&self.body, &self.limits);
         request.map_err(|error| CallError::Unsupported(format!("malformed request: {error}")))
     }
+
+    /// Makes the message of an actor, with the reply to this request.
+    pub(crate) fn into_message<Q, R: Serialize + Send + 'static, M>(
+        self,
+        decode: impl FnOnce(&Self) -> Result<Q, CallError>,
+        message: impl FnOnce(Q, ReplyTo<R>) -> M,
+    ) -> Result<M, CallError> {
+        let body = decode(&self)?;
+        if self.ticket.is_over() {
+            return Err(self.ticket.timed_out());
+        }
+        Ok(message(body, ReplyTo::remote(self.ticket)))
+    }
 }
 
 /// Handler of the requests for one name.
@@ -172,13 +185,14 @@ where
     Q: DeserializeOwned + Send + 'static,
     R: Serialize + Send + 'static,
 {
-    let to_message = move |request: InboundRequest| {
-        let body: Q = request.decode()?;
-        if request.ticket.is_over() {
-            return Err(request.ticket.timed_out());
-        }
-        Ok(message(body, ReplyTo::remote(request.ticket)))
-    };
+    converting_actor(handle, move |request| request.into_message(InboundRequest::decode, &message))
+}
+
+/// Returns the handler for an actor whose messages a function makes of the requests.
+pub(crate) fn converting_actor<M: Send + 'static>(
+    handle: &Handle<M>,
+    to_message: impl Fn(InboundRequest) -> Result<M, CallError> + Send + Sync + 'static,
+) -> Arc<dyn CallHandler> {
     let (handle, takes_casts) = (handle.clone(), AtomicBool::new(false));
     Arc::new(ActorCallHandler { handle, takes_casts, to_message: Box::new(to_message) })
 }
@@ -495,12 +509,21 @@ impl ServiceRegistry {
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {
+        self.serve_actor(name, actor(handle, message))
+    }
+
+    /// Serves the handler of an actor, if the name is valid.
+    pub(crate) fn serve_actor(
+        &self,
+        name: &str,
+        handler: Arc<dyn CallHandler>,
+    ) -> Result<ServiceRegistration, ServeError> {
         let invalid = |source| ServeError::InvalidName { name: name.to_owned(), source };
         if name.is_empty() {
             return Err(invalid(InvalidId::Empty));
         }
         Path::parse(name).map_err(invalid)?;
-        self.put(name.into(), actor(handle, message), Bytes::new())
+        self.put(name.into(), handler, Bytes::new())
     }
 
     /// Serves a handler under a valid name.

@@ -114,7 +114,7 @@ async fn panic_while_encoding_response_ends_call() {
     };
     two.infra.mesh.serve("speak", &hands, speak).unwrap().keep();
     let remote = one.infra.mesh.remote(two.infra.mesh.node());
-    let answer = remote.handle::<(), ()>("speak").call_timeout(LONG, &()).await;
+    let answer = remote.handle::<(), ()>("speak").timeout(LONG).call(&()).await;
     assert_eq!(answer, Err(CallError::RemotePanic));
     let link = two.infra.mesh.links().pop().unwrap();
     until(|| link.in_flight() == 0).await;
@@ -141,14 +141,14 @@ async fn panic_while_decoding_request_ends_only_one_call() {
     let make = |(): (), _: ReplyTo<()>| -> Job { panic!("on purpose") };
     mesh.serve("make", &hands, make).unwrap().keep();
     let remote = one.infra.mesh.remote(mesh.node());
-    assert_eq!(remote.handle::<u64, u64>("counter").call_timeout(LONG, &1).await, Ok(1));
+    assert_eq!(remote.handle::<u64, u64>("counter").timeout(LONG).call(&1).await, Ok(1));
     crate::stack::tests::one_link(&one).await;
     let link = one.infra.mesh.links().pop().unwrap();
     for name in ["trap", "make"] {
-        let answer = remote.handle::<(), ()>(name).call_timeout(LONG, &()).await;
+        let answer = remote.handle::<(), ()>(name).timeout(LONG).call(&()).await;
         assert_eq!(answer, Err(CallError::RemotePanic));
     }
-    assert_eq!(remote.handle::<u64, u64>("counter").call_timeout(LONG, &1).await, Ok(2));
+    assert_eq!(remote.handle::<u64, u64>("counter").timeout(LONG).call(&1).await, Ok(2));
     assert_eq!(link.ended(), None);
     stop([one, two]).await;
 }
@@ -206,7 +206,7 @@ async fn call_timeout_names_unreachable_node() {
     node.infra.mesh.add_address(other, [at]);
     let handle = node.infra.mesh.remote(other).handle::<u64, u64>("counter");
     for handle in [handle.clone(), handle.wait_for_ready()] {
-        let told = handle.call_timeout(Duration::from_millis(200), &1).await.unwrap_err();
+        let told = handle.timeout(Duration::from_millis(200)).call(&1).await.unwrap_err();
         let Unavailability::Unreachable(why) = (match &told {
             CallError::Unavailable(why) => why,
             other => panic!("{other:?}"),
@@ -224,11 +224,11 @@ async fn call_timeout_names_unreachable_node() {
 async fn handle_reports_stopped_node() {
     let (one, two) = pair().await;
     let counter = one.infra.mesh.remote(two.infra.mesh.node()).handle::<u64, u64>("counter");
-    assert_eq!(counter.call_timeout(LONG, &1).await, Ok(1));
+    assert_eq!(counter.timeout(LONG).call(&1).await, Ok(1));
     let (held, stopped) = (counter.clone(), CallError::Unavailable(Unavailability::Stopped));
     one.root.stop().await;
     for counter in [counter, held.wait_for_ready()] {
-        assert_eq!(counter.call_timeout(LONG, &1).await, Err(stopped.clone()));
+        assert_eq!(counter.timeout(LONG).call(&1).await, Err(stopped.clone()));
         assert_eq!(counter.monitor().await.unwrap_err(), stopped);
     }
     two.root.stop().await;

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
 use macula_core::identity::NodeId;
 use serde::de::DeserializeOwned;
 
@@ -81,5 +81,14 @@ impl<R: DeserializeOwned> Broadcast<R> {
     pub async fn next(&mut self) -> Option<(NodeId, Result<R, CallError>)> {
         let (node, response) = self.responses.next().await?;
         Some((node, response.and_then(|response| decode(&response, self.len_max))))
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, (NodeId, Result<R, CallError>)>
+    where
+        R: Send + 'static,
+    {
+        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
     }
 }

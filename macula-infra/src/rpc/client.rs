@@ -1,6 +1,6 @@
 //! Client of the procedures, and their advertisement.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,21 +8,21 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::network::AnnouncedProvider;
 use macula_core::random::SeededRng;
-use macula_core::supervision::{Handle, Tasks};
+use macula_core::supervision::Tasks;
 use macula_core::topic::Topic;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::broadcast::Broadcast;
 use super::call::{CallTarget, ProcedureCaller};
+use super::metrics;
 use super::options::{CallOptions, Description, METADATA_LEN_MAX, Options};
 use super::stream::{self, StreamReceiver, StreamSender};
-use super::{handler, metrics};
 use crate::names::{LocateError, Resolver};
 use crate::remote::metrics::CallMetrics;
 use crate::remote::{
-    CallError, CallHandler, Context, ReplyTo, ServeError, ServiceRegistration, actor, as_procedure,
-    decode, encode, procedure,
+    CallError, CallHandler, ServeError, ServiceRegistration, as_procedure, decode, encode,
+    procedure,
 };
 
 /// Maximum number of function calls that a node handles at the same time, over all procedures.
@@ -105,81 +105,12 @@ impl Rpc {
         Self(Arc::new(Shared { caller: ProcedureCaller::new(names, entropy), tasks, metrics }))
     }
 
-    /// Provides a procedure with an async function.
-    ///
-    /// Each call runs as a supervised task. If one panics, its supervisor reports that, the caller
-    /// gets [`CallError::RemotePanic`], and no other call is affected. The task is dropped if its
-    /// caller cancels the call or the deadline passes.
-    ///
-    /// An error of the handler reaches the caller as text: [`CallError::Failed`]. If callers have
-    /// to distinguish errors, use a `Result` as the response.
-    ///
-    /// # Errors
-    ///
-    /// [`ServeError`]; nothing changed.
-    pub fn advertise<Q, R, E, F>(
-        &self,
-        topic: &Topic,
-        options: &Options,
-        handler: impl Fn(Q, Context) -> F + Send + Sync + 'static,
-    ) -> Result<Advertisement, ServeError>
-    where
-        Q: DeserializeOwned + Send + 'static,
-        R: Serialize + Send + 'static,
-        E: Display + Send + 'static,
-        F: Future<Output = Result<R, E>> + Send + 'static,
-    {
-        self.put(topic, options, handler::function(self.0.tasks.clone(), options, handler))
+    /// Returns the supervisor of the tasks that handle calls.
+    pub(super) fn tasks(&self) -> Tasks {
+        self.0.tasks.clone()
     }
 
-    /// Provides a procedure with a supervised actor, like [`Mesh::serve`](crate::mesh::Mesh::serve).
-    /// `message` converts a request into the actor's own message.
-    ///
-    /// If the actor panics, the caller gets [`CallError::RemotePanic`], and its supervisor restarts the
-    /// actor.
-    ///
-    /// # Errors
-    ///
-    /// [`ServeError`]; nothing changed.
-    pub fn advertise_actor<M, Q, R>(
-        &self,
-        topic: &Topic,
-        options: &Options,
-        handle: &Handle<M>,
-        message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
-    ) -> Result<Advertisement, ServeError>
-    where
-        M: Send + 'static,
-        Q: DeserializeOwned + Send + 'static,
-        R: Serialize + Send + 'static,
-    {
-        self.put(topic, options, actor(handle, message))
-    }
-
-    /// Provides a procedure that is called by streams, with an async function.
-    ///
-    /// The function runs and ends as those of [`advertise`](Self::advertise) do. Its result is the end
-    /// of the stream.
-    ///
-    /// # Errors
-    ///
-    /// [`ServeError`]; nothing changed.
-    pub fn advertise_stream<Q, R, E, F>(
-        &self,
-        topic: &Topic,
-        options: &Options,
-        function: impl Fn(StreamReceiver<Q>, StreamSender<R>, Context) -> F + Send + Sync + 'static,
-    ) -> Result<Advertisement, ServeError>
-    where
-        Q: 'static,
-        R: 'static,
-        E: Display + Send + 'static,
-        F: Future<Output = Result<(), E>> + Send + 'static,
-    {
-        self.put(topic, options, stream::handler(self.0.tasks.clone(), options, function))
-    }
-
-    fn put(
+    pub(super) fn put(
         &self,
         topic: &Topic,
         options: &Options,
@@ -249,56 +180,13 @@ impl Rpc {
         (found.into_iter().map(ProcedureProvider::from).collect(), error)
     }
 
-    /// Calls a procedure and waits at most five seconds for the response.
-    ///
-    /// # Errors
-    ///
-    /// [`CallError`], which says whether the request may have been handled. Without a provider,
-    /// [`Unavailability::NoProvider`](crate::remote::Unavailability::NoProvider) is returned within a
-    /// second.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the handler is stopped, or notified that the caller no longer
-    /// waits. The request may still be handled.
-    pub async fn call<Q, R>(&self, topic: &Topic, request: &Q) -> Result<R, CallError>
-    where
-        Q: Serialize + Sync,
-        R: DeserializeOwned,
-    {
-        self.call_with(topic, request, &CallOptions::default()).await
-    }
-
-    /// Like [`call`](Self::call), with options.
-    ///
-    /// # Errors
-    ///
-    /// As [`call`](Self::call).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`call`](Self::call).
-    pub async fn call_with<Q, R>(
-        &self,
-        topic: &Topic,
-        request: &Q,
-        options: &CallOptions,
-    ) -> Result<R, CallError>
-    where
-        Q: Serialize + Sync,
-        R: DeserializeOwned,
-    {
-        let body = self.encode(request)?;
-        self.exchange(topic, &body, options).await
-    }
-
     /// Encodes a request.
-    pub(super) fn encode<Q: Serialize + ?Sized>(&self, request: &Q) -> Result<Bytes, CallError> {
+    pub(crate) fn encode<Q: Serialize + ?Sized>(&self, request: &Q) -> Result<Bytes, CallError> {
         encode(request, self.body_len_max())
     }
 
     /// Sends an encoded request, and decodes the response.
-    pub(super) async fn exchange<R: DeserializeOwned>(
+    pub(crate) async fn exchange<R: DeserializeOwned>(
         &self,
         topic: &Topic,
         body: &Bytes,
@@ -312,45 +200,18 @@ impl Rpc {
         response
     }
 
-    /// Sends a request to all providers of a procedure, at most
-    /// [`NODES_MAX`](crate::names::NODES_MAX) besides this node. [`Broadcast::lookup_error`] tells if there may be more.
-    ///
-    /// Each provider gets the request once. The options for load balancing and attempts have no
-    /// effect.
-    ///
-    /// # Errors
-    ///
-    /// As [`call`](Self::call), if no provider can be called.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, no request was sent.
-    pub async fn broadcast<Q, R>(
+    /// Sends an encoded request to all providers.
+    pub(crate) async fn start_broadcast<R>(
         &self,
         topic: &Topic,
-        request: &Q,
+        body: &Bytes,
         options: &CallOptions,
-    ) -> Result<Broadcast<R>, CallError>
-    where
-        Q: Serialize + Sync,
-    {
-        let body = self.encode(request)?;
-        Broadcast::start(&self.0.caller.names, CallTarget::new(topic, options), &body).await
+    ) -> Result<Broadcast<R>, CallError> {
+        Broadcast::start(&self.0.caller.names, CallTarget::new(topic, options), body).await
     }
 
-    /// Opens a stream to a provider of a procedure, with requests `Q` and responses `R`.
-    ///
-    /// [`CallOptions::within`] limits the opening, and then the time in which no item is sent or read. A stream that
-    /// a handler opens also ends with the deadline of that handler's call.
-    ///
-    /// # Errors
-    ///
-    /// [`CallError`], as of [`call`](Self::call): no provider has accepted the stream.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, a handler that has started is dropped as well.
-    pub async fn open<Q, R>(
+    /// Opens a stream to a provider.
+    pub(crate) async fn open_stream<Q, R>(
         &self,
         topic: &Topic,
         options: &CallOptions,

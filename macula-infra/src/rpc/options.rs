@@ -80,6 +80,13 @@ impl Description {
     }
 }
 
+/// Sets an option, unless the value is its default.
+pub(super) fn set_unless_default<T: PartialEq>(option: &mut T, value: T, default: &T) {
+    if value != *default {
+        *option = value;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::Description;

@@ -1,6 +1,6 @@
 //! Streams of items in one direction or in both.
 //!
-//! The caller [opens](super::Rpc::open) a stream, sends items until it [finishes](StreamSender::finish),
+//! The caller [opens](super::Rpc::stream) a stream, sends items until it [finishes](StreamSender::finish),
 //! and reads items until there are no more. The handler does the same. When the handler returns,
 //! the stream ends on both sides with its result. Each side sends about 2,048 items or 256 KiB ahead
 //! of the reader at most, so a slow reader slows down only its own stream.
@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::identity::NodeId;
 use macula_core::supervision::Tasks;
@@ -107,12 +108,11 @@ impl Drop for Half {
 /// Sends the items of one side of a stream.
 ///
 /// ```no_run
-/// # use macula_core::topic::Topic;
-/// # use macula_infra::remote::{CallError, Context};
-/// # use macula_infra::rpc::{Options, StreamReceiver, StreamSender};
+/// # use macula_infra::remote::CallError;
+/// # use macula_infra::rpc::{StreamReceiver, StreamSender};
 /// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
 /// async fn double(
-///     mut numbers: StreamReceiver<u64>, mut doubles: StreamSender<u64>, _: Context,
+///     mut numbers: StreamReceiver<u64>, mut doubles: StreamSender<u64>,
 /// ) -> Result<(), CallError> {
 ///     while let Some(number) = numbers.next().await? {
 ///         doubles.send(&(2 * number)).await?;
@@ -120,7 +120,7 @@ impl Drop for Half {
 ///     Ok(())
 /// }
 ///
-/// rpc.advertise_stream(&Topic::new("math.double")?, &Options::default(), double)?.keep();
+/// rpc.serve_stream("math.double", double).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -135,11 +135,8 @@ pub struct StreamSender<T> {
 /// Reads the items of the other side of a stream.
 ///
 /// ```no_run
-/// # use macula_core::topic::Topic;
-/// # use macula_infra::rpc::CallOptions;
 /// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
-/// let topic = Topic::new("logs.follow")?;
-/// let (mut requests, mut lines) = rpc.open::<String, String>(&topic, &CallOptions::default()).await?;
+/// let (mut requests, mut lines) = rpc.stream::<String, String>("logs.follow").await?;
 /// requests.send(&"errors".to_owned()).await?;
 /// while let Some(line) = lines.next().await? {
 ///     println!("{line}");
@@ -226,6 +223,20 @@ impl<T: DeserializeOwned> StreamReceiver<T> {
     pub async fn next(&mut self) -> Result<Option<T>, CallError> {
         let item = self.half.endpoint.next(&mut self.ahead).await?;
         item.map(|item| decode(&item, item.len())).transpose()
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Result<T, CallError>>
+    where
+        T: Send + 'static,
+    {
+        Box::pin(
+            stream::try_unfold(self, |mut all| async {
+                Ok(all.next().await?.map(|one| (one, all)))
+            })
+            .fuse(),
+        )
     }
 }
 

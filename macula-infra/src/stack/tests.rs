@@ -182,7 +182,7 @@ async fn each_call_failure_has_specific_error() {
     assert!(matches!(other, Err(CallError::Unsupported(_))), "{other:?}");
     let slow = remote.handle::<(), u64>("slow");
     let within = Duration::from_millis(50);
-    assert_eq!(slow.call_timeout(within, &()).await, Err(CallError::TimedOut { within }));
+    assert_eq!(slow.timeout(within).call(&()).await, Err(CallError::TimedOut { within }));
     // The handler was cancelled, or the actor would not answer any more.
     assert_eq!(remote.handle::<u64, u64>("counter").call(&1).await, Ok(1));
     let panic = remote.handle::<(), u64>("panic").call(&()).await;

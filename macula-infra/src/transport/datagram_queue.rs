@@ -5,7 +5,7 @@ use core::task::{Context, Poll};
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use super::datagrams::{Envelope, OnDatagram};
+use super::datagrams::{DatagramAddresses, OnDatagram};
 
 /// Maximum length of the queued datagrams, in bytes. Further ones are lost.
 const QUEUE_LEN_MAX: usize = 8 * 1024 * 1024;
@@ -27,12 +27,12 @@ pub(super) struct DatagramQueue {
 struct QueuedDatagrams {
     bytes: Vec<u8>,
     /// Envelope and length of each datagram in `bytes`.
-    envelopes: Vec<(Envelope, usize)>,
+    envelopes: Vec<(DatagramAddresses, usize)>,
 }
 
 impl DatagramQueue {
     /// Adds a datagram, or loses it if the queue is full. [`wake`](Self::wake) notifies the reader.
-    pub(super) fn push(&self, envelope: Envelope, payload: &[u8]) {
+    pub(super) fn push(&self, envelope: DatagramAddresses, payload: &[u8]) {
         let mut queued = self.queued.lock();
         if queued.bytes.len() < QUEUE_LEN_MAX && queued.envelopes.len() < DATAGRAMS_MAX {
             queued.bytes.extend_from_slice(payload);
@@ -81,11 +81,12 @@ impl DatagramQueue {
 
 #[cfg(test)]
 mod tests {
-    use super::{DatagramQueue, Envelope, QUEUE_LEN_MAX};
+    use super::{DatagramAddresses, DatagramQueue, QUEUE_LEN_MAX};
 
     #[test]
     fn datagram_queue_keeps_order_and_loses_datagrams_beyond_its_limit() {
-        let (queue, envelope) = (DatagramQueue::default(), Envelope::of(([10, 0, 0, 1], 1).into()));
+        let (queue, envelope) =
+            (DatagramQueue::default(), DatagramAddresses::of(([10, 0, 0, 1], 1).into()));
         let half = vec![7; QUEUE_LEN_MAX / 2];
         for payload in [&[1, 2][..], &half, &half, &[3]] {
             queue.push(envelope, payload);

@@ -11,7 +11,7 @@ pub(super) const DATAGRAM_LEN_MAX: usize = 65_536;
 
 /// Addresses and congestion mark of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Envelope {
+pub(super) struct DatagramAddresses {
     pub(super) remote: SocketAddr,
     /// Address of this machine. `None` if it is unknown, or if the system selects it.
     pub(super) local: Option<IpAddr>,
@@ -19,7 +19,7 @@ pub(super) struct Envelope {
     pub(super) ecn: u8,
 }
 
-impl Envelope {
+impl DatagramAddresses {
     pub(super) const fn of(remote: SocketAddr) -> Self {
         Self { remote, local: None, ecn: 0 }
     }
@@ -28,13 +28,13 @@ impl Envelope {
 /// Consecutive datagrams to one receiver. All but the last have `segment_len` bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Segments<'a> {
-    pub(super) envelope: Envelope,
+    pub(super) envelope: DatagramAddresses,
     pub(super) bytes: &'a [u8],
     pub(super) segment_len: usize,
 }
 
 /// Callback for a received datagram, which it may decrypt in place.
-pub(super) type OnDatagram<'a> = &'a mut dyn FnMut(Envelope, &mut [u8]);
+pub(super) type OnDatagram<'a> = &'a mut dyn FnMut(DatagramAddresses, &mut [u8]);
 
 /// Socket for datagrams, which may be lost.
 pub(super) trait DatagramSocket: Send + Sync + 'static {
@@ -64,12 +64,12 @@ pub(super) trait DatagramSocket: Send + Sync + 'static {
     }
 
     /// Sends one datagram that passes fewer than `hops` routers, or loses it.
-    fn send_near(&self, envelope: Envelope, payload: &[u8], _hops: u8) {
+    fn send_near(&self, envelope: DatagramAddresses, payload: &[u8], _hops: u8) {
         self.send_one(envelope, payload);
     }
 
     /// Sends one datagram, or loses it.
-    fn send_one(&self, envelope: Envelope, payload: &[u8]) {
+    fn send_one(&self, envelope: DatagramAddresses, payload: &[u8]) {
         self.send(Segments { envelope, bytes: payload, segment_len: payload.len() });
     }
 }

@@ -6,6 +6,7 @@ mod binding;
 mod dial;
 mod probes;
 mod quic;
+mod shared;
 mod tcp;
 
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use macula_core::identity::NodeId;
-use macula_core::wire::Limits;
+
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,7 @@ use binding::Binding;
 pub(crate) use probes::ProbeSockets;
 #[cfg(any(test, feature = "test-util"))]
 pub(super) use quic::quic_limits;
+use shared::Shared;
 pub(crate) use tcp::TcpFallback;
 
 use super::admission::ConnectionCounters;
@@ -42,27 +44,6 @@ const INCOMING_MAX: usize = 256;
 
 /// A connection that a peer has dialled.
 pub type IncomingConnection = Connection;
-
-/// State that all tasks of an endpoint share.
-struct Shared {
-    me: LocalNode,
-    config: Config,
-    limits: Limits,
-    sockets: Arc<Sockets>,
-    id_key: IdKey,
-    incoming: mpsc::Sender<IncomingConnection>,
-    /// Admission of direct connections.
-    direct: ConnectionCounters,
-    /// Relayed connections do not use up the limits of direct ones.
-    relayed: ConnectionCounters,
-    last_socket: AtomicU64,
-    /// Cancelled when the endpoint accepts no more connections.
-    stopping: CancellationToken,
-    /// Cancelled when a task has ended that the endpoint needs.
-    ended: CancellationToken,
-    /// True once the log has the warning that another process uses this node's identity.
-    has_warned: AtomicBool,
-}
 
 /// Endpoint of a node. Dropping the last clone closes all its connections.
 #[derive(Clone)]
@@ -159,7 +140,7 @@ impl Endpoint {
             false => self.0.udp_for(address),
         };
         let binding = binding.ok_or(DialError::NoSocket { address })?;
-        let dial = dial::Dial { binding, to: address, expected, aborted };
+        let dial = dial::OutgoingDial { binding, to: address, expected, aborted };
         dial.run(binding.path_to(address)).await
     }
 
@@ -216,7 +197,7 @@ impl Endpoint {
 }
 
 impl Bindings {
-    async fn start(shared: Arc<Shared>) -> Result<Self, quic::StartError> {
+    async fn start(shared: Arc<Shared>) -> Result<Self, quic::QuicStartError> {
         let mut udp = Vec::new();
         for (socket, role) in shared.sockets.open().await? {
             udp.push(Binding::udp(&shared, socket, role)?);

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::admission::{HandshakeGuard, ListenerAdmission};
 use super::close::ALERT_BASE;
 use super::metrics;
-use super::path::{OnPathEvent, PathEvent, StallDetector};
+use super::path::{OnPathEvent, PathEvent, PathStallDetector};
 use super::sockets::canonical;
 use super::tls::{ChannelBinding, Credentials, PeerVerifyError};
 
@@ -81,7 +81,7 @@ pub(super) struct ConnectionFacts {
     pub(super) round_trip: Option<Duration>,
     /// Time of the last authenticated packet of the peer.
     pub(super) received_at: Option<Instant>,
-    stalls: StallDetector,
+    stalls: PathStallDetector,
     pub(super) on_path_event: Option<OnPathEvent>,
 }
 
@@ -103,7 +103,7 @@ impl Subscriber for HandshakeSubscriber {
             dial,
             round_trip: None,
             received_at: None,
-            stalls: StallDetector::default(),
+            stalls: PathStallDetector::default(),
             on_path_event: None,
         }
     }

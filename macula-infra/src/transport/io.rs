@@ -16,7 +16,7 @@ use s2n_quic_core::io::{rx, tx};
 use s2n_quic_core::path::{Config as MtuConfig, Handle as _};
 
 use super::clock::TaskClock;
-use super::datagrams::{DatagramSocket, Envelope, Segments};
+use super::datagrams::{DatagramAddresses, DatagramSocket, Segments};
 use super::event_loop::{EventLoop, EventLoopHandle};
 use super::sockets::canonical;
 
@@ -137,7 +137,7 @@ struct Sending {
 /// Unsent datagrams.
 #[derive(Clone, Copy)]
 struct Batch {
-    envelope: Envelope,
+    envelope: DatagramAddresses,
     segment_len: usize,
     count: usize,
     len: usize,
@@ -207,7 +207,7 @@ impl tx::Queue for Sending {
     ) -> Result<tx::Outcome, tx::Error> {
         let path = message.path_handle();
         let local = SocketAddr::from(*path.local_address()).ip();
-        let envelope = Envelope {
+        let envelope = DatagramAddresses {
             remote: canonical((*path.remote_address()).into()),
             local: Some(local).filter(|ip| !ip.is_unspecified()),
             ecn: message.ecn() as u8,

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::datagram_queue::DatagramQueue;
-use super::datagrams::{DatagramSocket, Envelope, OnDatagram, Segments};
+use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 
 /// Port of a socket that only dials.
 const DIAL_PORT: u16 = 49_152;
@@ -65,7 +65,7 @@ impl DatagramSocket for MemorySocket {
         let receiver = queues.get(&envelope.remote).and_then(Weak::upgrade).filter(|_| is_plugged);
         drop(queues);
         if let Some(receiver) = receiver {
-            receiver.push(Envelope::of(self.address), bytes);
+            receiver.push(DatagramAddresses::of(self.address), bytes);
             receiver.wake();
         }
         true

@@ -16,7 +16,7 @@ use dashmap::DashMap;
 use macula_core::identity::{NodeId, keyed_digest};
 
 use super::datagram_queue::DatagramQueue;
-use super::datagrams::{DatagramSocket, Envelope, OnDatagram, Segments};
+use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 
 /// Prefix of all addresses: unique local addresses (RFC 4193), with `macul` in ASCII.
 const PREFIX: [u8; 6] = [0xfd, 0x6d, 0x61, 0x63, 0x75, 0x6c];
@@ -130,7 +130,7 @@ impl Overlay {
         };
         self.know(datagram.node);
         let from = SocketAddr::new(ip_of(datagram.node).into(), datagram.from);
-        queue.push(Envelope::of(from), &datagram.payload);
+        queue.push(DatagramAddresses::of(from), &datagram.payload);
         queue.wake();
     }
 

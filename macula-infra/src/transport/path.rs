@@ -54,12 +54,12 @@ pub(crate) type OnPathEvent = Box<dyn Fn(PathEvent) + Send>;
 
 /// Detector of a path that carries no data, by the retransmissions of QUIC (RFC 9002, section 6.2).
 #[derive(Debug, Default)]
-pub(super) struct StallDetector {
+pub(super) struct PathStallDetector {
     /// Time of the first retransmission since the last acknowledgement.
     since: Option<Instant>,
 }
 
-impl StallDetector {
+impl PathStallDetector {
     /// Records an acknowledgement.
     pub(super) const fn reset(&mut self) {
         self.since = None;
@@ -77,11 +77,11 @@ impl StallDetector {
 mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
 
-    use super::{ONE_WAY_MAX, SILENT_MAX, StallDetector};
+    use super::{ONE_WAY_MAX, PathStallDetector, SILENT_MAX};
 
     #[test]
     fn path_is_stalled_without_acknowledgements_and_later_if_packets_arrive() {
-        let (start, mut stalls) = (TokioClock.now(), StallDetector::default());
+        let (start, mut stalls) = (TokioClock.now(), PathStallDetector::default());
         assert!(!stalls.retransmitted(start, Some(start)));
         assert!(stalls.retransmitted(start + SILENT_MAX, Some(start)));
         assert!(!stalls.retransmitted(start + SILENT_MAX * 2, Some(start + SILENT_MAX)));

@@ -1,4 +1,4 @@
-//! One socket for accepting, dialling and probing, as hole punching needs it.
+//! Single socket for accepting, dialling and probing, as hole punching needs it.
 //!
 //! The QUIC library has separate endpoints that accept and dial. One task receives, and passes each datagram to one of
 //! them by its [connection id](super::connection_ids), or to the handler of probes. Each endpoint sends by itself.
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::close::Side;
 use super::connection_ids::{ID_LEN, IdKey};
 use super::datagram_queue::DatagramQueue;
-use super::datagrams::{DatagramSocket, Envelope, OnDatagram, Segments};
+use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 
 /// Maximum number of times that the task receives before it notifies the endpoints.
 const RECEIVES_MAX: usize = 16;
@@ -36,7 +36,8 @@ const SHORT_HEADER: u8 = 0x40;
 const LONG_HEADER: u8 = 0x80;
 
 /// Source of packets that must get no response.
-const NOBODY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+const UNSPECIFIED_ADDRESS: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// Receiver of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +103,7 @@ impl SharedSocket {
     }
 
     /// Receives datagrams until the socket fails.
-    pub(super) async fn run(&self, on_probe: impl Fn(Envelope, &[u8])) {
+    pub(super) async fn run(&self, on_probe: impl Fn(DatagramAddresses, &[u8])) {
         let mut buffer = Vec::new();
         // Consecutive packets mostly belong to one connection.
         let mut last = None;
@@ -118,8 +119,16 @@ impl SharedSocket {
                     }
                     // The endpoint that does not know the token would respond with a reset, and so would the peer.
                     DatagramClass::Unknown => {
-                        self.pass(Side::Dialler, Envelope::of(NOBODY), payload);
-                        self.pass(Side::Acceptor, Envelope::of(NOBODY), payload);
+                        self.pass(
+                            Side::Dialler,
+                            DatagramAddresses::of(UNSPECIFIED_ADDRESS),
+                            payload,
+                        );
+                        self.pass(
+                            Side::Acceptor,
+                            DatagramAddresses::of(UNSPECIFIED_ADDRESS),
+                            payload,
+                        );
                     }
                 }
             };
@@ -134,7 +143,7 @@ impl SharedSocket {
         }
     }
 
-    fn pass(&self, side: Side, mut envelope: Envelope, payload: &[u8]) {
+    fn pass(&self, side: Side, mut envelope: DatagramAddresses, payload: &[u8]) {
         // The library would send from the first local address for ever, also after the machine has lost it.
         if side == Side::Dialler {
             envelope.local = None;
@@ -194,7 +203,7 @@ impl DatagramSocket for SideSocket {
     }
 
     fn send(&self, segments: Segments<'_>) -> bool {
-        segments.envelope.remote == NOBODY || self.shared.socket.send(segments)
+        segments.envelope.remote == UNSPECIFIED_ADDRESS || self.shared.socket.send(segments)
     }
 
     fn segments_max(&self) -> usize {

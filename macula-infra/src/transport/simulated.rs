@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use s2n_quic::provider::random;
 use turmoil::net::UdpSocket;
 
-use super::datagrams::{DATAGRAM_LEN_MAX, DatagramSocket, Envelope, OnDatagram, Segments};
+use super::datagrams::{DATAGRAM_LEN_MAX, DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 
 /// Maximum number of attempts to bind a simulated port, until the last incarnation of the endpoint
 /// has released it.
@@ -46,7 +46,7 @@ impl DatagramSocket for UdpSocket {
     fn receive(&self, buffer: &mut Vec<u8>, on_datagram: OnDatagram<'_>) -> bool {
         buffer.resize(DATAGRAM_LEN_MAX, 0);
         let Ok((len, from)) = self.try_recv_from(buffer) else { return false };
-        on_datagram(Envelope::of(from), buffer.get_mut(..len).unwrap_or_default());
+        on_datagram(DatagramAddresses::of(from), buffer.get_mut(..len).unwrap_or_default());
         true
     }
 

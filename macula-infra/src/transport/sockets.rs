@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::config::Config;
-use super::datagrams::{DatagramSocket, Envelope};
+use super::datagrams::{DatagramAddresses, DatagramSocket};
 use super::error::EndpointStartError;
 use super::overlay::Overlay;
 use super::path::SocketId;
@@ -189,7 +189,12 @@ impl Sockets {
         drop(self.on_probe.set(on_probe));
     }
 
-    pub(super) fn deliver_probe(&self, socket: SocketId, envelope: Envelope, payload: &[u8]) {
+    pub(super) fn deliver_probe(
+        &self,
+        socket: SocketId,
+        envelope: DatagramAddresses,
+        payload: &[u8],
+    ) {
         if let Some(on_probe) = self.on_probe.get() {
             on_probe(socket, envelope.local, envelope.remote, payload);
         }

@@ -22,7 +22,7 @@ mod trust;
 mod verify;
 
 pub use acceptor::TcpAcceptor;
-pub(crate) use credentials::{CertificateChain, Standing};
+pub(crate) use credentials::{CertificateChain, TrustStatus};
 pub use credentials::{Credentials, IncompleteCredentials, KeyAndChain};
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use lists::UnusableList;

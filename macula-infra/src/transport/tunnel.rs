@@ -22,7 +22,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::sync::CancellationToken;
 
 use super::datagram_queue::DatagramQueue;
-use super::datagrams::{DatagramSocket, Envelope, OnDatagram, Segments};
+use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 use super::tls::{Credentials, client_config, server_config};
 
 /// Maximum number of packets that wait for one TCP connection. Further ones are lost.
@@ -105,7 +105,7 @@ impl Tunnel {
     /// Carries packets until the stream ends, or delivers nothing for `idle_timeout`.
     pub(super) async fn run(mut self, stream: impl AsyncRead + AsyncWrite, idle_timeout: Duration) {
         let (reader, writer) = tokio::io::split(stream);
-        let (received, envelope) = (&self.tunnels.0.received, Envelope::of(self.address));
+        let (received, envelope) = (&self.tunnels.0.received, DatagramAddresses::of(self.address));
         let ended = tokio::select! {
             ended = read(reader, received, envelope, idle_timeout) => ended,
             ended = write(writer, &mut self.unsent) => ended,
@@ -124,7 +124,7 @@ impl Drop for Tunnel {
 async fn read(
     mut reader: impl AsyncRead + Unpin,
     received: &DatagramQueue,
-    envelope: Envelope,
+    envelope: DatagramAddresses,
     idle_timeout: Duration,
 ) -> io::Result<()> {
     let mut packet = Vec::new();

@@ -12,7 +12,7 @@ use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use super::datagrams::{DATAGRAM_LEN_MAX, DatagramSocket, Envelope, OnDatagram, Segments};
+use super::datagrams::{DATAGRAM_LEN_MAX, DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 use super::sockets::canonical;
 
 /// UDP socket that is registered with the current runtime.
@@ -81,7 +81,7 @@ impl DatagramSocket for SystemSocket {
             )
         });
         let ([meta], Ok(1..)) = (received, result) else { return false };
-        let envelope = Envelope {
+        let envelope = DatagramAddresses {
             remote: canonical(meta.addr),
             local: meta.dst_ip.map(|ip| ip.to_canonical()),
             ecn: meta.ecn.map_or(0, |ecn| ecn as u8),
@@ -94,7 +94,7 @@ impl DatagramSocket for SystemSocket {
     }
 
     fn send(&self, Segments { envelope, bytes, segment_len }: Segments<'_>) -> bool {
-        let Envelope { remote, local, ecn } = envelope;
+        let DatagramAddresses { remote, local, ecn } = envelope;
         // The system rejects these as invalid.
         if remote.port() == 0 || (self.address.ip().is_loopback() && !remote.ip().is_loopback()) {
             return true;
@@ -128,7 +128,7 @@ impl DatagramSocket for SystemSocket {
 
     /// Lowers the limit of the whole socket for one system call, since no portable call limits one datagram. A QUIC
     /// packet of that moment is lost, and sent again.
-    fn send_near(&self, envelope: Envelope, payload: &[u8], hops: u8) {
+    fn send_near(&self, envelope: DatagramAddresses, payload: &[u8], hops: u8) {
         let (socket, _lowered) = (SockRef::from(&self.socket), self.hop_limit.lock());
         let is_v4 = envelope.remote.is_ipv4();
         let usual = if is_v4 { socket.ttl_v4() } else { socket.unicast_hops_v6() };

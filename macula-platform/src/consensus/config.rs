@@ -53,14 +53,15 @@ macula_core::settings! {
         pub lease_ms: u64 = 500, 50..=60_000, millis "lease";
         /// Width of the random part of the election timeout. Each voter has a range of its own.
         pub election_band_ms: u64 = 100, 10..=10_000, millis "election_band";
-        /// Time limit of a pre-vote.
+        /// Time limit of a pre-vote, in addition to two round trips.
         pub ask_within_ms: u64 = 200, 10..=10_000, millis "ask_within";
         /// Number of log entries after which a voter takes a snapshot. After a snapshot of more than 1 MiB, the log
-        /// also has to grow by that size first.
+        /// also has to grow by that size first. 16 MiB of entries count as this number.
         pub snapshot_entries: u64 = 10_000, 10..=4_294_967_295;
         /// Size of log entries in KiB after which a voter takes a snapshot in any case.
         pub snapshot_kib: u64 = 65_536, 64..=4_294_967_295;
-        /// Number of log entries that are retained after a snapshot, for voters that are slightly behind.
+        /// Number of log entries that are retained after a snapshot, for voters that are slightly behind. They have at
+        /// most 8 MiB.
         pub kept_entries: u64 = 1_000, 0..=4_294_967_295;
         /// Key-value service of a voter, and its clients.
         pub kv: kv::Config = kv::Config::default();

@@ -16,9 +16,9 @@ use macula_core::network::RequestClient;
 
 use crate::kv::command::{Compare, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
-use crate::kv::permissions::JOIN_CLUSTER;
-use crate::kv::report::report_of;
+use crate::kv::server::permissions::JOIN_CLUSTER;
 use crate::kv::state::{State, after_prefix};
+use crate::kv::wire::report::report_of;
 use crate::kv::{Error, Kv};
 use crate::raft::ConsensusNode;
 
@@ -158,6 +158,6 @@ impl Departures {
     }
 
     fn client(&self) -> Kv {
-        self.kv.for_new_user().with_timeout(KEY_WITHIN)
+        self.kv.for_new_user().timeout(KEY_WITHIN)
     }
 }

@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 
 use super::departure::Departures;
 use super::plan::{MeshView, VoterPlan};
-use crate::kv::known_voters::voters_known_to;
-use crate::kv::report::{NoReport, report_of};
+use crate::kv::client::known_voters::voters_known_to;
 use crate::kv::state::State;
+use crate::kv::wire::report::{NoReport, report_of};
 use crate::kv::{self, Kv, StoreServer};
 use crate::raft::ConsensusNode;
 use crate::raft::actor::{DiscardReason, RaftMsg, RaftSlot};

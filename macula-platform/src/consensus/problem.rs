@@ -30,6 +30,9 @@ pub enum VoterProblem {
     /// The member lacks entries that were committed some time ago.
     #[error("this voter is still catching up with its leader")]
     Behind,
+    /// The member is copying the store, and has this percentage of it.
+    #[error("this voter is copying the store from its leader, and has {0} % of it")]
+    Copying(u64),
     /// The member cannot write its log.
     #[error("this voter cannot write its log: {0}")]
     DiskFull(String),
@@ -52,7 +55,9 @@ impl VoterProblem {
             Self::NoLeader => {
                 "start the voters that `macula raft status` lists as silent; if most have lost their data for good, run `macula raft recover`"
             }
-            Self::Behind => "wait; if the lag lasts, check the disk and the network of this node",
+            Self::Behind | Self::Copying(_) => {
+                "wait; if the lag lasts, check the disk and the network of this node"
+            }
             Self::DiskFull(_) => "free space on the disk of `consensus.folder`",
         }
     }
@@ -81,6 +86,9 @@ impl VoterHandles {
         }
         if member.is_restoring() {
             return Some(VoterProblem::Restored);
+        }
+        if let Some(percent) = member.copied() {
+            return Some(VoterProblem::Copying(percent));
         }
         if let Some(why) = self.service.awaited_voters(member) {
             return Some(VoterProblem::WithoutCluster(why));

@@ -56,6 +56,7 @@ impl Realm {
             has_seeds,
             mesh: MeshView { members: self.members.subscribe(), ..MeshView::default() },
             formation: self.formation,
+            store_size: <_>::default(),
             drain: <_>::default(),
             raft: way(Lane::Raft),
             kv: way(Lane::Kv),

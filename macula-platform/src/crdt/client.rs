@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::broadcast::error::RecvError;
 
 use super::bucket::{Bucket, KeyDelta};
@@ -38,8 +39,8 @@ use super::write::MutationContext;
 /// ```no_run
 /// # async fn example(crdts: macula_platform::crdt::Crdts) -> Result<(), macula_platform::crdt::Error> {
 /// // Nodes can write at the same time, also without a connection. Their states converge.
-/// crdts.or_set::<String>("lobby/players").add(&"ada".to_owned()).await?;
-/// crdts.counter("lobby/visits").count(1).await?;
+/// crdts.or_set::<String>("lobby/players").insert(&"ada".to_owned()).await?;
+/// crdts.counter("lobby/visits").increment(1).await?;
 /// crdts.register::<String>("lobby/colour").set(&"red".to_owned()).await?;
 /// # Ok(())
 /// # }
@@ -118,12 +119,6 @@ impl Crdts {
         self.0.open(&bucket.into()).await.map(drop)
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `open`")]
-    pub async fn hold(&self, bucket: &str) -> Result<(), Error> {
-        self.open(bucket).await
-    }
-
     /// Leaves a bucket once enough members have all data of this node. `level` counts this node
     /// too. At least one other member is needed, except at [`ConsistencyLevel::Local`]. Afterwards no member
     /// waits for this node, its data on disk is deleted, and [subscriptions](Self::subscribe) end.
@@ -149,17 +144,6 @@ impl Crdts {
         let (store, bucket) = (self.0.clone(), Arc::from(bucket));
         let leaving = async move { store.leave(&bucket, level, within).await };
         tokio::spawn(leaving).await.unwrap_or(Err(Error::NoAnswer))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `leave_bucket`")]
-    pub async fn release(
-        &self,
-        bucket: &str,
-        level: ConsistencyLevel,
-        within: Duration,
-    ) -> Result<(), Error> {
-        self.leave_bucket(bucket, level, within).await
     }
 
     /// Leaves a bucket if it is unused, and returns whether it did. An unused bucket is empty, was
@@ -279,12 +263,6 @@ impl Crdts {
         Ok(())
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `evict_member`")]
-    pub async fn retire(&self, bucket: &str, member: u64) -> Result<(), Error> {
-        self.evict_member(bucket, member).await
-    }
-
     /// Returns the size and the statistics of a bucket.
     ///
     /// # Errors
@@ -319,7 +297,7 @@ impl Crdts {
 /// # async fn example(crdts: macula_platform::crdt::Crdts) -> Result<(), macula_platform::crdt::Error> {
 /// // The update returns when most nodes of the bucket have it.
 /// let visits = crdts.counter("lobby/visits").with_level(ConsistencyLevel::Majority);
-/// visits.count(1).await?;
+/// visits.increment(1).await?;
 /// println!("{} visits", visits.value().await?);
 /// # Ok(())
 /// # }
@@ -362,16 +340,10 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
         Self { level, ..self }
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `with_level`")]
-    pub fn at(self, level: ConsistencyLevel) -> Self {
-        self.with_level(level)
-    }
-
-    /// The same key, whose writes and reads wait for so long at most.
+    /// Returns the same key with another time limit for its writes and reads.
     #[must_use]
-    pub fn within(self, within: Duration) -> Self {
-        Self { within, ..self }
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { within: timeout.min(macula_core::clock::WAIT_MAX), ..self }
     }
 
     /// The same key in a session: reads wait until all is here that was seen and done in it.
@@ -561,6 +533,12 @@ impl KeySubscription {
                 return Some(change);
             }
         }
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, ChangeEvent> {
+        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
     }
 
     /// Receives one change of the bucket, and returns it if its key has the prefix.

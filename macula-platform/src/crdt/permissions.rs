@@ -125,7 +125,7 @@ mod tests {
         crdts.open("app").await.unwrap();
         assert_eq!(crdts.open("secret").await, Err(Error::Forbidden("secret".to_owned())));
         let players = crdts.or_set::<u64>("secret/players");
-        assert!(matches!(players.add(&1).await, Err(Error::Forbidden(_))));
+        assert!(matches!(players.insert(&1).await, Err(Error::Forbidden(_))));
         assert!(matches!(crdts.evict_member("app", 2).await, Err(Error::Forbidden(_))));
         // A voter needs no role.
         store.own_rights().set_votes(|| true);

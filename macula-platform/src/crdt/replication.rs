@@ -6,7 +6,7 @@
 //! | `replica` | the state, and the dispatch of inputs |
 //! | `membership`, `members` | hello messages, and the member table |
 //! | `remembered` | members from before a restart |
-//! | `hearsay` | what members report about others |
+//! | `reports` | what members report about others |
 //! | `delta_sync`, `buffer` | delta push and acknowledgements |
 //! | `anti_entropy` | two members find their differences, and exchange them |
 //! | `gc` | causal stability, garbage collection, and members that missed one |
@@ -27,10 +27,10 @@ mod delta_sync;
 mod fragments;
 mod gc;
 mod hand_over;
-mod hearsay;
 mod journal;
 mod leave;
 mod loading;
+mod member_reports;
 mod members;
 mod membership;
 mod message;

@@ -149,11 +149,12 @@ async fn write_reaches_all_members_and_reports_consistency_level() {
     let mut mesh = Mesh::default();
     let nodes = mesh.three().await;
     let players = |at: usize| nodes[at].crdts.or_set::<String>("lobby/players");
-    let done = players(0).with_level(ConsistencyLevel::All).add(&"ada".to_owned()).await.unwrap();
+    let done =
+        players(0).with_level(ConsistencyLevel::All).insert(&"ada".to_owned()).await.unwrap();
     assert_eq!((done.reached, done.members), (3, 3));
     assert_eq!(players(2).elements().await.unwrap(), ["ada"]);
     assert!(players(1).contains(&"ada".to_owned()).await.unwrap());
-    players(2).with_level(ConsistencyLevel::All).take(&"ada".to_owned()).await.unwrap();
+    players(2).with_level(ConsistencyLevel::All).remove_element(&"ada".to_owned()).await.unwrap();
     assert!(players(0).elements().await.unwrap().is_empty());
     let keys = nodes[1].crdts.keys("lobby", "").await.unwrap();
     assert!(keys.is_empty());
@@ -162,8 +163,8 @@ async fn write_reaches_all_members_and_reports_consistency_level() {
     mesh.cut(3);
     let late = players(0)
         .with_level(ConsistencyLevel::All)
-        .within(SOON)
-        .add(&"ben".to_owned())
+        .timeout(SOON)
+        .insert(&"ben".to_owned())
         .await
         .unwrap_err();
     assert_eq!(
@@ -172,7 +173,7 @@ async fn write_reaches_all_members_and_reports_consistency_level() {
         "{late}"
     );
     let late =
-        players(0).with_level(ConsistencyLevel::All).within(SOON).elements().await.unwrap_err();
+        players(0).with_level(ConsistencyLevel::All).timeout(SOON).elements().await.unwrap_err();
     assert!(matches!(late, Error::Failed(UpdateFailure::NotReached { reached: 2, .. })), "{late}");
     assert_eq!(
         players(1).with_level(ConsistencyLevel::Majority).elements().await.unwrap(),
@@ -193,10 +194,10 @@ async fn rejected_operations_report_type_or_limit_and_change_no_data() {
     let node = mesh.start(1, ReplicationConfig { bucket, ..settings() }).await;
     let crdts = &node.crdts;
     let set = crdts.or_set::<String>("lobby/players");
-    set.add(&"ada".to_owned()).await.unwrap();
-    let refused = set.add(&"a name that is long".to_owned()).await.unwrap_err();
+    set.insert(&"ada".to_owned()).await.unwrap();
+    let refused = set.insert(&"a name that is long".to_owned()).await.unwrap_err();
     assert_eq!(refused.to_string(), "the element has 20 bytes, and at most 8 are allowed");
-    let other = crdts.counter("lobby/players").count(1).await.unwrap_err();
+    let other = crdts.counter("lobby/players").increment(1).await.unwrap_err();
     assert!(
         matches!(other, Error::Failed(UpdateFailure::Refused(UpdateRefused::OtherKind { .. }))),
         "{other}"
@@ -208,13 +209,13 @@ async fn rejected_operations_report_type_or_limit_and_change_no_data() {
     );
     let unread = crdts.or_set::<u64>("lobby/players").elements().await.unwrap_err();
     assert!(matches!(unread, Error::Decode { .. }), "{unread}");
-    let nowhere = crdts.counter("score").count(1).await.unwrap_err();
+    let nowhere = crdts.counter("score").increment(1).await.unwrap_err();
     assert!(matches!(nowhere, Error::NoBucket { .. }), "{nowhere}");
     assert_eq!(set.elements().await.unwrap(), ["ada"]);
     // A bucket that is not the first segment.
     let score = crdts.key_in::<PnCounter, ()>("lobby", "score");
-    score.count(5).await.unwrap();
-    score.count(-7).await.unwrap();
+    score.increment(5).await.unwrap();
+    score.increment(-7).await.unwrap();
     assert_eq!(score.value().await.unwrap(), -2);
     // All or nothing.
     let raw = crdts.key::<OrSet, ()>("lobby/raw");
@@ -243,10 +244,10 @@ async fn replicas_lose_no_writes_when_actor_is_killed() {
                 actor.kill();
             }
             // Level `Local` needs no actor.
-            counter.clone().with_level(ConsistencyLevel::Local).count(1).await.unwrap();
+            counter.clone().with_level(ConsistencyLevel::Local).increment(1).await.unwrap();
             until(async || victim.incarnation() > life).await;
         } else {
-            counter.count(1).await.unwrap();
+            counter.increment(1).await.unwrap();
         }
     }
     for node in &nodes {
@@ -263,10 +264,10 @@ async fn durable_bucket_survives_restart() {
     let mut mesh = Mesh::default();
     let nodes = mesh.three().await;
     for n in 0..20_u32 {
-        nodes[0].crdts.or_set("disk/set").add(&n).await.unwrap();
+        nodes[0].crdts.or_set("disk/set").insert(&n).await.unwrap();
     }
-    nodes[0].crdts.or_set("disk/set").take(&3_u32).await.unwrap();
-    nodes[0].crdts.counter("lobby/score").count(1).await.unwrap();
+    nodes[0].crdts.or_set("disk/set").remove_element(&3_u32).await.unwrap();
+    nodes[0].crdts.counter("lobby/score").increment(1).await.unwrap();
     for node in nodes {
         node.root.stop().await;
     }
@@ -279,7 +280,7 @@ async fn durable_bucket_survives_restart() {
     assert_eq!(left.len(), 19);
     assert_eq!(again.crdts.counter("lobby/score").value().await.unwrap(), 0);
     let before = again.crdts.stats("disk").await.unwrap();
-    again.crdts.or_set("disk/set").add(&100_u32).await.unwrap();
+    again.crdts.or_set("disk/set").insert(&100_u32).await.unwrap();
     // A new incarnation ensures that no dot is reused.
     let after = again.crdts.stats("disk").await.unwrap();
     assert_eq!((before.spans, after.spans), (1, 2));
@@ -292,7 +293,7 @@ async fn damaged_bucket_file_is_reported_and_not_served() {
     let node = mesh.start(1, settings()).await;
     let set = node.crdts.or_set("disk/set");
     for n in 0..50_u32 {
-        set.add(&[n; 50].to_vec()).await.unwrap();
+        set.insert(&[n; 50].to_vec()).await.unwrap();
     }
     node.root.stop().await;
     drop(set);
@@ -310,7 +311,7 @@ async fn damaged_bucket_file_is_reported_and_not_served() {
     let closed = again.crdts.or_set::<Vec<u32>>("disk/set").elements().await.unwrap_err();
     assert!(matches!(&closed, Error::Closed { bucket, .. } if &**bucket == "disk"), "{closed}");
     // Buckets in memory are not affected.
-    again.crdts.counter("lobby/score").count(1).await.unwrap();
+    again.crdts.counter("lobby/score").increment(1).await.unwrap();
     again.root.stop().await;
 }
 
@@ -320,19 +321,19 @@ async fn session_reads_own_writes_on_another_node() {
     let nodes = mesh.three().await;
     let session = Session::default();
     let cart = |at: usize, session: &Session| {
-        nodes[at].crdts.or_set::<String>("lobby/cart").in_session(session).within(SOON)
+        nodes[at].crdts.or_set::<String>("lobby/cart").in_session(session).timeout(SOON)
     };
-    cart(0, &session).add(&"tea".to_owned()).await.unwrap();
+    cart(0, &session).insert(&"tea".to_owned()).await.unwrap();
     let session = Session::from_bytes(&session.to_bytes()).unwrap();
     assert_eq!(cart(1, &session).elements().await.unwrap(), ["tea"]);
-    cart(1, &session).take(&"tea".to_owned()).await.unwrap();
+    cart(1, &session).remove_element(&"tea".to_owned()).await.unwrap();
     assert!(cart(2, &session).elements().await.unwrap().is_empty());
     mesh.cut(3);
-    cart(0, &session).add(&"milk".to_owned()).await.unwrap();
+    cart(0, &session).insert(&"milk".to_owned()).await.unwrap();
     let late = cart(2, &session).elements().await.unwrap_err();
     assert_eq!(late, Error::Failed(UpdateFailure::NotCovered));
     mesh.mend();
-    let patient = cart(2, &session).within(Duration::from_secs(30));
+    let patient = cart(2, &session).timeout(Duration::from_secs(30));
     assert_eq!(patient.elements().await.unwrap(), ["milk"]);
     for node in nodes {
         node.root.stop().await;
@@ -345,12 +346,12 @@ async fn subscription_delivers_deltas_across_actor_restart() {
     let nodes = mesh.three().await;
     let mut changes = nodes[2].crdts.subscribe("lobby", "lobby/a").await.unwrap();
     nodes[2].actor.actor_ref().unwrap().kill();
-    nodes[0].crdts.counter("lobby/b").count(1).await.unwrap();
-    nodes[0].crdts.counter("lobby/a").count(7).await.unwrap();
+    nodes[0].crdts.counter("lobby/b").increment(1).await.unwrap();
+    nodes[0].crdts.counter("lobby/a").increment(7).await.unwrap();
     let told = changes.next().await.unwrap();
     assert_eq!((&*told.change.key, told.is_local, told.lost), ("lobby/a", false, 0));
     assert_eq!(told.change.delta.state.of::<PnCounter>().unwrap().value(), 7);
-    nodes[2].crdts.counter("lobby/a").count(-2).await.unwrap();
+    nodes[2].crdts.counter("lobby/a").increment(-2).await.unwrap();
     assert!(changes.next().await.unwrap().is_local);
     for node in nodes {
         node.root.stop().await;
@@ -362,12 +363,12 @@ async fn node_without_open_bucket_is_no_member() {
     let mut mesh = Mesh::default();
     let nodes = mesh.three().await;
     let alone = nodes[0].crdts.counter("alone/score").with_level(ConsistencyLevel::All);
-    let done = alone.count(1).await.unwrap();
+    let done = alone.increment(1).await.unwrap();
     assert_eq!((done.reached, done.members), (1, 1));
     // Another one comes to hold it, and has what was there.
     let other = nodes[1].crdts.counter("alone/score");
     until(async || other.value().await.unwrap() == 1).await;
-    assert_eq!(alone.count(1).await.unwrap().members, 2);
+    assert_eq!(alone.increment(1).await.unwrap().members, 2);
     assert_eq!(nodes[2].crdts.buckets().len(), 2);
     for node in nodes {
         node.root.stop().await;
@@ -381,7 +382,7 @@ async fn left_bucket_keeps_its_data_on_other_members() {
     let crdts = &nodes[0].crdts;
     let mut changes = crdts.subscribe("disk", "").await.unwrap();
     for n in 0..20_u32 {
-        crdts.or_set("disk/set").add(&n).await.unwrap();
+        crdts.or_set("disk/set").insert(&n).await.unwrap();
     }
     let before = crdts.stats("disk").await.unwrap();
     assert_eq!(before.spans, 1);
@@ -390,16 +391,16 @@ async fn left_bucket_keeps_its_data_on_other_members() {
     while changes.next().await.is_some() {}
     // No write waits for the node, and its data is still there.
     let set = nodes[1].crdts.or_set::<u32>("disk/set").with_level(ConsistencyLevel::All);
-    until(async || set.add(&20).await.unwrap().members == 2).await;
+    until(async || set.insert(&20).await.unwrap().members == 2).await;
     assert_eq!(set.elements().await.unwrap().len(), 21);
     // Releasing a bucket that is not held succeeds at once.
     crdts.leave_bucket("disk", ConsistencyLevel::All, SOON).await.unwrap();
     // Using the bucket joins it again, as a new incarnation, and without its earlier data until the
     // others send it.
     let again = crdts.or_set::<u32>("disk/set");
-    again.add(&21).await.unwrap();
+    again.insert(&21).await.unwrap();
     until(async || again.elements().await.unwrap().len() == 22).await;
-    until(async || set.add(&22).await.unwrap().members == 3).await;
+    until(async || set.insert(&22).await.unwrap().members == 3).await;
     assert_eq!(set.elements().await.unwrap().len(), 23);
     assert!(nodes[1].crdts.stats("disk").await.unwrap().spans >= 2);
     for node in nodes {
@@ -424,13 +425,13 @@ async fn sole_member_leaves_bucket_only_at_local_level() {
     let settings = ReplicationConfig { hold: vec!["kept".to_owned()], ..settings() };
     let node = mesh.start(1, settings).await;
     let score = node.crdts.counter("kept/score");
-    score.count(1).await.unwrap();
+    score.increment(1).await.unwrap();
     let alone =
         node.crdts.leave_bucket("kept", ConsistencyLevel::Majority, SOON).await.unwrap_err();
     let Error::Failed(UpdateFailure::NotReached { reached: 1, wanted: 2, .. }) = alone else {
         panic!("{alone}")
     };
-    score.count(1).await.unwrap();
+    score.increment(1).await.unwrap();
     assert_eq!(score.value().await.unwrap(), 2);
     // A bucket that was released at level `Local` is not held again when the actor restarts.
     node.crdts.leave_bucket("kept", ConsistencyLevel::Local, SOON).await.unwrap();
@@ -448,18 +449,21 @@ async fn write_without_change_counts_members_that_have_all_earlier_writes() {
     let mut mesh = Mesh::default();
     let nodes = mesh.three().await;
     let key = |at: usize| {
-        nodes[at].crdts.counter("lobby/score").with_level(ConsistencyLevel::All).within(SOON * 10)
+        nodes[at].crdts.counter("lobby/score").with_level(ConsistencyLevel::All).timeout(SOON * 10)
     };
     // Nothing was ever written here, and nothing is there to remove.
     let done = key(0).remove().await.unwrap();
     assert_eq!((done.reached, done.members), (3, 3));
-    key(0).count(1).await.unwrap();
-    let missing =
-        nodes[0].crdts.counter("lobby/missing").with_level(ConsistencyLevel::All).within(SOON * 10);
+    key(0).increment(1).await.unwrap();
+    let missing = nodes[0]
+        .crdts
+        .counter("lobby/missing")
+        .with_level(ConsistencyLevel::All)
+        .timeout(SOON * 10);
     assert_eq!(missing.remove().await.unwrap().reached, 3);
     // A disconnected member does not count as having the data that it lacks.
     mesh.cut(3);
-    nodes[0].crdts.counter("lobby/score").count(1).await.unwrap();
+    nodes[0].crdts.counter("lobby/score").increment(1).await.unwrap();
     let failed = missing.remove().await.unwrap_err();
     assert!(
         matches!(failed, Error::Failed(UpdateFailure::NotReached { reached: 2, .. })),

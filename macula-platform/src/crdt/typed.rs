@@ -86,7 +86,7 @@ macro_rules! set {
             ///
             /// [`Error`]; only after [`NotReached`](super::UpdateFailure::NotReached) the
             /// element is added all the same.
-            pub async fn add(&self, element: &T) -> Result<UpdateOutcome, Error> {
+            pub async fn insert(&self, element: &T) -> Result<UpdateOutcome, Error> {
                 let query = self.query(element).await?;
                 self.update(move |set, write| set.add(query.target(&query.variants(set)), write))
                     .await
@@ -133,7 +133,7 @@ set!(OrSet, {
     /// # Errors
     ///
     /// [`Error`].
-    pub async fn take(&self, element: &T) -> Result<UpdateOutcome, Error> {
+    pub async fn remove_element(&self, element: &T) -> Result<UpdateOutcome, Error> {
         self.load().await?;
         let query = self.query(element).await?;
         self.update(move |set, _| {
@@ -149,7 +149,7 @@ set!(LwwElementSet, {
     /// # Errors
     ///
     /// [`Error`].
-    pub async fn take(&self, element: &T) -> Result<UpdateOutcome, Error> {
+    pub async fn remove_element(&self, element: &T) -> Result<UpdateOutcome, Error> {
         self.load().await?;
         let query = self.query(element).await?;
         self.update(move |set, write| {
@@ -215,7 +215,7 @@ impl ReplicatedKey<PnCounter, ()> {
     /// # Errors
     ///
     /// [`Error`].
-    pub async fn count(&self, by: i64) -> Result<UpdateOutcome, Error> {
+    pub async fn increment(&self, by: i64) -> Result<UpdateOutcome, Error> {
         self.update(move |counter, write| match by {
             0.. => counter.increment(by.unsigned_abs(), write),
             _ => counter.decrement(by.unsigned_abs(), write),

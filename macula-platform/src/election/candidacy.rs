@@ -3,6 +3,7 @@
 use std::mem::discriminant;
 use std::sync::Arc;
 
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::watch;
 
 use super::config::Options;
@@ -96,6 +97,14 @@ impl Candidacy {
             }
             self.status.changed().await.ok()?;
         }
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns.
+    ///
+    /// Dropping the stream drops the candidacy.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Event> {
+        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
     }
 
     /// Returns the token of the current leadership, or `None` if this candidate does not lead.

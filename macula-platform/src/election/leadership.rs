@@ -191,12 +191,6 @@ impl Leadership {
         self.0.term.ended().await
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `lost`")]
-    pub async fn over(&self) -> LossReason {
-        self.lost().await
-    }
-
     /// Waits until the leadership is valid for at most `left`, or has ended.
     ///
     /// # Cancel safety
@@ -204,12 +198,6 @@ impl Leadership {
     /// If the future is dropped, the method can be called again.
     pub async fn wait_expiring(&self, left: Duration) {
         self.0.term.ends_within(left).await;
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `wait_expiring`")]
-    pub async fn ends_within(&self, left: Duration) {
-        self.wait_expiring(left).await;
     }
 
     pub(super) fn term(&self) -> &Arc<ElectedLeaderState> {

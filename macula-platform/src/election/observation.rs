@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 
 use super::error::Error;
 use super::leadership::Replaced;
@@ -79,6 +80,14 @@ impl Observation {
     /// If the future is dropped, nothing is lost.
     pub async fn next(&mut self) -> Result<Observed, Error> {
         Ok(self.0.next().await?.observed())
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Result<Observed, Error>> {
+        Box::pin(
+            stream::try_unfold(self, |mut all| async { Ok(Some((all.next().await?, all))) }).fuse(),
+        )
     }
 
     /// As [`next`](Self::next), and also returns a notice each second while only other keys of the store change.

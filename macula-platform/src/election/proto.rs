@@ -249,7 +249,7 @@ impl ElectionCandidate {
     #[must_use]
     pub const fn leads(&self) -> Option<FencingToken> {
         match self.state {
-            State::Leading(reign) => Some(reign.token),
+            State::Leading(tenure) => Some(tenure.token),
             _ => None,
         }
     }
@@ -306,14 +306,14 @@ impl ElectionCandidate {
         self.seen = Some((revision, holder));
         match self.state {
             State::Waiting => self.wait(now, Duration::ZERO),
-            State::Leading(reign) => match holder {
-                Some(holder) if holder.token == reign.token => {
+            State::Leading(tenure) => match holder {
+                Some(holder) if holder.token == tenure.token => {
                     if holder.is_asked {
-                        self.depose(now, reign, LossReason::Asked);
+                        self.depose(now, tenure, LossReason::Asked);
                     }
                 }
-                Some(_) | None if revision > reign.token.0 => {
-                    self.depose(now, reign, LossReason::Lost);
+                Some(_) | None if revision > tenure.token.0 => {
+                    self.depose(now, tenure, LossReason::Lost);
                 }
                 Some(_) | None => {}
             },
@@ -368,9 +368,9 @@ impl ElectionCandidate {
         }
     }
 
-    fn lead(&mut self, now: Instant, reign: ActiveLease) {
-        let ActiveLease { token, until, .. } = reign;
-        self.state = State::Leading(reign);
+    fn lead(&mut self, now: Instant, tenure: ActiveLease) {
+        let ActiveLease { token, until, .. } = tenure;
+        self.state = State::Leading(tenure);
         self.keeping = 0;
         self.deadlines.clear_all();
         self.deadlines.set(Timer::Over, until);
@@ -381,13 +381,13 @@ impl ElectionCandidate {
         }
         self.out.push_back(Output::Elected { token, until });
         if matches!(self.seen, Some((_, Some(Holder { is_asked: true, .. })))) {
-            self.depose(now, reign, LossReason::Asked);
+            self.depose(now, tenure, LossReason::Asked);
         }
     }
 
     fn kept(&mut self, now: Instant, lease: LeaseId, asked: Instant, kept: LeaseKeepAliveOutcome) {
-        let State::Leading(mut reign) = self.state else { return };
-        if reign.lease != lease {
+        let State::Leading(mut tenure) = self.state else { return };
+        if tenure.lease != lease {
             return;
         }
         self.keeping = self.keeping.saturating_sub(1);
@@ -397,54 +397,54 @@ impl ElectionCandidate {
             asked
         };
         match kept {
-            LeaseKeepAliveOutcome::Yes if self.until(asked) > reign.until => {
-                reign.until = self.until(asked);
-                self.state = State::Leading(reign);
-                self.deadlines.set(Timer::Over, reign.until);
-                let ActiveLease { token, until, .. } = reign;
+            LeaseKeepAliveOutcome::Yes if self.until(asked) > tenure.until => {
+                tenure.until = self.until(asked);
+                self.state = State::Leading(tenure);
+                self.deadlines.set(Timer::Over, tenure.until);
+                let ActiveLease { token, until, .. } = tenure;
                 self.out.push_back(Output::Extended { token, until });
             }
-            LeaseKeepAliveOutcome::Gone => self.depose(now, reign, LossReason::Lost),
+            LeaseKeepAliveOutcome::Gone => self.depose(now, tenure, LossReason::Lost),
             LeaseKeepAliveOutcome::Yes | LeaseKeepAliveOutcome::Unknown => {}
         }
     }
 
-    fn depose(&mut self, now: Instant, reign: ActiveLease, why: LossReason) {
-        self.out.push_back(Output::Deposed { token: reign.token, why });
-        self.state = State::Yielding(reign);
+    fn depose(&mut self, now: Instant, tenure: ActiveLease, why: LossReason) {
+        self.out.push_back(Output::Deposed { token: tenure.token, why });
+        self.state = State::Yielding(tenure);
         self.deadlines.clear_all();
         // At that time the lease has expired by any clock, and needs no revocation.
-        self.deadlines.set(Timer::Over, reign.until.max(now) + self.config.ttl / 3);
+        self.deadlines.set(Timer::Over, tenure.until.max(now) + self.config.ttl / 3);
         if matches!(why, LossReason::Asked | LossReason::Resigned) {
             self.rests_until = Some(now + self.config.ttl);
         }
         if planted!(self.config.bug, super::bug::ElectionDefect::LetsGoTooEarly) {
-            self.out.push_back(Output::Release(reign.lease));
+            self.out.push_back(Output::Release(tenure.lease));
         }
     }
 
     /// Ends the leadership under this token.
     fn end(&mut self, now: Instant, token: FencingToken, why: LossReason) {
-        if let State::Leading(reign) = self.state
-            && reign.token == token
+        if let State::Leading(tenure) = self.state
+            && tenure.token == token
         {
-            self.depose(now, reign, why);
+            self.depose(now, tenure, why);
         }
     }
 
     /// Ends a leadership whose deadline has passed, before any input can extend it.
     fn expire(&mut self, now: Instant) {
-        if let State::Leading(reign) = self.state
-            && now >= reign.until
+        if let State::Leading(tenure) = self.state
+            && now >= tenure.until
         {
-            self.depose(now, reign, LossReason::Expired);
+            self.depose(now, tenure, LossReason::Expired);
         }
     }
 
     fn resign(&mut self, now: Instant) {
         self.leaves = true;
         match self.state {
-            State::Leading(reign) => self.depose(now, reign, LossReason::Resigned),
+            State::Leading(tenure) => self.depose(now, tenure, LossReason::Resigned),
             State::Claiming { lease, .. } => self.give_up(now, lease),
             State::Waiting | State::Granting { .. } => self.wait(now, Duration::ZERO),
             State::Idle | State::Yielding(_) => {}
@@ -454,9 +454,9 @@ impl ElectionCandidate {
     fn replaced(&mut self, now: Instant, by: Replaced) {
         self.seen = None;
         match self.state {
-            State::Leading(reign) => {
-                self.lost = Some(reign.lease);
-                self.depose(now, reign, LossReason::ClusterReplaced(by));
+            State::Leading(tenure) => {
+                self.lost = Some(tenure.lease);
+                self.depose(now, tenure, LossReason::ClusterReplaced(by));
             }
             State::Claiming { lease, .. } => {
                 self.lost = Some(lease);
@@ -480,10 +480,10 @@ impl ElectionCandidate {
                     self.ask(|serial| Output::Claim { serial, lease });
                 }
             }
-            (State::Leading(reign), Timer::KeepAlive) => {
+            (State::Leading(tenure), Timer::KeepAlive) => {
                 if self.keeping < KEEP_ALIVES_MAX {
                     self.keeping += 1;
-                    let lease = reign.lease;
+                    let lease = tenure.lease;
                     self.out.push_back(Output::KeepAlive { lease, asked: now });
                 }
                 self.deadlines.set(Timer::KeepAlive, now + self.config.ttl / KEEP_ALIVES);
@@ -518,10 +518,10 @@ impl Machine for ElectionCandidate {
             Input::Replaced(by) => self.replaced(now, by),
             Input::Lapsed(token) => self.end(now, token, LossReason::Expired),
             Input::Vacated(token) => {
-                if let State::Yielding(reign) = self.state
-                    && reign.token == token
+                if let State::Yielding(tenure) = self.state
+                    && tenure.token == token
                 {
-                    self.release(reign.lease);
+                    self.release(tenure.lease);
                     self.wait(now, Duration::ZERO);
                 }
             }

@@ -1,10 +1,30 @@
 //! Client of the key-value store, for any node.
 
+mod attempt;
+pub(super) mod backup;
+mod batches;
+mod clusters;
+mod deletion;
+pub(super) mod discovery;
+pub(super) mod error;
+mod forwarder;
+pub(crate) mod known_voters;
+pub(super) mod lease_list;
+pub(super) mod map;
+pub(super) mod operator;
+pub(super) mod presence;
+mod router;
+mod session;
+pub(super) mod ttl;
+pub(super) mod typed;
+pub(super) mod watch;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::deadline_after;
 use macula_core::identity::NodeId;
 use macula_core::stopping::DrainSignal;
@@ -15,15 +35,15 @@ use super::command::{
     Txn, TxnCondition, TxnOp,
 };
 use super::config::{Config, InvalidStoreConfig};
-use super::discovery::{KvRequestTarget, StoreClientParts};
-use super::error::{Error, expected};
-use super::router::{Answered, VoterRouter};
-use super::session::{InFlightCommand, KvSessionPool, OPENING};
 use super::state::{KeyPage, after_prefix};
 use super::validate;
 use super::wire::{self, Apply, Consistency, KvRequest, KvResponse};
 use crate::raft::timer;
 use crate::raft::types::MemberId;
+use discovery::{KvRequestTarget, StoreClientParts};
+use error::{Error, expected};
+use router::{Answered, VoterRouter};
+use session::{InFlightCommand, KvSessionPool, OPENING};
 
 /// Time that a request leaves to the call within which it is made, so that the caller gets the reason of a failure.
 /// Short calls leave a quarter of their time.
@@ -135,14 +155,8 @@ impl Kv {
 
     /// Returns the same client with another total timeout of a request, instead of [`Config::within_ms`].
     #[must_use]
-    pub fn with_timeout(&self, within: Duration) -> Self {
-        Self { within, ..self.clone() }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `with_timeout`")]
-    pub fn within(&self, within: Duration) -> Self {
-        self.with_timeout(within)
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self { within: timeout, ..self.clone() }
     }
 
     /// Returns the same client for another user, who is notified separately when the cluster is
@@ -242,17 +256,6 @@ impl Kv {
     ) -> Result<Revision, Error> {
         let op = TxnOp::Put { key: key.into(), value: value.into(), lease };
         Ok(self.txn(Txn { then: vec![op], ..Txn::default() }).await?.revision)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `put_with_lease`")]
-    pub async fn put_on(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        lease: Option<LeaseId>,
-    ) -> Result<Revision, Error> {
-        self.put_with_lease(key, value, lease).await
     }
 
     /// Deletes a key. Returns its last value, or `None` if the key did not exist.
@@ -435,8 +438,9 @@ impl Kv {
         let draw = || self.inner.router.voters.random.lock().next_u64();
         let new_id = || u128::from(draw()) << 64 | u128::from(draw() | 1);
         loop {
-            let begun = self.inner.sessions.begin(new_id);
-            let Ok(flight) = tokio::time::timeout_at(until.into(), begun).await else {
+            let sessions = &self.inner.sessions;
+            let begun = async { (sessions.reserve(&command).await, sessions.begin(new_id).await) };
+            let Ok((_values, flight)) = tokio::time::timeout_at(until.into(), begun).await else {
                 return Err(Error::NotDone("too many commands are in flight".to_owned()));
             };
             let opened = self.open(&flight, until).await?;
@@ -527,5 +531,16 @@ impl Pages {
         let page = self.kv.range(from, self.to.clone(), max, Consistency::Linearizable).await?;
         self.next = page.next_key();
         Ok(Some(page))
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Result<KeyPage, Error>> {
+        Box::pin(
+            stream::try_unfold(self, |mut all| async {
+                Ok(all.next().await?.map(|one| (one, all)))
+            })
+            .fuse(),
+        )
     }
 }

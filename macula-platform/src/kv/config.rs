@@ -14,8 +14,8 @@ macula_core::settings! {
         pub watches_max: usize = 4_096, 1..=100_000_000;
         /// Maximum total size of the commands and responses that a voter processes concurrently, in KiB.
         pub in_flight_kib_max: usize = 65_536, 8_192..=100_000_000;
-        /// Maximum number of requests per second from one node to a voter.
-        pub asks_per_s_max: u32 = 20_000, 1..=4_294_967_295;
+        /// Maximum number of requests per second from one node to a voter. Each read and write of a batch counts.
+        pub asks_per_s_max: u32 = 200_000, 1..=4_294_967_295;
         /// Time limit of a client's request.
         pub within_ms: u64 = 10_000, 100..=600_000, millis "within";
         /// Time limit of a client's request to one voter: at most `within`.
@@ -41,6 +41,20 @@ impl Config {
     pub fn check(&self) -> Result<(), InvalidStoreConfig> {
         self.check_ranges()?;
         check_range("attempt_ms", ms(self.attempt_ms), ms(50), ms(self.within_ms))
+    }
+}
+
+macula_core::settings! {
+    /// Size of the key-value store. All voters need the same values, because the leader applies them.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct StoreSize {
+        /// Size of all keys and values in KiB, above which the leader refuses writes that add to it. Deletions
+        /// continue, and elections and presence have 4 MiB more, within 1 GiB in total. The folder of a voter needs three times this size, and 128 MB.
+        pub quota_kib: u64 = 1_048_576, 64..=1_048_576;
+        /// Size of the latest changes in KiB that the store keeps for watches, if these are at most 100,000. A watch
+        /// that is further behind reports a gap. Each KiB takes up to three in the folder of a voter.
+        pub history_kib: u64 = 16_384, 64..=65_536;
     }
 }
 

@@ -24,8 +24,9 @@ macula_core::metrics! {
 /// Returns the label of a request.
 pub(super) const fn word(ask: &KvRequest) -> &'static str {
     match ask {
-        KvRequest::Apply(_) => "apply",
-        KvRequest::Get { .. } => "get",
+        KvRequest::Apply(_) | KvRequest::Writes { .. } => "apply",
+        KvRequest::Get { .. } | KvRequest::Reads { .. } => "get",
+        KvRequest::Forward { .. } | KvRequest::Forwarded(_) => "forward",
         KvRequest::Range { .. } => "range",
         KvRequest::Events { .. } => "watch",
         KvRequest::Leases { .. } => "leases",
@@ -36,9 +37,18 @@ pub(super) const fn word(ask: &KvRequest) -> &'static str {
     }
 }
 
-/// Counts a request with its outcome.
-pub(super) fn answered(ask: &'static str, reply: &KvResponse) {
+/// Counts requests with their outcomes: `count` of them, unless the response is that of a batch.
+pub(super) fn answered(ask: &'static str, reply: &KvResponse, count: usize) {
     let outcome = match reply {
+        KvResponse::Batch(replies) => {
+            let is_same = |one: &KvResponse, next: &KvResponse| {
+                !matches!((one, next), (KvResponse::Declined(_), _) | (_, KvResponse::Declined(_)))
+            };
+            for same in replies.chunk_by(is_same) {
+                same.iter().take(1).for_each(|first| answered(ask, first, same.len()));
+            }
+            return;
+        }
         KvResponse::Declined(declined) => match declined {
             KvErrorResponse::NotLeader(_) => "not_leader",
             KvErrorResponse::Busy(_) => "busy",
@@ -53,5 +63,5 @@ pub(super) fn answered(ask: &'static str, reply: &KvResponse) {
         },
         _ => "answered",
     };
-    ::metrics::counter!(REQUESTS, "ask" => ask, "outcome" => outcome).increment(1);
+    ::metrics::counter!(REQUESTS, "ask" => ask, "outcome" => outcome).increment(count as u64);
 }

@@ -1,6 +1,7 @@
 //! Replicated state: keys, events, leases and sessions.
 
 mod applying;
+pub(super) mod log_entry;
 mod sessions;
 mod storing;
 
@@ -13,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Event, KeyValue, KvRejection, LeaseId, Revision};
 use super::limits::{EVENTS_SCAN_MAX, PAGE_LEN_MAX, PAGE_MAX};
-use super::raw_node_id::RawNodeId;
 use super::validate::event_len;
+use crate::kv::wire::RawNodeId;
 use sessions::KvSessionTable;
 
 /// Replicated state. Clones share their data.
@@ -256,6 +257,21 @@ impl State {
             }
         }
         Ok(Events { events: found, upto: self.revision, has_more: false })
+    }
+
+    /// Returns the size of the stored events, in bytes.
+    pub(super) const fn events_len(&self) -> u64 {
+        self.events_len
+    }
+
+    /// Returns the last revision whose events are not needed to keep the latest `kept_len` bytes of them.
+    pub(super) fn last_revision_beyond(&self, kept_len: u64) -> Option<Revision> {
+        let mut left = self.events_len;
+        let first_kept = self.events.iter().find(|event| {
+            left = left.saturating_sub(event_len(event) as u64);
+            left < kept_len
+        })?;
+        Some(first_kept.revision - 1).filter(|revision| *revision > self.compacted)
     }
 
     /// Returns the last revision whose events are deleted.

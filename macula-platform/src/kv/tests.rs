@@ -1,6 +1,8 @@
 //! The state against a model, and clients of whole groups in virtual time.
 
+mod availability;
 mod backups;
+mod batches;
 mod changing;
 mod clients;
 mod clusters;
@@ -11,6 +13,7 @@ mod live_maps;
 mod maps;
 mod presence;
 mod rights;
+mod sizes;
 mod states;
 mod storm;
 mod ttls;

@@ -92,9 +92,7 @@ pub(super) async fn status_of(
     node: NodeId,
     within: Duration,
 ) -> Option<ClusterMemberStatus> {
-    let question = wire::write(&KvRequest::Status).ok()?;
-    let answer = call.call(node, question, within).await.ok()?;
-    match wire::read(&answer) {
+    match wire::exchange(call, node, &KvRequest::Status, within, Duration::MAX).await {
         Ok(KvResponse::Status(status)) => Some(*status),
         _ => None,
     }

@@ -1,15 +1,51 @@
 //! Requests of clients to a voter, and its responses.
 
+mod raw_node_id;
+pub(crate) mod report;
+
+use std::time::Duration;
+
 use bytes::Bytes;
 use macula_core::identity::{InvalidNodeId, NodeId};
+use macula_core::network::{RequestClient, RequestClientError};
 use serde::{Deserialize, Serialize};
 
-use super::command::{Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, Revision};
-pub(super) use super::raw_node_id::RawNodeId;
+use super::command::{Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, Revision, TxnOp};
 use super::state::{Events, KeyPage};
-use crate::raft::ProposeError;
 use crate::raft::types::MemberId;
 pub(super) use crate::raft::wire::{read, write};
+use crate::raft::{ProposeError, round_trips, transfer_time};
+pub(super) use raw_node_id::RawNodeId;
+
+/// Maximum number of reads or writes in a batch.
+pub(super) const BATCH_COUNT_MAX: usize = 256;
+
+/// Maximum size of an encoded command in a batch, in bytes.
+const BATCH_COMMAND_LEN_MAX: usize = 16 << 10;
+
+/// Prefix of the framework's own keys. Their changes may be audited, so they are in no batch.
+const RESERVED: &[u8] = b"macula/";
+
+/// Returns true if a command of `len` bytes may be part of a batch.
+pub(super) fn fits_batch(command: &Command, len: usize) -> bool {
+    let Command::Txn(txn) = command else { return false };
+    let mut keys = txn.then.iter().chain(&txn.otherwise).map(TxnOp::key);
+    len <= BATCH_COMMAND_LEN_MAX && !keys.any(|key| key.starts_with(RESERVED))
+}
+
+/// Sends a request to a voter. The timeout is `within`, the time for the length of the request, and two round trips,
+/// but at most `left`.
+pub(super) async fn exchange(
+    call: &dyn RequestClient,
+    voter: NodeId,
+    ask: &KvRequest,
+    within: Duration,
+    left: Duration,
+) -> Result<KvResponse, RequestClientError> {
+    let request = write(ask).map_err(RequestClientError::Refused)?;
+    let within = within.saturating_add(transfer_time(request.len()) + round_trips(call, voter));
+    read(&call.call(voter, request, within.min(left)).await?).map_err(RequestClientError::NoAnswer)
+}
 
 /// Consistency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -74,6 +110,23 @@ pub(super) enum KvRequest {
     Change(ClusterChange),
     /// Make a snapshot at this member, whether or not it leads.
     Snapshot,
+    /// Apply encoded [`KvSessionRequest`]s. Needs the feature `kv-batches`.
+    Writes { commands: Vec<Bytes>, group: Option<MemberId> },
+    /// Read keys. Needs the feature `kv-batches`.
+    Reads { keys: Vec<Bytes>, level: Consistency, group: Option<MemberId> },
+    /// Pass a request to this leader. Needs the feature `kv-forwarding`.
+    Forward { to: RawNodeId, ask: Box<Self> },
+    /// Answer the request of another node. Needs the feature `kv-forwarding`.
+    Forwarded(Forwarded),
+}
+
+/// Request that a voter has received from a node, and has checked against its access rules.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Forwarded {
+    pub(super) origin: RawNodeId,
+    /// True if the node may renew and end the leases of other nodes.
+    pub(super) may_change_leases: bool,
+    pub(super) ask: Box<KvRequest>,
 }
 
 /// Selection of a page of leases.
@@ -122,6 +175,12 @@ impl Apply {
     pub(super) const fn command(&self) -> &Command {
         &self.command
     }
+
+    /// Encodes the command as the log has it, if it may be part of a batch.
+    pub(super) fn encode_for_batch(&self) -> Option<Bytes> {
+        let encoded = write(&KvSessionRequest::from(self.clone())).ok()?;
+        fits_batch(&self.command, encoded.len()).then_some(encoded)
+    }
 }
 
 impl From<KvSessionRequest> for Apply {
@@ -147,16 +206,35 @@ impl KvRequest {
             | Self::Get { group, .. }
             | Self::Range { group, .. }
             | Self::Leases { group, .. }
+            | Self::Writes { group, .. }
+            | Self::Reads { group, .. }
             | Self::Events { group, .. } => Some(group),
-            Self::KeepAlive(_) | Self::Status | Self::Report | Self::Change(_) | Self::Snapshot => {
-                None
-            }
+            Self::KeepAlive(_)
+            | Self::Status
+            | Self::Report
+            | Self::Change(_)
+            | Self::Snapshot
+            | Self::Forward { .. }
+            | Self::Forwarded(_) => None,
         }
     }
 
     /// Returns whether the request concerns a cluster's data.
     pub(super) const fn is_of_cluster(&self) -> bool {
         !matches!(self, Self::Status | Self::Report | Self::Change(_) | Self::Snapshot)
+    }
+
+    /// Returns whether a voter may pass the request to the leader.
+    pub(super) const fn can_be_forwarded(&self) -> bool {
+        matches!(
+            self,
+            Self::Apply(_)
+                | Self::Get { .. }
+                | Self::Range { .. }
+                | Self::Leases { .. }
+                | Self::KeepAlive(_)
+                | Self::Status
+        )
     }
 
     /// Returns whether the request is for cluster administration, which has its own service name.
@@ -206,6 +284,10 @@ pub(super) enum KvResponse {
     Report(Box<VoterReport>),
     Changed,
     Declined(KvErrorResponse),
+    /// Responses to the requests of a batch, in their order.
+    Batch(Vec<Self>),
+    /// The request of a batch has to be sent alone. It may have been applied.
+    Deferred,
 }
 
 /// Status of a member.

@@ -150,9 +150,9 @@ impl<R> RaftSlot<R> {
 }
 
 impl<R: ReplicatedState> RequestHandler for RaftSlot<R> {
-    fn serve(&self, from: NodeId, question: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+    fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let why = match &*self.standing() {
-            RaftNodeStatus::Here(member) => return member.serve().serve(from, question),
+            RaftNodeStatus::Here(member) => return member.serve().serve(from, encoded),
             RaftNodeStatus::Away => "the member is restarting".to_owned(),
             RaftNodeStatus::Damaged(error) => error.to_string(),
         };

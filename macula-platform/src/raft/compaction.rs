@@ -1,50 +1,77 @@
 //! Schedule of snapshots, which let the log drop its entries.
 //!
 //! A snapshot has the whole state. If a large one were made after a fixed number of small entries, the disk would
-//! mostly write snapshots. So the log first has to grow by the size of the last snapshot, up to its own limit.
+//! mostly write snapshots. So the log first has to grow by the size of the last snapshot, up to its own limit. A state
+//! that has shrunk gets a snapshot too, which returns the space of the last one.
+
+use std::time::Duration;
 
 use openraft::Raft;
-use tokio::sync::watch;
 
 use super::config::Config;
 use super::log::LogStore;
-use super::snapshots::Snapshots;
+use super::machine::{ReplicatedState, StateMachineStore};
+use super::snapshots::has_shrunk;
 use super::types::Types;
 
 /// Size in bytes up to which a snapshot is cheap, so that it is never postponed.
 const CHEAP_LEN: u64 = 1 << 20;
 
-/// Makes a snapshot whenever one is due, until the member has ended.
-pub(super) async fn run(
+/// Growth of the log in bytes after which a snapshot is made, if the last one was no larger.
+const GROWTH_LEN: u64 = 16 << 20;
+
+/// Minimum interval of checks.
+const CHECK_EVERY: Duration = Duration::from_millis(5);
+
+/// Makes a snapshot whenever one is due, and limits the entries that remain after it, until the member has ended.
+pub(super) async fn run<R: ReplicatedState>(
     raft: Raft<Types>,
     log: LogStore,
-    snapshots: Snapshots,
-    mut applied: watch::Receiver<u64>,
+    machine: StateMachineStore<R>,
     config: Config,
 ) {
-    let (mut made_index, mut made_len) = (0, 0);
-    while applied.changed().await.is_ok() {
-        let (index, len) = (*applied.borrow_and_update(), log.appended_len());
+    let (snapshots, mut changes) = (machine.snapshots(), raft.data_metrics());
+    let (mut wanted, mut appended_len, mut peak_len, mut purged) = (0, 0, snapshots.kept_len(), 0);
+    while changes.changed().await.is_ok() {
+        let (index, made) = {
+            let now = changes.borrow_and_update();
+            (
+                now.last_applied.map_or(0, |last| last.index),
+                now.snapshot.map_or(0, |last| last.index),
+            )
+        };
         // The current snapshot may also be one of the leader, or of an operator.
-        made_index = snapshots.kept().map_or(0, |last| last.index).max(made_index);
-        if is_due(&config, index.saturating_sub(made_index), len - made_len, snapshots.kept_len()) {
-            (made_index, made_len) = (index, len);
-            if raft.trigger().snapshot().await.is_err() {
-                return;
-            }
+        let entries = index.saturating_sub(wanted.max(made));
+        let (len, state_len) = (log.appended_len(), machine.state().len_hint());
+        peak_len = peak_len.max(state_len);
+        if is_due(&config, entries, len - appended_len, snapshots.kept_len())
+            || (entries > 0 && has_shrunk(state_len, peak_len))
+        {
+            (wanted, appended_len, peak_len) = (index, len, state_len);
         }
+        // The request has no effect while another snapshot is being made.
+        if made < wanted && raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+        let uncached = log.last_uncached().min(made);
+        if purged < uncached {
+            purged = uncached;
+            drop(raft.trigger().purge_log(uncached).await);
+        }
+        tokio::time::sleep(CHECK_EVERY).await;
     }
 }
 
 /// Returns true if a snapshot is due after the log has grown by so many entries and bytes.
 const fn is_due(config: &Config, entries: u64, len: u64, last_snapshot_len: u64) -> bool {
     let is_worthwhile = last_snapshot_len <= CHEAP_LEN || last_snapshot_len <= len;
-    len >= config.snapshot_len || (entries >= config.snapshot_entries && is_worthwhile)
+    let has_grown = entries >= config.snapshot_entries || len >= GROWTH_LEN;
+    len >= config.snapshot_len || (has_grown && is_worthwhile)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CHEAP_LEN, Config, is_due};
+    use super::{CHEAP_LEN, Config, GROWTH_LEN, has_shrunk, is_due};
 
     #[test]
     fn large_snapshot_waits_until_log_has_its_size_or_the_maximum() {
@@ -54,5 +81,13 @@ mod tests {
         assert!(!is_due(&config, 10_000, (8 << 20) - 1, 8 << 20));
         assert!(is_due(&config, 10_000, 8 << 20, 8 << 20));
         assert!(is_due(&config, 1, 64 << 20, 1 << 30));
+        assert!(is_due(&config, 1, GROWTH_LEN, GROWTH_LEN));
+        assert!(!is_due(&config, 1, GROWTH_LEN, GROWTH_LEN + 1));
+    }
+
+    #[test]
+    fn state_has_shrunk_after_losing_a_third_and_some_megabytes() {
+        assert!(has_shrunk(60 << 20, 90 << 20) && !has_shrunk(61 << 20, 90 << 20));
+        assert!(!has_shrunk(0, 3 << 20));
     }
 }

@@ -7,4 +7,5 @@ pub mod election_timer;
 pub(super) mod election_driver;
 pub(super) mod leader_lease;
 pub(super) mod read_index;
+pub(super) mod step_down;
 mod transfer;

@@ -38,6 +38,11 @@ pub trait ReplicatedState: Debug + Default + Clone + Send + Sync + 'static {
         self.skip_to(at.index);
     }
 
+    /// Returns the approximate size of the state in bytes. If it falls, a snapshot returns the space.
+    fn len_hint(&self) -> u64 {
+        0
+    }
+
     /// Encodes the state in chunks, each of at most [`CHUNK_LEN_MAX`](super::snapshots::CHUNK_LEN_MAX) bytes.
     fn chunks(&self) -> Box<dyn Iterator<Item = Bytes> + Send + '_>;
 

@@ -2,13 +2,13 @@
 
 mod files;
 mod membership;
+mod proposal;
 mod recovery;
 
 use std::fmt::{Debug, Display};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestHandler};
 use macula_core::random::SeededRng;
@@ -25,6 +25,7 @@ use super::election::election_driver::{self, ElectionDriver};
 use super::election::election_timer::ElectionTimer;
 use super::election::leader_lease::minus_drift;
 use super::election::read_index::ReadIndexBatch;
+use super::election::step_down;
 use super::error::{ConsensusStartError, ProposeError};
 use super::log::LogStore;
 use super::machine::{ReplicatedState, StateMachineStore};
@@ -34,10 +35,11 @@ use super::network::RaftPeerClientFactory;
 use super::restored::{RestoredVoter, exchange};
 use super::service::RaftServer;
 use super::timer::{self, Timer};
-use super::types::{Command, MemberId, Types, Vote};
+use super::types::{MemberId, Types, Vote};
 
 use files::MemberFiles;
 pub use membership::ClusterMembers;
+pub(crate) use proposal::Proposal;
 
 /// Number of leases without progress of the disk, though writes wait for it, after which the member fails.
 const PATIENCE_LEASES: u32 = 20;
@@ -136,9 +138,10 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             restored.clone(),
         );
         let mut tasks = JoinSet::new();
-        let (snapshots, applied) = (machine.snapshots().clone(), machine.applied());
-        tasks.spawn(compaction::run(raft.clone(), log.clone(), snapshots, applied, config));
-        tasks.spawn(report_metrics(raft.clone(), log.clone()));
+        tasks.spawn(compaction::run(raft.clone(), log.clone(), machine.clone(), config));
+        tasks.spawn(machine.snapshots().clone().reclaim_when_released());
+        tasks.spawn(step_down::run(raft.clone(), network.clone()));
+        tasks.spawn(report_metrics(raft.clone(), log.clone(), server.clone()));
         tasks.spawn(election_driver::drive(
             Arc::clone(&driver),
             raft.clone(),
@@ -186,60 +189,11 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.network.log.set_group(group).await.map_err(ProposeError::failed)
     }
 
-    /// Commits a command, and applies it. Returns its index, and its result.
-    ///
-    /// # Errors
-    ///
-    /// [`ProposeError`].
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the command may still be committed.
-    pub async fn propose(&self, command: Bytes) -> Result<(u64, Bytes), ProposeError> {
-        let proposed = self.write(command).await;
-        let outcome = match &proposed {
-            Ok(_) => "agreed",
-            Err(ProposeError::NotLeader { .. }) => "not_leader",
-            Err(ProposeError::Membership(_)) => "membership",
-            Err(ProposeError::Failed(_)) => "failed",
-        };
-        ::metrics::counter!(metrics::PROPOSALS, "outcome" => outcome).increment(1);
-        proposed
-    }
-
-    async fn write(&self, command: Bytes) -> Result<(u64, Bytes), ProposeError> {
-        self.check_leadership()?;
-        self.check_disk()?;
-        let written = self.raft.client_write(Command(command)).await;
-        let written = written.map_err(ProposeError::of_write)?;
-        Ok((written.log_id.index, written.data))
-    }
-
     /// Checks that this member does not transfer its leadership, and has not turned out to be a copy.
     fn check_leadership(&self) -> Result<(), ProposeError> {
         let leader = *self.transfer_to.lock();
         if leader.is_some() || !self.restored.may_follow() {
             return Err(ProposeError::NotLeader { leader });
-        }
-        Ok(())
-    }
-
-    /// Checks whether a proposal is possible now. This member must lead without a pending transfer,
-    /// and a majority must have acknowledged it within this span.
-    ///
-    /// # Errors
-    ///
-    /// [`ProposeError::NotLeader`]; [`ProposeError::Failed`] if its disk is full.
-    pub fn may_propose(&self, within: Duration) -> Result<(), ProposeError> {
-        self.check_disk()?;
-        self.check_leadership()?;
-        let leader = self.leader();
-        if leader != Some(self.id()) {
-            return Err(ProposeError::NotLeader { leader });
-        }
-        // A new leader has no acknowledgement yet.
-        if !self.leads(within) && self.network.acks.lock().has_any(self.vote()) {
-            return Err(ProposeError::NotLeader { leader: None });
         }
         Ok(())
     }
@@ -319,8 +273,18 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     #[must_use]
     pub fn leader(&self) -> Option<MemberId> {
         let leader = self.raft.server_metrics().borrow().current_leader;
-        // A leader whose files turn out to be a copy may lack committed entries.
-        leader.filter(|leader| *leader != self.id() || self.restored.may_follow())
+        leader.filter(|leader| *leader != self.id() || self.may_lead(self.vote()))
+    }
+
+    /// Returns false if this leader has stepped down, or if its files have turned out to be a copy, which may lack
+    /// committed entries.
+    fn may_lead(&self, vote: Vote) -> bool {
+        self.restored.may_follow() && !self.network.acks.lock().has_stepped_down(vote)
+    }
+
+    /// Returns true if this member leads, and a majority has responded within this span and two round trips.
+    fn is_acknowledged(&self, within: Duration) -> bool {
+        self.leads(within) || self.leads(within + self.network.round_trips(self.members().voters))
     }
 
     /// Returns true if this member leads, and a majority has acknowledged requests that were sent
@@ -348,7 +312,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         let has_contact = self.driver.elector().has_leader_contact(self.now());
-        has_contact || self.leads(self.network.lease)
+        has_contact || self.is_acknowledged(self.network.lease)
     }
 
     /// Returns the leader that this member has contact with, or this member if it leads and is acknowledged.
@@ -357,7 +321,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     pub fn leader_in_contact(&self) -> Option<MemberId> {
         let leader = self.leader()?;
         let has_contact = if leader == self.id() {
-            self.leads(self.network.lease)
+            self.is_acknowledged(self.network.lease)
         } else {
             let elector = self.driver.elector();
             // The start counts as a message of a leader, but is none.
@@ -375,6 +339,11 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     pub(crate) fn is_behind(&self) -> bool {
         let lags = self.leader() != Some(self.id()) && self.server.is_behind();
         lags || !self.restored.is_start_reported()
+    }
+
+    /// Returns the percentage of the store that has arrived, while this member copies it from a leader.
+    pub(crate) fn copied(&self) -> Option<u64> {
+        self.server.copied().filter(|_| self.is_healthy())
     }
 
     /// Returns the number of quorum rounds that reads have caused.
@@ -404,7 +373,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let (vote, membership) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow();
-            if metrics.current_leader != Some(self.id()) || !self.restored.may_follow() {
+            if metrics.current_leader != Some(self.id()) || !self.may_lead(metrics.vote) {
                 return None;
             }
             (metrics.vote, Arc::clone(&metrics.membership_config))
@@ -507,7 +476,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 }
 
 /// Updates the metrics of a member until it has ended.
-async fn report_metrics(raft: Raft<Types>, log: LogStore) {
+async fn report_metrics(raft: Raft<Types>, log: LogStore, server: RaftServer) {
     let all = raft.metrics();
     while all.has_changed().is_ok() {
         // Cloned, so that openraft is not held up.
@@ -523,6 +492,7 @@ async fn report_metrics(raft: Raft<Types>, log: LogStore) {
             (metrics::COMMITTED, index(log.committed().map(|last| last.index))),
             (metrics::APPLIED, index(now.last_applied.map(|last| last.index))),
             (metrics::SNAPSHOT, index(now.snapshot.map(|last| last.index))),
+            (metrics::COPIED, real(server.copied().unwrap_or(100)) / 100.0),
         ];
         for (name, value) in gauges {
             ::metrics::gauge!(name).set(value);

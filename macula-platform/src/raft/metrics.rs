@@ -17,6 +17,8 @@ macula_core::metrics! {
     pub(super) Gauge APPLIED = "macula_raft_applied_index";
     /// Index of the last log entry in the latest snapshot.
     pub(super) Gauge SNAPSHOT = "macula_raft_snapshot_index";
+    /// Part of a snapshot that this voter has received from its leader: 1 unless it is copying one.
+    pub(super) Gauge COPIED = "macula_raft_snapshot_received_ratio";
     /// Proposals to this voter, by outcome.
     pub(super) Counter PROPOSALS = "macula_raft_proposals_total";
     /// Elections that this voter started, by reason: silence of the leader, or transfer of leadership.

@@ -33,7 +33,7 @@ use super::commit_notice::{CommitNotifier, FollowerProgress};
 use super::election::leader_lease::LeaderLease;
 use super::generations::Generations;
 use super::log::LogStore;
-use super::pace::{Pace, entries_len, transfer_time};
+use super::pace::{Pace, entries_len, round_trips, transfer_time};
 use super::timer::{self, Timer};
 use super::types::{MemberId, StorageError, Types, Vote};
 use super::wire::{self, RaftRequest, RaftRequestBody, RaftResponse, SnapshotChunk};
@@ -139,10 +139,18 @@ impl RaftPeerClientFactory {
         RaftPeerClient { network: self.clone(), target, notifier, is_behind: false }
     }
 
-    /// Checks that the log is still that of the leader with this vote. What was read from it before is that
-    /// leader's then: a vote is in the log before any entry of its leader.
+    /// Returns the time that timeouts add for the most distant of these members.
+    pub(super) fn round_trips(&self, members: impl IntoIterator<Item = MemberId>) -> Duration {
+        let others = members.into_iter().filter(|member| *member != self.own);
+        let nodes = others.filter_map(|member| member.node().ok());
+        nodes.map(|node| round_trips(&*self.call, node)).max().unwrap_or_default()
+    }
+
+    /// Checks that the leader with this vote has not stepped down, and that the log is still its own. What was read
+    /// from the log before is that leader's then: a vote is in the log before any entry of its leader.
     fn check_vote(&self, vote: &Vote) -> Result<(), Unreachable> {
-        if self.log.vote().is_some_and(|own| own.leader_id() == vote.leader_id())
+        let is_own = self.log.vote().is_some_and(|own| own.leader_id() == vote.leader_id());
+        if (is_own && !self.acks.lock().has_stepped_down(*vote))
             || planted!(self.log.bug(), super::bug::RaftDefect::SendsUnderOldVote)
         {
             return Ok(());
@@ -169,6 +177,7 @@ impl RaftNetworkFactory<Types> for RaftPeerClientFactory {
 type RaftRpcResult<T> = Result<T, RPCError<MemberId, EmptyNode, RaftError<MemberId>>>;
 
 impl RaftPeerClient {
+    /// Sends a request. The timeout is `within` and two round trips.
     pub(super) async fn ask(
         &self,
         ask: RaftRequestBody,
@@ -181,8 +190,8 @@ impl RaftPeerClient {
         let node = self.target.node().map_err(|_none| RaftPeerError::NotThere)?;
         let (group, generations) = (log.group(), Some(generations.with(self.target)));
         let request = RaftRequest { from: *own, to: self.target, group, generations, ask };
-        let question = wire::write(&request).map_err(RaftPeerError::Unreadable)?;
-        let answer = call.call(node, question, within).await?;
+        let encoded = wire::write(&request).map_err(RaftPeerError::Unreadable)?;
+        let answer = call.call(node, encoded, within + round_trips(&**call, node)).await?;
         match wire::read(&answer).map_err(RaftPeerError::Unreadable)? {
             RaftResponse::NotMe => Err(RaftPeerError::NotThere),
             answer => Ok(answer),
@@ -206,6 +215,9 @@ impl RaftPeerClient {
 
     /// Sends the member a heartbeat of the leader with this vote.
     pub(super) async fn heartbeat(self, vote: Vote) {
+        if self.network.check_vote(&vote).is_err() {
+            return;
+        }
         let (prev_log_id, entries, leader_commit) = (None, Vec::new(), None);
         let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
         let asked = self.network.timer.now();
@@ -277,14 +289,21 @@ impl RaftPeerClient {
             (self.network.timer.now(), self.traffic(|traffic| traffic.pace.within(len)));
         let began = timer::now();
         let appended = self.rpc(RaftRequestBody::Append(request), within, kind).await;
+        let took =
+            (timer::now() - began).saturating_sub(self.network.round_trips([self.target]) / 2);
         self.traffic(|traffic| match &appended {
-            Ok(_) => traffic.pace.answered(len, timer::now() - began),
+            Ok(_) => traffic.pace.answered(len, took),
             Err(RPCError::Network(_)) => traffic.pace.timed_out(len),
             Err(_) => {}
         });
         let appended = appended?;
         if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
             self.network.acks.lock().acked(vote, self.target, asked);
+            if let (AppendEntriesResponse::Success, Some(last)) = (&appended, last) {
+                let stored = (last.index, self.network.timer.now());
+                let flushed_before = self.network.log.flushed_before();
+                self.network.acks.lock().stored(vote, self.target, stored, flushed_before);
+            }
             self.on_own_disk(last.map(|last| last.index)).await?;
         }
         Ok(appended)

@@ -6,8 +6,11 @@
 
 use std::time::Duration;
 
+use macula_core::identity::NodeId;
+use macula_core::network::RequestClient;
 use openraft::EntryPayload;
 
+use super::runtime::ROUND_TRIPS_MAX;
 use super::types::RaftEntry;
 
 /// The slowest link on which a long request gets through, in bytes a second.
@@ -24,6 +27,11 @@ const ENTRY_LEN: usize = 128;
 
 /// Maximum timeout of a short request, in leases.
 const WITHIN_LEASES_MAX: u32 = 4;
+
+/// Returns the time that a timeout adds for the distance of a node: two round trips.
+pub(crate) fn round_trips(call: &dyn RequestClient, node: NodeId) -> Duration {
+    call.round_trip(node).unwrap_or_default().saturating_mul(2).min(ROUND_TRIPS_MAX)
+}
 
 /// Returns how long `len` bytes take on the slowest supported link.
 #[must_use]
@@ -73,7 +81,7 @@ impl Pace {
         fits.count().max(1).min(entries.len())
     }
 
-    /// Records that a request of `len` bytes was answered after this time.
+    /// Records that a request of `len` bytes was answered after this time, without the round trip.
     pub(super) fn answered(&mut self, len: usize, took: Duration) {
         if took > self.lease {
             self.batch_len_max = (self.batch_len_max / 2).max(BATCH_LEN_MIN);

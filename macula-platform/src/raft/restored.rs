@@ -59,7 +59,7 @@ impl PromiseReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RestoreStage {
     /// The lost promises are unknown.
-    Asking,
+    Querying,
     /// The voter may have acknowledged the entries up to this one.
     Behind(Option<LogId>),
     /// The voter has all that it has promised.
@@ -102,7 +102,7 @@ impl RestoredVoter {
         copies: Option<Arc<dyn CopyDetector>>,
         is_copy: bool,
     ) -> Self {
-        let stage = if is_copy { RestoreStage::Asking } else { RestoreStage::Complete };
+        let stage = if is_copy { RestoreStage::Querying } else { RestoreStage::Complete };
         Self {
             log: network.log.clone(),
             copies,
@@ -120,7 +120,7 @@ impl RestoredVoter {
         if seen <= self.generations.with(peer).own {
             return;
         }
-        if self.advance(RestoreStage::Complete, RestoreStage::Asking) {
+        if self.advance(RestoreStage::Complete, RestoreStage::Querying) {
             tracing::warn!(%peer, "the files of this voter are a copy: another voter has seen a later state of them");
         }
         // After an error, the next request of the other voter shows the copy again.
@@ -150,7 +150,7 @@ impl RestoredVoter {
 
     /// Returns true if the member may accept entries from a leader.
     pub(super) fn may_follow(&self) -> bool {
-        *self.stage.borrow() != RestoreStage::Asking
+        *self.stage.borrow() != RestoreStage::Querying
             || planted!(self.log.bug(), super::bug::RaftDefect::TrustsCopies)
     }
 
@@ -158,7 +158,7 @@ impl RestoredVoter {
     pub(super) fn may_vote_for(&self, last: Option<LogId>) -> bool {
         let stage = *self.stage.borrow();
         let has_last = match stage {
-            RestoreStage::Asking => false,
+            RestoreStage::Querying => false,
             RestoreStage::Behind(least) => last >= least,
             RestoreStage::Complete => true,
         };
@@ -241,7 +241,7 @@ impl RestoredVoter {
         for vote in reports.iter().filter_map(|report| report.vote) {
             self.adopt(raft, vote, last).await?;
         }
-        self.advance(RestoreStage::Asking, RestoreStage::Behind(last));
+        self.advance(RestoreStage::Querying, RestoreStage::Behind(last));
         let mut changes = raft.data_metrics();
         while self.log.last() < last {
             changes.changed().await.ok()?;

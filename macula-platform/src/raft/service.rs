@@ -24,6 +24,9 @@ use super::snapshots::{SnapshotWriter, Snapshots};
 use super::types::{LogId, MemberId, SnapshotMeta, Types, Vote};
 use super::wire::{self, PromiseReport, RaftRequest, RaftRequestBody, RaftResponse, SnapshotChunk};
 
+/// Minimum number of chunks in a snapshot whose progress is logged.
+const LOGGED_CHUNKS_MIN: u64 = 32;
+
 /// Request handler of one member. Clones share it.
 #[derive(Clone)]
 pub(super) struct RaftServer {
@@ -36,6 +39,8 @@ pub(super) struct RaftServer {
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
     applied: watch::Receiver<u64>,
     lag: Arc<Mutex<FollowerLag>>,
+    /// Percentage of an incomplete snapshot that has arrived.
+    copied: Arc<Mutex<Option<u64>>>,
 }
 
 impl Debug for RaftServer {
@@ -45,9 +50,9 @@ impl Debug for RaftServer {
 }
 
 impl RequestHandler for RaftServer {
-    fn serve(&self, from: NodeId, question: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+    fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let server = self.clone();
-        Box::pin(async move { wire::write(&server.answer(from, &question).await?) })
+        Box::pin(async move { wire::write(&server.answer(from, &encoded).await?) })
     }
 }
 
@@ -69,14 +74,39 @@ impl RaftServer {
         restored: RestoredVoter,
     ) -> Self {
         let (snapshots, applied) = (machine.snapshots().clone(), machine.applied());
-        let (incoming, lag) = Default::default();
-        Self { raft, network, snapshots, driver, admission, restored, incoming, applied, lag }
+        let (incoming, lag, copied) = Default::default();
+        Self {
+            raft,
+            network,
+            snapshots,
+            driver,
+            admission,
+            restored,
+            incoming,
+            applied,
+            lag,
+            copied,
+        }
     }
 
     /// Returns true if the member lacks entries that its leader has committed some time ago.
     pub(super) fn is_behind(&self) -> bool {
         let applied = *self.applied.borrow();
         self.lag.lock().is_behind(self.driver.now(), applied)
+    }
+
+    /// Returns the percentage of a snapshot that has arrived, while the member copies one.
+    pub(super) fn copied(&self) -> Option<u64> {
+        *self.copied.lock()
+    }
+
+    /// Records the progress of a snapshot, and logs each tenth of a large one.
+    fn record_copied(&self, chunks: u64, of: u64) {
+        let percent = chunks.saturating_mul(100) / of.max(1);
+        let before = self.copied.lock().replace(percent);
+        if of >= LOGGED_CHUNKS_MIN && before.is_none_or(|before| before / 10 != percent / 10) {
+            tracing::info!(percent, "copying the store from the leader");
+        }
     }
 
     /// Records an entry that the current leader has committed.
@@ -120,10 +150,10 @@ impl RaftServer {
     /// # Errors
     ///
     /// A description, if the request is invalid or the member has failed.
-    async fn answer(&self, node: NodeId, question: &[u8]) -> Result<RaftResponse, String> {
+    async fn answer(&self, node: NodeId, encoded: &[u8]) -> Result<RaftResponse, String> {
         let log = &self.network.log;
         let RaftRequest { from, to, group, generations, ask } =
-            wire::read(question).map_err(|why| format!("invalid Raft message: {why}"))?;
+            wire::read(encoded).map_err(|why| format!("invalid Raft message: {why}"))?;
         if from.node() != Ok(node) {
             return Err(format!("{from} is not a member id of the sending node"));
         }
@@ -208,6 +238,10 @@ impl RaftServer {
         }
         let last = wire::last_entry(&request).map(|last| last.index);
         let appended = self.raft.append_entries(request).await.map_err(text)?;
+        if appended == Appended::Success && last.is_some() {
+            // The leader continues with entries.
+            *self.copied.lock() = None;
+        }
         if !matches!(appended, Appended::HigherVote(_)) {
             // Acknowledged entries are on disk, whatever was reported to openraft.
             self.network.log.acknowledged(last).await.map_err(text)?;
@@ -268,13 +302,18 @@ impl RaftServer {
             self.driver.tell(election_timer::Input::Heard);
         }
         let (snapshots, incoming) = (self.snapshots.clone(), Arc::clone(&self.incoming));
+        let of = chunk.of;
         let stored = tokio::task::spawn_blocking(move || {
             store_chunk(&snapshots, &mut incoming.lock(), from, chunk)
         });
         match stored.await.map_err(text)?? {
-            SnapshotProgress::Next(next) => Ok(RaftResponse::Next(next)),
+            SnapshotProgress::Next(next) => {
+                self.record_copied(next, of);
+                Ok(RaftResponse::Next(next))
+            }
             SnapshotProgress::Complete(vote, snapshot) => {
                 let installed = self.raft.install_full_snapshot(vote, *snapshot).await;
+                *self.copied.lock() = None;
                 Ok(RaftResponse::Installed(installed.map_err(text)?))
             }
         }

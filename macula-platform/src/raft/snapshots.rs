@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use redb::TableDefinition;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::checksummed::{self, Damage};
 use super::media::{DatabaseFile, FACTS, Facts, FileStorage, StoreError};
@@ -49,6 +49,10 @@ struct Shared {
     store: DatabaseFile,
     state: Mutex<State>,
     kept: watch::Sender<SnapshotDurability>,
+    /// Held during an installation, so that the last snapshot in memory is the last one on disk.
+    installing: Mutex<()>,
+    /// Signal that a snapshot is no longer in use, whose space is waited for.
+    released: Notify,
 }
 
 /// Entries that a snapshot on disk covers.
@@ -68,6 +72,10 @@ struct State {
     next: u64,
     /// Number of readers and writers of each snapshot.
     users: BTreeMap<u64, usize>,
+    /// Size of the largest snapshot since the file was last shortened, in bytes.
+    peak_len: u64,
+    /// True if the file is to be shortened once no other snapshot than the current one is in use.
+    is_shrink_postponed: bool,
 }
 
 /// Snapshot that can be read as long as this value exists. Clones share it.
@@ -86,16 +94,17 @@ struct SnapshotInUse {
     number: u64,
 }
 
-impl SnapshotInUse {
-    fn new(snapshots: &Snapshots, number: u64) -> Self {
-        *snapshots.0.state.lock().users.entry(number).or_default() += 1;
-        Self { snapshots: snapshots.clone(), number }
+impl State {
+    /// Keeps a snapshot from being removed.
+    fn register(&mut self, snapshots: &Snapshots, number: u64) -> SnapshotInUse {
+        *self.users.entry(number).or_default() += 1;
+        SnapshotInUse { snapshots: snapshots.clone(), number }
     }
 }
 
 impl Clone for SnapshotInUse {
     fn clone(&self) -> Self {
-        Self::new(&self.snapshots, self.number)
+        self.snapshots.0.state.lock().register(&self.snapshots, self.number)
     }
 }
 
@@ -106,6 +115,9 @@ impl Drop for SnapshotInUse {
             *users -= 1;
             if *users == 0 {
                 state.users.remove(&self.number);
+                if state.is_shrink_postponed {
+                    self.snapshots.0.released.notify_one();
+                }
             }
         }
     }
@@ -154,6 +166,7 @@ impl Snapshots {
     ///
     /// [`StoreError`] if anything is damaged or missing.
     pub fn open(medium: &dyn FileStorage) -> Result<Self, StoreError> {
+        let file_len = if medium.has(FILE)? { medium.file(FILE)?.len()? } else { 0 };
         let store = DatabaseFile::open(medium, FILE)?;
         // Nothing is written to a file that exists, so that it can be opened on a full disk.
         let found =
@@ -169,8 +182,10 @@ impl Snapshots {
         let next = current.as_ref().map_or(0, |header| header.number + 1);
         let last = current.as_ref().and_then(|header| header.meta.last_log_id);
         let kept = watch::Sender::new(SnapshotDurability { last, len: 0, has_failed: false });
-        let state = Mutex::new(State { current, next, users: BTreeMap::new() });
-        let snapshots = Self(Arc::new(Shared { store, state, kept }));
+        // The file has had room for two snapshots.
+        let state = Mutex::new(State { current, next, peak_len: file_len / 2, ..State::default() });
+        let (installing, released) = (Mutex::new(()), Notify::new());
+        let snapshots = Self(Arc::new(Shared { store, state, kept, installing, released }));
         match snapshots.sweep() {
             // Incomplete snapshots can be removed later.
             Err(error) if error.is_full() => {}
@@ -192,8 +207,10 @@ impl Snapshots {
     /// Returns the current snapshot, with its description.
     #[must_use]
     pub fn current(&self) -> Option<(SnapshotMeta, SnapshotReader)> {
-        let header = self.0.state.lock().current.clone()?;
-        let used = SnapshotInUse::new(self, header.number);
+        let mut state = self.0.state.lock();
+        let header = state.current.clone()?;
+        let used = state.register(self, header.number);
+        drop(state);
         Some((header.meta, SnapshotReader { used, chunks: header.chunks, len: self.kept_len() }))
     }
 
@@ -212,12 +229,11 @@ impl Snapshots {
     /// Begins a new snapshot.
     #[must_use]
     pub fn begin(&self) -> SnapshotWriter {
-        let number = {
-            let mut state = self.0.state.lock();
-            state.next += 1;
-            state.next - 1
-        };
-        let used = SnapshotInUse::new(self, number);
+        let mut state = self.0.state.lock();
+        let number = state.next;
+        state.next += 1;
+        let used = state.register(self, number);
+        drop(state);
         SnapshotWriter { used, chunks: 0, len: 0, waiting: Vec::new(), waiting_len: 0 }
     }
 
@@ -234,6 +250,38 @@ impl Snapshots {
             write.open_table(CHUNKS)?.retain(|(number, _), _| used.contains(&number))?;
             Ok(())
         })
+    }
+
+    /// Removes unused snapshots. Returns free space to the file system, if the current snapshot is much smaller than an
+    /// earlier one.
+    fn reclaim(&self) -> Result<(), StoreError> {
+        let (len, mut state) = (self.kept_len(), self.0.state.lock());
+        state.peak_len = state.peak_len.max(len);
+        let is_due = has_shrunk(len, state.peak_len);
+        let current = state.current.as_ref().map(|header| header.number);
+        let is_alone = state.users.keys().all(|number| Some(*number) == current);
+        state.is_shrink_postponed = is_due && !is_alone;
+        drop(state);
+        self.sweep()?;
+        if is_due && is_alone {
+            match self.0.store.shrink() {
+                Ok(()) => self.0.state.lock().peak_len = len,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to return the free space of the snapshots; the next snapshot tries again");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the space of each large snapshot that was still being sent when a small one replaced it. Never ends.
+    pub(crate) async fn reclaim_when_released(self) {
+        loop {
+            self.0.released.notified().await;
+            let snapshots = self.clone();
+            // The next snapshot reports a file that has failed.
+            drop(tokio::task::spawn_blocking(move || snapshots.reclaim()).await);
+        }
     }
 
     /// Closes the file. A pending write is on disk then, and later ones fail.
@@ -343,25 +391,25 @@ impl SnapshotReader {
     /// [`StoreError`]; the current snapshot is unchanged.
     pub fn install(&self, meta: &SnapshotMeta) -> Result<(), StoreError> {
         let snapshots = &self.used.snapshots;
-        {
-            // Held over the commit, so that the last one in memory is the last one on disk.
-            let mut state = snapshots.0.state.lock();
-            let is_older = |current: &SnapshotHeader| current.meta.last_log_id > meta.last_log_id;
-            if state.current.as_ref().is_some_and(is_older) {
-                return Ok(());
-            }
-            let header = SnapshotHeader {
-                number: self.used.number,
-                chunks: self.chunks,
-                meta: meta.clone(),
-            };
-            snapshots.0.store.write(|write| Facts::put(write, CURRENT, &header))?;
-            state.current = Some(header);
-            snapshots
-                .0
-                .kept
-                .send_modify(|kept| (kept.last, kept.len) = (meta.last_log_id, self.len));
+        let installing = snapshots.0.installing.lock();
+        // A sweep locks the state within a write, so no write may begin while the state is locked.
+        if snapshots.kept() > meta.last_log_id {
+            return Ok(());
         }
-        snapshots.sweep()
+        let header =
+            SnapshotHeader { number: self.used.number, chunks: self.chunks, meta: meta.clone() };
+        snapshots.0.store.write(|write| Facts::put(write, CURRENT, &header))?;
+        snapshots.0.state.lock().current = Some(header);
+        snapshots.0.kept.send_modify(|kept| (kept.last, kept.len) = (meta.last_log_id, self.len));
+        drop(installing);
+        snapshots.reclaim()
     }
+}
+
+/// Minimum number of bytes that a snapshot of a smaller state has to free.
+const FREED_LEN_MIN: u64 = 4 << 20;
+
+/// Returns true if `len` is so far below an earlier size that the difference should be freed.
+pub(super) fn has_shrunk(len: u64, peak_len: u64) -> bool {
+    peak_len.saturating_sub(len) >= FREED_LEN_MIN.max(peak_len / 3)
 }

@@ -7,6 +7,7 @@ use macula_core::identity::{InvalidNodeId, NodeId};
 use openraft::EmptyNode;
 use serde::{Deserialize, Serialize};
 
+pub use super::runtime::RaftRuntime;
 use super::snapshots::SnapshotReader;
 
 openraft::declare_raft_types!(
@@ -18,6 +19,7 @@ openraft::declare_raft_types!(
         Node = EmptyNode,
         Entry = openraft::Entry<Types>,
         SnapshotData = SnapshotReader,
+        AsyncRuntime = RaftRuntime,
 );
 
 /// Position of an entry: the leader that wrote it, and its index.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::hlc::ReplicaTimestamp;
 
 use crate::crdt::bucket::KeyDelta;
@@ -111,6 +112,12 @@ impl RegisterSubscription {
                 return Some(RegisterChangeEvent { change, lost: std::mem::take(&mut self.lost) });
             }
         }
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, RegisterChangeEvent> {
+        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
     }
 
     /// Returns the change to report, or `None` if the key is used for another type.

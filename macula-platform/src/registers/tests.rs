@@ -91,7 +91,7 @@ async fn rejected_write_changes_no_register() {
     let refused = registers.write("kept", vec![0; 1 << 20]).await.unwrap_err();
     assert!(matches!(refused, Error::Refused(UpdateRefused::ValueTooLong { .. })), "{refused}");
     // The key is in use for another type.
-    alone.node.crdts.counter("registers/sum").count(1).await.unwrap();
+    alone.node.crdts.counter("registers/sum").increment(1).await.unwrap();
     let refused = registers.put("sum", &1).await.unwrap_err();
     assert!(matches!(refused, Error::Refused(UpdateRefused::OtherKind { .. })), "{refused}");
     assert_eq!(registers.keys("").await.unwrap().len(), 2);

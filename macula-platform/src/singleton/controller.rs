@@ -15,7 +15,7 @@ use crate::election::{Candidacy, Event, Leadership};
 use crate::supervised_task::{self, stopped};
 
 /// The id of the supervisor of one time of leadership.
-pub(super) const REIGN: &str = "reign";
+pub(super) const INSTANCE: &str = "reign";
 
 /// Maximum number of restarts of the keeper within [`PERIOD`].
 const INTENSITY: u32 = 10;
@@ -36,8 +36,8 @@ pub(super) struct SingletonSpec {
 /// Returns the supervisor of a singleton on one node.
 pub(super) fn spec(spec: SingletonSpec) -> Result<ChildSpec, ElectedChildError> {
     let supervisor = Supervisor::new(spec.singleton.id.clone())?;
-    let (reigns, reigns_handle) = Supervisor::dynamic("reigns", 1)?.split();
-    let controller = SingletonController { spec: Arc::new(spec), reigns: reigns_handle };
+    let (instances, instances_handle) = Supervisor::dynamic("reigns", 1)?.split();
+    let controller = SingletonController { spec: Arc::new(spec), instances: instances_handle };
     let why = "the candidacy has ended";
     let keeper = supervised_task::stoppable("keeper", why, GOODBYE_MAX, move |stop| {
         let Singleton { elections, election, options, .. } = &controller.spec.singleton;
@@ -47,7 +47,7 @@ pub(super) fn spec(spec: SingletonSpec) -> Result<ChildSpec, ElectedChildError> 
     })?;
     // The child is stopped when the keeper ends.
     let supervisor = supervisor.strategy(Strategy::RestForOne).intensity(INTENSITY, PERIOD);
-    Ok(supervisor.child(keeper).child(reigns).into())
+    Ok(supervisor.child(keeper).child(instances).into())
 }
 
 /// Takes part in the election, and runs the child while this node leads.
@@ -55,7 +55,7 @@ pub(super) fn spec(spec: SingletonSpec) -> Result<ChildSpec, ElectedChildError> 
 struct SingletonController {
     spec: Arc<SingletonSpec>,
     /// Supervisor of the current time of leadership, if there is one.
-    reigns: SupervisorHandle,
+    instances: SupervisorHandle,
 }
 
 impl SingletonController {
@@ -68,7 +68,7 @@ impl SingletonController {
             };
             match event {
                 Some(Event::Elected(leadership)) => {
-                    self.reign(leadership).await;
+                    self.instance(leadership).await;
                     candidacy.step_down();
                 }
                 Some(Event::Deposed { .. }) => {}
@@ -78,18 +78,18 @@ impl SingletonController {
     }
 
     /// Runs the child until it ends, or until the leadership is about to end.
-    async fn reign(&self, leadership: Leadership) {
+    async fn instance(&self, leadership: Leadership) {
         let SingletonSpec { singleton, shutdown } = &*self.spec;
         let (name, token) = (leadership.name().to_owned(), leadership.token());
-        let (spec, handle) = match singleton.reign(leadership.clone(), *shutdown) {
-            Ok(reign) => reign.split(),
+        let (spec, handle) = match singleton.instance(leadership.clone(), *shutdown) {
+            Ok(instance) => instance.split(),
             Err(error) => {
                 tracing::error!(election = %name, %token, %error, "failed to create a singleton");
                 return;
             }
         };
         tracing::info!(election = %name, %token, "this node was elected");
-        let _guard = StopChildOnDrop { reign: handle.clone(), shutdown: *shutdown };
+        let _guard = StopChildOnDrop { instance: handle.clone(), shutdown: *shutdown };
         // The child has to begin its stop at that time: the shutdown bound, and a margin for a kill
         // to take effect.
         let left = *shutdown + singleton.options.ttl() / 20;
@@ -116,7 +116,7 @@ impl SingletonController {
 
     async fn start(&self, spec: ChildSpec) -> Result<StartedChild, AdminError> {
         loop {
-            match self.reigns.start_child(spec.clone()).await {
+            match self.instances.start_child(spec.clone()).await {
                 // The supervisor starts after this actor, or is restarting.
                 Err(AdminError::Unavailable) => tokio::time::sleep(Duration::from_millis(20)).await,
                 started => return started,
@@ -125,8 +125,8 @@ impl SingletonController {
     }
 
     async fn stop(&self) {
-        let Ok(id) = ChildId::new(REIGN.to_owned()) else { return };
-        match self.reigns.terminate_child(id).await {
+        let Ok(id) = ChildId::new(INSTANCE.to_owned()) else { return };
+        match self.instances.terminate_child(id).await {
             // The child may have ended by itself, or with its supervisor.
             Ok(()) | Err(AdminError::NotFound(_) | AdminError::Unavailable) => {}
             Err(error) => tracing::warn!(%error, "failed to stop a singleton"),
@@ -136,15 +136,15 @@ impl SingletonController {
 
 /// Guard that stops the child when its controller ends for any reason.
 struct StopChildOnDrop {
-    reign: SupervisorHandle,
+    instance: SupervisorHandle,
     shutdown: Duration,
 }
 
 impl Drop for StopChildOnDrop {
     fn drop(&mut self) {
         // Usually it has ended by now.
-        self.reign.stop();
-        if let (Some(cell), Ok(runtime)) = (self.reign.cell(), Handle::try_current()) {
+        self.instance.stop();
+        if let (Some(cell), Ok(runtime)) = (self.instance.cell(), Handle::try_current()) {
             let shutdown = self.shutdown;
             runtime.spawn(async move {
                 tokio::time::sleep(shutdown).await;
@@ -156,10 +156,10 @@ impl Drop for StopChildOnDrop {
 
 #[cfg(test)]
 mod tests {
-    use super::{ChildId, REIGN};
+    use super::{ChildId, INSTANCE};
 
     #[test]
     fn singleton_child_id_is_valid() {
-        assert!(ChildId::new(REIGN.to_owned()).is_ok());
+        assert!(ChildId::new(INSTANCE.to_owned()).is_ok());
     }
 }

@@ -347,7 +347,10 @@ fn run_command(command: Command) -> ExitCode {
         Err(CommandFailure::Ran(error)) => (error, 1),
         Err(CommandFailure::Usage(error)) => (error, 2),
     };
-    say(&format!("macula: {}", told(&error)));
+    say(&format!("macula: {}", error_text(&error)));
+    if let Some(failure) = error.downcast_ref::<ask::JsonFailure>() {
+        say(&escape::json(&failure.to_json().to_string()));
+    }
     ExitCode::from(code)
 }
 
@@ -358,7 +361,7 @@ fn has_no_reader(error: &anyhow::Error) -> bool {
 
 /// Formats an error with its causes, without those whose message is already included. Only the errors of a
 /// configuration have several lines: the text of other errors may come from another node.
-fn told(error: &anyhow::Error) -> String {
+fn error_text(error: &anyhow::Error) -> String {
     let text = |cause: &(dyn std::error::Error + 'static)| {
         let text = cause.to_string();
         let of_node = cause.downcast_ref::<node::Error>();
@@ -366,10 +369,10 @@ fn told(error: &anyhow::Error) -> String {
             cause.is::<config::Error>() || matches!(of_node, Some(node::Error::Config(_)));
         if has_lines { text } else { escape::line(&text).into_owned() }
     };
-    error.chain().map(text).fold(String::new(), |told, cause| match told.is_empty() {
+    error.chain().map(text).fold(String::new(), |error_text, cause| match error_text.is_empty() {
         true => cause,
-        false if told.contains(&cause) => told,
-        false => format!("{told}: {cause}"),
+        false if error_text.contains(&cause) => error_text,
+        false => format!("{error_text}: {cause}"),
     })
 }
 

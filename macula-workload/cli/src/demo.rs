@@ -15,7 +15,7 @@ use crate::process::{CommandFailure, runtime};
 use crate::term::{AnsiStyle, Color};
 
 use story::Story;
-use tell::Teller;
+use tell::Narrator;
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
@@ -40,7 +40,7 @@ pub(crate) struct DemoArgs {
 pub(crate) fn run(args: &DemoArgs) -> Result<(), CommandFailure> {
     // The demo shows crash reports itself.
     let _log = log("off").map_err(CommandFailure::Usage)?;
-    let teller = Teller::new(args.json, AnsiStyle::new(args.color));
-    runtime()?.block_on(Story::play(teller, args.seed, args.nodes))?;
+    let narrator = Narrator::new(args.json, AnsiStyle::new(args.color));
+    runtime()?.block_on(Story::play(narrator, args.seed, args.nodes))?;
     Ok(())
 }

@@ -6,6 +6,9 @@ use macula_workload::supervision::{ChildState, TreeNode};
 
 use crate::output::is_terminal;
 
+/// Maximum number of children that a folded supervisor shows. Failing and restarted ones are preferred.
+const CHILDREN_SHOWN_MAX: usize = 20;
+
 /// Use of colour in the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Color {
@@ -57,36 +60,41 @@ impl AnsiStyle {
         self.wrap("2", text)
     }
 
-    /// The tree, a line for each actor.
-    pub(crate) fn tree(self, root: &TreeNode) -> String {
-        let mut lines = Vec::new();
-        self.branch(root, None, "", "", &mut lines);
-        lines.join("\n")
+    /// Returns a tree with one line for each actor. Large supervisors are folded, unless `shows_all` is true.
+    pub(crate) fn tree(self, root: &TreeNode, shows_all: bool) -> String {
+        let children_max = if shows_all { usize::MAX } else { CHILDREN_SHOWN_MAX };
+        self.subtree(root, None, children_max).join("\n")
     }
 
-    fn branch(
-        self,
-        node: &TreeNode,
-        purpose: Option<&str>,
-        stem: &str,
-        twig: &str,
-        lines: &mut Vec<String>,
-    ) {
+    fn subtree(self, node: &TreeNode, purpose: Option<&str>, children_max: usize) -> Vec<String> {
         let name = match node.kind {
             ChildKind::Supervisor => self.bold(node.path.name()),
             ChildKind::Worker => node.path.name().to_owned(),
         };
         let purpose = purpose.map(|purpose| self.dim(&format!(": {purpose}"))).unwrap_or_default();
-        lines.push(format!("{stem}{twig}{name} {}{purpose}", self.describe(node)));
-        let stem = match twig {
-            "" => String::new(),
-            "└─ " => format!("{stem}   "),
-            _ => format!("{stem}│  "),
+        let mut lines = vec![format!("{name} {}{purpose}", self.describe(node))];
+        let mut children: Vec<_> = node.children.iter().enumerate().collect();
+        children.sort_by_cached_key(|(_, child)| (child.is_healthy(), child.restarts == 0));
+        let folded = children.split_off(children_max.min(children.len()));
+        children.sort_by_key(|(index, _)| *index);
+        let subtree = |(_, child): (_, &TreeNode)| {
+            self.subtree(child, purpose_in_election(node, child), children_max)
         };
-        for (index, child) in node.children.iter().enumerate() {
-            let twig = if index + 1 == node.children.len() { "└─ " } else { "├─ " };
-            self.branch(child, purpose_in_election(node, child), &stem, twig, lines);
+        let mut blocks: Vec<_> = children.into_iter().map(subtree).collect();
+        if !folded.is_empty() {
+            let failing = folded.iter().filter(|(_, child)| !child.is_healthy()).count();
+            let summary =
+                format!("{} more, {failing} of them failing: --all shows them", folded.len());
+            blocks.push(vec![self.dim(&summary)]);
         }
+        let count = blocks.len();
+        for (index, block) in (1..).zip(blocks) {
+            let (first, rest) =
+                if index == count { ("└─ ", "   ") } else { ("├─ ", "│  ") };
+            let prefixes = std::iter::once(first).chain(std::iter::repeat(rest));
+            lines.extend(prefixes.zip(block).map(|(prefix, line)| format!("{prefix}{line}")));
+        }
+        lines
     }
 
     fn describe(self, node: &TreeNode) -> String {
@@ -171,6 +179,18 @@ a running
 ├─ keeper running: takes part in the election
 └─ reigns running: runs the task while this node leads
    └─ reign running: the current leadership";
-        assert_eq!(AnsiStyle::new(Color::Never).tree(&tree), expected);
+        assert_eq!(AnsiStyle::new(Color::Never).tree(&tree, false), expected);
+    }
+
+    #[test]
+    fn tree_folds_large_supervisor_and_keeps_its_failing_children() {
+        let mut children: Vec<_> =
+            (0..1_000).map(|number| node(&format!("a/{number}"), &[])).collect();
+        children[700]["state"] = "down".into();
+        let tree: TreeNode = serde_json::from_value(node("a", &children)).unwrap();
+        let style = AnsiStyle::new(Color::Never);
+        let end = "├─ 18 running\n├─ 700 down\n└─ 980 more, 0 of them failing: --all shows them";
+        assert!(style.tree(&tree, false).ends_with(end), "{}", style.tree(&tree, false));
+        assert_eq!(style.tree(&tree, true).lines().count(), 1_001);
     }
 }

@@ -9,6 +9,8 @@
 
 #[path = "processes/agreement.rs"]
 mod agreement;
+#[path = "processes/child.rs"]
+mod child;
 #[path = "processes/command.rs"]
 mod command;
 #[path = "processes/console.rs"]
@@ -59,8 +61,12 @@ mod relay;
 mod restore;
 #[path = "processes/service.rs"]
 mod service;
+#[path = "processes/tokens.rs"]
+mod tokens;
 #[path = "processes/topics.rs"]
 mod topics;
+#[path = "processes/upgrade.rs"]
+mod upgrade;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -5,24 +5,33 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::error_code::ErrorCode;
 use macula_core::identity::file::remove_temporary_files;
 use macula_core::path::InvalidId;
 use macula_core::supervision::Worker;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::io::Take;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use serde_json::{Map, Value};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
+};
+use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
 use super::context::NodeContext;
-use super::handlers::{answer, deny, transfer_backup};
-use super::limits::has_reserve;
-use super::request::{AdminRequest, LINE_LEN_MAX, Response};
+use super::dispatch::{AdminCall, ParsedRequest, deny};
+use super::exact_value::ExactValue;
+use super::failure::{RequestFailure, SocketResponse, shortened};
+use super::operation::OperationEntry;
+use super::scope::Grant;
 use super::short::Short;
-use super::streams::EventStream;
+use super::stream::{EventStream, LAST_EVENT_ID, NOTICES, Resumption};
+
+/// Maximum length of a request, in bytes: a line with the longest message, of which JSON may make more.
+const LINE_LEN_MAX: u64 = 8 << 20;
 
 /// Maximum number of concurrent clients. Further ones wait.
 const CLIENTS_MAX: usize = 256;
@@ -41,7 +50,7 @@ const QUEUE_WITHIN: Duration = Duration::from_secs(1);
 const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
 
 /// Minimum time between two log lines about failed accepts.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The user that may do everything.
 const ROOT: u32 = 0;
@@ -62,7 +71,7 @@ pub(crate) struct AdminSocket;
 #[derive(Debug, Clone)]
 pub(crate) struct AdminSocketParts {
     pub(crate) path: PathBuf,
-    pub(crate) about: Arc<OnceLock<NodeContext>>,
+    pub(crate) context: Arc<OnceLock<NodeContext>>,
 }
 
 /// The worker.
@@ -72,10 +81,10 @@ pub(crate) struct AdminSocketParts {
 /// Never: its id is one.
 pub(crate) fn worker(
     path: PathBuf,
-    about: Arc<OnceLock<NodeContext>>,
+    context: Arc<OnceLock<NodeContext>>,
 ) -> Result<Worker<AdminSocket>, InvalidId> {
     Worker::new("admin", move || {
-        (AdminSocket, AdminSocketParts { path: path.clone(), about: Arc::clone(&about) })
+        (AdminSocket, AdminSocketParts { path: path.clone(), context: Arc::clone(&context) })
     })
 }
 
@@ -102,13 +111,13 @@ impl Actor for AdminSocket {
     async fn pre_start(
         &self,
         myself: ActorRef<AdminSocketClosed>,
-        AdminSocketParts { path, about }: AdminSocketParts,
+        AdminSocketParts { path, context }: AdminSocketParts,
     ) -> Result<State, ActorProcessingErr> {
         let mut listening = JoinSet::new();
         match bound(&path) {
             Ok((listener, owner)) => {
                 listening.spawn(async move {
-                    let why = listen(&listener, owner, &about).await;
+                    let why = listen(&listener, owner, &context).await;
                     drop(myself.cast(AdminSocketClosed(why.to_owned())));
                 });
             }
@@ -145,7 +154,7 @@ fn bound(path: &Path) -> std::io::Result<(UnixListener, u32)> {
     let short = Short::of(path)?;
     let path = short.path();
     match std::fs::symlink_metadata(path) {
-        Ok(there) if !there.file_type().is_socket() => {
+        Ok(existing) if !existing.file_type().is_socket() => {
             return Err(std::io::Error::other("the path exists and is not a socket"));
         }
         Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
@@ -174,14 +183,14 @@ fn bound(path: &Path) -> std::io::Result<(UnixListener, u32)> {
 async fn listen(
     listener: &UnixListener,
     owner: u32,
-    about: &Arc<OnceLock<NodeContext>>,
+    context: &Arc<OnceLock<NodeContext>>,
 ) -> &'static str {
-    let seats = Arc::new(Semaphore::new(CLIENTS_MAX));
-    let turns = Arc::new(RequestQueue::new());
+    let connections = Arc::new(Semaphore::new(CLIENTS_MAX));
+    let queue = Arc::new(RequestQueue::new());
     let mut clients = JoinSet::new();
-    let mut told_at = None;
+    let mut logged_at = None;
     loop {
-        let Ok(seat) = Arc::clone(&seats).acquire_owned().await else {
+        let Ok(permit) = Arc::clone(&connections).acquire_owned().await else {
             return "the connection semaphore is closed";
         };
         let client = match listener.accept().await {
@@ -189,8 +198,8 @@ async fn listen(
             // The process has too many files open, for instance. That passes.
             Err(error) => {
                 let now = TokioClock.now();
-                if told_at.is_none_or(|at| now.saturating_duration_since(at) > TELL_EVERY) {
-                    told_at = Some(now);
+                if logged_at.is_none_or(|at| now.saturating_duration_since(at) > LOG_EVERY) {
+                    logged_at = Some(now);
                     tracing::warn!(%error, "admin socket cannot accept a client; retrying");
                 }
                 tokio::time::sleep(ACCEPT_AGAIN).await;
@@ -204,18 +213,18 @@ async fn listen(
             tracing::warn!(?user, "refused a client of another user at the admin socket");
             let why =
                 format!("only the node's own user (uid {owner}) and root may use this socket");
-            if let Some(about) = about.get() {
-                deny(&about.mesh, "admin", &requester(&client), &why);
+            if let Some(context) = context.get() {
+                deny(&context.mesh, "admin", &requester(&client), &why);
             }
-            let refusal = serde_json::to_vec(&Response::Error(why)).unwrap_or_default();
+            let refusal = encode(RequestFailure::new(ErrorCode::Forbidden, why).lines());
             // The send buffer has capacity for one line. The node does not wait for a client that
             // does not read it.
-            drop(client.try_write(&[refusal.as_slice(), b"\n"].concat()));
+            drop(client.try_write(&refusal));
             continue;
         }
-        let (about, turns) = (Arc::clone(about), Arc::clone(&turns));
+        let (context, queue) = (Arc::clone(context), Arc::clone(&queue));
         clients.spawn(async move {
-            if let Err(error) = Box::pin(serve(client, &about, seat, &turns)).await {
+            if let Err(error) = Box::pin(serve(client, &context, permit, &queue)).await {
                 tracing::debug!(%error, "connection of an admin client failed");
             }
         });
@@ -249,94 +258,133 @@ impl RequestQueue {
     }
 }
 
-/// Name of a request's command.
-#[derive(Default, serde::Deserialize)]
-struct CommandName {
-    command: String,
-    /// Request that this one wraps, whose command counts.
-    request: Option<Box<Self>>,
+/// Parses the line of a request.
+fn parse(line: &[u8]) -> Result<(&'static OperationEntry, ParsedRequest, Resumption), String> {
+    ExactValue::check_integers(line)?;
+    let mut fields: Map<String, Value> =
+        serde_json::from_slice(line).map_err(|error| error.to_string())?;
+    let command = fields.remove("command").unwrap_or_default();
+    let command = command.as_str().ok_or("missing field `command`")?;
+    let entry = OperationEntry::find(command)
+        .ok_or_else(|| format!("unknown command {:?}", shortened(command)))?;
+    let mut take =
+        |name| entry.event_schema.and_then(|_is_stream| fields.remove(name)).unwrap_or_default();
+    let resumption = Resumption::new(take(LAST_EVENT_ID).as_str(), take(NOTICES) == true);
+    let request = (entry.parse)(fields.into()).map_err(|error| error.to_string())?;
+    Ok((entry, request, resumption))
 }
 
+/// Reads one request, and responds to it.
 async fn serve(
-    client: UnixStream,
-    about: &OnceLock<NodeContext>,
-    seat: impl Send,
-    turns: &RequestQueue,
+    stream: UnixStream,
+    context: &OnceLock<NodeContext>,
+    connection_permit: impl Send,
+    queue: &RequestQueue,
 ) -> std::io::Result<()> {
-    let by = requester(&client);
-    let (read, mut write) = client.into_split();
-    let mut line = Vec::new();
-    let mut read = BufReader::new(read.take(LINE_LEN_MAX));
-    let asked = tokio::time::timeout(ASK_WITHIN, read.read_until(b'\n', &mut line)).await;
-    let len =
-        asked.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
-    let is_cut = !line.ends_with(b"\n") && u64::try_from(len).unwrap_or(u64::MAX) >= LINE_LEN_MAX;
-    let CommandName { command, request } = serde_json::from_slice(&line).unwrap_or_default();
-    let command = request.map_or(command, |wrapped| wrapped.command);
-    if let (Ok(request), Some(about)) = (AdminRequest::parse(&line), about.get())
-        && request.is_followed()
-    {
-        drop(seat);
-        return Box::pin(follow((read, write), about, &command, request)).await;
-    }
-    let turn = if has_reserve(&command) { None } else { Some(turns.turn().await) };
-    if let Some(None) = turn {
-        about.get().inspect(|about| about.limits.count_refusal("requests"));
-        let why = format!("too many concurrent requests (at most {QUEUED_MAX}): try again later");
-        return say(&mut write, &Response::Error(why)).await;
-    }
-    let response = match (AdminRequest::parse(&line), about.get()) {
-        (Err(_), _) if is_cut => {
-            Response::Wrong(format!("the request has more than {LINE_LEN_MAX} bytes"))
+    let client = requester(&stream);
+    let (read, mut write) = stream.into_split();
+    let (mut read, mut line) = (BufReader::new(read.take(LINE_LEN_MAX)), Vec::new());
+    let received = tokio::time::timeout(ASK_WITHIN, read.read_until(b'\n', &mut line)).await;
+    received.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
+    let (entry, request, resumption) = match parse(&line) {
+        Ok(parsed) => parsed,
+        Err(_) if read.get_ref().limit() == 0 && !line.ends_with(b"\n") => {
+            return fail(
+                &mut write,
+                RequestFailure::invalid(format!("the request has more than {LINE_LEN_MAX} bytes")),
+            )
+            .await;
         }
-        (Err(error), _) => Response::Wrong(format!("invalid request: {error}")),
-        (Ok(_), None) => Response::Error("the node is not up yet".to_owned()),
-        (Ok(request), Some(about)) if request.has_backup() => {
-            // The request names the length of the bytes that follow it.
-            read.get_mut().set_limit(u64::MAX);
-            return Box::pin(transfer_backup(about, &by, request, read, write)).await;
+        Err(why) => {
+            return fail(&mut write, RequestFailure::invalid(format!("invalid request: {why}")))
+                .await;
         }
-        (Ok(request), Some(about)) => match answer(about, &by, request).await {
-            Ok(value) => Response::Ok(value),
-            Err(declined) => declined.into(),
-        },
     };
-    say(&mut write, &response).await
-}
-
-async fn say(write: &mut OwnedWriteHalf, response: &Response) -> std::io::Result<()> {
-    let mut line = serde_json::to_vec(response)?;
-    line.push(b'\n');
-    write.write_all(&line).await
+    let waits = !entry.has_reserve && matches!(request, ParsedRequest::Single(_));
+    let turn = if waits { queue.turn().await } else { None };
+    if waits && turn.is_none() {
+        context.get().inspect(|node| node.limits.count_refusal("requests"));
+        let why = format!("too many concurrent requests (at most {QUEUED_MAX}): try again later");
+        return fail(&mut write, RequestFailure::new(ErrorCode::Overloaded, why)).await;
+    }
+    let Some(node) = context.get() else {
+        return fail(&mut write, RequestFailure::unavailable("the node is not up yet")).await;
+    };
+    // A request names the length of the bytes that follow it.
+    read.get_mut().set_limit(u64::MAX);
+    let mut call =
+        AdminCall { node, entry, client, grant: &Grant::All, upload: None, download: None };
+    match request {
+        ParsedRequest::Single(request) => {
+            call.upload = Some(Box::new(read));
+            respond(&mut write, request.respond(&mut call).await.map(|response| response.json))
+                .await?;
+            match call.download {
+                Some(download) => download.send(&mut write).await,
+                None => Ok(()),
+            }
+        }
+        ParsedRequest::Stream(request) => {
+            drop(connection_permit);
+            let opening = async {
+                request
+                    .follow(&mut call, resumption, node.limits.socket_stream(entry.has_reserve)?)
+                    .await
+            };
+            match opening.await {
+                Ok((first, events)) => follow(read, write, first, events).await,
+                Err(failure) => fail(&mut write, failure).await,
+            }
+        }
+    }
 }
 
 /// Sends events until the client disconnects or the node ends. A slow client slows down its own
 /// stream only.
 async fn follow(
-    (mut read, mut write): (BufReader<Take<OwnedReadHalf>>, OwnedWriteHalf),
-    about: &NodeContext,
-    command: &str,
-    request: AdminRequest,
+    mut read: impl AsyncRead + Unpin,
+    mut write: OwnedWriteHalf,
+    first: Value,
+    mut events: EventStream,
 ) -> std::io::Result<()> {
-    let opened =
-        async { EventStream::open(about, request, about.limits.socket_stream(command)?).await };
-    let (answer, mut events) = match opened.await {
-        Ok(opened) => opened,
-        Err(declined) => return say(&mut write, &declined.into()).await,
-    };
-    say(&mut write, &Response::Ok(answer)).await?;
+    respond(&mut write, Ok(first)).await?;
     let mut rest = [0];
     loop {
         tokio::select! {
             event = events.next() => match event {
                 None => return Ok(()),
-                Some(Ok(event)) => say(&mut write, &Response::Ok(event)).await?,
-                Some(Err(declined)) => return say(&mut write, &declined.into()).await,
+                Some(Ok(event)) => respond(&mut write, Ok(event)).await?,
+                Some(Err(failure)) => return fail(&mut write, failure).await,
             },
             // The client sends nothing more, so a read returns only when it disconnects.
             _gone = read.read(&mut rest) => return Ok(()),
         }
     }
+}
+
+async fn respond(
+    write: &mut OwnedWriteHalf,
+    result: Result<Value, RequestFailure>,
+) -> std::io::Result<()> {
+    write
+        .write_all(&encode(
+            result.map_or_else(RequestFailure::lines, |json| vec![SocketResponse::Ok(json)]),
+        ))
+        .await
+}
+
+async fn fail(write: &mut OwnedWriteHalf, failure: RequestFailure) -> std::io::Result<()> {
+    respond(write, Err(failure)).await
+}
+
+fn encode(lines: Vec<SocketResponse>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for line in lines {
+        // JSON values and texts can always be written.
+        drop(serde_json::to_writer(&mut bytes, &line));
+        bytes.push(b'\n');
+    }
+    bytes
 }
 
 #[cfg(test)]

@@ -5,11 +5,15 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Serialize;
-use serde_json::Value;
+use macula_core::error_code::ErrorCode;
+use serde_json::{Map, Value};
 
-use super::request::{ExtendedRequest, Request, Response};
+use super::dispatch::fields_of;
+use super::failure::SocketResponse;
+use super::op::{KvBackup, KvDeletePrefix, KvRestore, Status};
+use super::operation::Operation;
 use super::short::Short;
+use super::stream::{LAST_EVENT_ID, NOTICES};
 
 /// Maximum length of a response, in bytes: all that a transaction found, in hexadecimal.
 const ANSWER_LEN_MAX: u64 = 16 << 20;
@@ -68,7 +72,7 @@ pub enum Error {
         /// The socket.
         path: PathBuf,
     },
-    /// The talk was cut off.
+    /// The connection was lost.
     #[error("{}: lost the connection to the node: {source}", path.display())]
     CutOff {
         /// The socket.
@@ -91,6 +95,14 @@ pub enum Error {
         why: String,
     },
     /// The node refused the request, or the request failed.
+    #[error("{message}")]
+    Failed {
+        /// Kind of the failure.
+        code: ErrorCode,
+        /// Reason in words.
+        message: String,
+    },
+    /// The same, from a node of release 0.1.0, which sends no code.
     #[error("{0}")]
     Refused(String),
     /// The request is invalid. Nothing was done.
@@ -98,81 +110,96 @@ pub enum Error {
     Wrong(String),
 }
 
-/// Sends a request to the node at a socket, and waits for its response for at most a minute,
-/// or a few seconds for the status.
-///
-/// # Errors
-///
-/// [`Error`].
-pub fn ask(path: &Path, request: &Request) -> Result<Value, Error> {
-    let within = if matches!(request, Request::Status {}) { STATUS_WITHIN } else { ANSWER_WITHIN };
-    SocketClient::begin(path, request, &[], within).map(|(answer, _asking)| answer)
+/// Request to a running node.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdminRequest(Map<String, Value>);
+
+impl<O: Operation> From<O> for AdminRequest {
+    fn from(operation: O) -> Self {
+        let mut fields = fields_of(&operation);
+        fields.insert("command".to_owned(), O::COMMAND.into());
+        Self(fields)
+    }
 }
 
-/// Sends a request, and reads the response and the events that follow it. `each` gets the response
-/// first, and returns false to stop.
-///
-/// # Errors
-///
-/// [`Error`], also when the node ends.
-pub fn follow(
-    path: &Path,
-    request: &Request,
-    each: impl FnMut(Value) -> bool,
-) -> Result<(), Error> {
-    follow_any(path, request, each)
-}
+impl AdminRequest {
+    pub(super) const fn from_fields(fields: Map<String, Value>) -> Self {
+        Self(fields)
+    }
 
-impl ExtendedRequest {
-    /// As [`ask`]. `upload` has the bytes that follow the request, if any. Returns the response, and the bytes that
-    /// follow it.
+    /// Returns the request without a field that nodes of release 0.1.0 do not know.
+    #[must_use]
+    pub fn without(mut self, field: &str) -> Self {
+        self.0.remove(field);
+        self
+    }
+
+    /// Returns the request for a stream whose events have an `event_id`, with notices between them.
+    #[must_use]
+    pub fn with_notices(mut self, last_event_id: Option<String>) -> Self {
+        self.0.insert(NOTICES.to_owned(), true.into());
+        self.0.insert(LAST_EVENT_ID.to_owned(), last_event_id.into());
+        self
+    }
+
+    /// Sends the request to the node at a socket, and waits for its response.
     ///
     /// # Errors
     ///
     /// [`Error`].
-    pub fn exchange(&self, path: &Path, upload: &[u8]) -> Result<(Value, Vec<u8>), Error> {
-        let (answer, mut asking) = SocketClient::begin(path, self, upload, LONG_WITHIN)?;
-        let mut download = Vec::new();
-        if let Self::KvBackup {} = self {
-            let len = answer.get("len").and_then(Value::as_u64).unwrap_or_default();
-            asking.read.get_mut().set_limit(len);
-            asking.read.read_to_end(&mut download).map_err(|source| asking.cut_off(source))?;
-            if u64::try_from(download.len()) != Ok(len) {
-                return Err(Error::Ended { path: path.to_owned() });
-            }
-        }
-        Ok((answer, download))
+    pub fn send(&self, socket: &Path) -> Result<Value, Error> {
+        Ok(self.exchange(socket, &[])?.0)
     }
 
-    /// As [`follow`].
+    /// Sends the request and the bytes that follow it. Returns the response and the bytes that follow that.
     ///
     /// # Errors
     ///
-    /// [`Error`], also when the node ends.
-    pub fn follow(&self, path: &Path, each: impl FnMut(Value) -> bool) -> Result<(), Error> {
-        follow_any(path, self, each)
+    /// [`Error`].
+    pub fn exchange(&self, socket: &Path, upload: &[u8]) -> Result<(Value, Vec<u8>), Error> {
+        let (response, mut client) = SocketClient::begin(socket, self, upload)?;
+        let mut download = Vec::new();
+        if self.command() == KvBackup::COMMAND {
+            let len = response.get("len").and_then(Value::as_u64).unwrap_or_default();
+            client.read.get_mut().set_limit(len);
+            client.read.read_to_end(&mut download).map_err(|source| client.cut_off(source))?;
+            if u64::try_from(download.len()) != Ok(len) {
+                return Err(Error::Ended { path: socket.to_owned() });
+            }
+        }
+        Ok((response, download))
+    }
+
+    /// Sends the request, and passes the response and each event to `each`, until that returns false.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub fn follow(&self, socket: &Path, mut each: impl FnMut(Value) -> bool) -> Result<(), Error> {
+        let (mut item, mut client) = SocketClient::begin(socket, self, &[])?;
+        let stream = client.read.get_ref().get_ref();
+        stream.set_read_timeout(None).map_err(|source| client.cut_off(source))?;
+        while each(item) {
+            item = client.next()?;
+        }
+        Ok(())
+    }
+
+    fn command(&self) -> &str {
+        self.0.get("command").and_then(Value::as_str).unwrap_or_default()
+    }
+
+    fn timeout(&self) -> Duration {
+        match self.command() {
+            Status::COMMAND => STATUS_WITHIN,
+            KvBackup::COMMAND | KvRestore::COMMAND | KvDeletePrefix::COMMAND => LONG_WITHIN,
+            _ => ANSWER_WITHIN,
+        }
     }
 }
 
-fn follow_any(
-    path: &Path,
-    request: &impl Serialize,
-    mut each: impl FnMut(Value) -> bool,
-) -> Result<(), Error> {
-    let (mut told, mut asking) = SocketClient::begin(path, request, &[], ANSWER_WITHIN)?;
-    asking
-        .read
-        .get_ref()
-        .get_ref()
-        .set_read_timeout(None)
-        .map_err(|source| asking.cut_off(source))?;
-    while each(told) {
-        told = asking.next()?;
-    }
-    Ok(())
-}
-
-/// A talk with a node.
+/// Connection to a node, for one request.
 struct SocketClient<'a> {
     path: &'a Path,
     read: BufReader<Take<UnixStream>>,
@@ -184,10 +211,10 @@ impl<'a> SocketClient<'a> {
     /// Sends the request and the bytes that follow it, and waits for the response.
     fn begin(
         path: &'a Path,
-        request: &impl Serialize,
+        request: &AdminRequest,
         upload: &[u8],
-        within: Duration,
     ) -> Result<(Value, Self), Error> {
+        let within = request.timeout();
         let not_there = |source| Error::NotThere { path: path.to_owned(), source };
         let stream = Short::of(path).and_then(|short| UnixStream::connect(short.path()));
         let stream = stream.map_err(|source| match source.kind() {
@@ -195,34 +222,42 @@ impl<'a> SocketClient<'a> {
             _ => not_there(source),
         })?;
         let read = BufReader::new(stream.take(ANSWER_LEN_MAX));
-        let mut asking = Self { path, read, within };
-        let line = serde_json::to_string(request);
-        let line = line.map_err(|error| asking.no_answer(error.to_string()))?;
-        let stream = asking.read.get_mut().get_mut();
+        let mut client = Self { path, read, within };
+        let line = serde_json::to_string(&request.0);
+        let line = line.map_err(|error| client.no_answer(error.to_string()))?;
+        let stream = client.read.get_mut().get_mut();
         let said = stream
             .set_read_timeout(Some(within))
             .and_then(|()| stream.set_write_timeout(Some(within)))
             .and_then(|()| stream.write_all(format!("{line}\n").as_bytes()));
-        said.map_err(|source| asking.cut_off(source))?;
+        said.map_err(|source| client.cut_off(source))?;
         // A node that refuses the request does not read these bytes. Its response has the reason.
-        drop(asking.read.get_mut().get_mut().write_all(upload));
-        Ok((asking.next()?, asking))
+        drop(client.read.get_mut().get_mut().write_all(upload));
+        Ok((client.next()?, client))
     }
 
     fn next(&mut self) -> Result<Value, Error> {
+        match self.next_line()? {
+            SocketResponse::Ok(value) => Ok(value),
+            SocketResponse::Wrong(message) => Err(Error::Wrong(message)),
+            SocketResponse::Error(message) => Err(match self.next_line() {
+                Ok(SocketResponse::Code(code)) => Error::Failed { code, message },
+                _ => Error::Refused(message),
+            }),
+            SocketResponse::Code(_) => Err(self.no_answer("a code without an error".to_owned())),
+        }
+    }
+
+    fn next_line(&mut self) -> Result<SocketResponse, Error> {
         self.read.get_mut().set_limit(ANSWER_LEN_MAX);
-        let mut answer = String::new();
-        self.read.read_line(&mut answer).map_err(|source| self.cut_off(source))?;
-        if !answer.ends_with('\n')
-            && answer.len() < usize::try_from(ANSWER_LEN_MAX).unwrap_or(usize::MAX)
+        let mut line = String::new();
+        self.read.read_line(&mut line).map_err(|source| self.cut_off(source))?;
+        if !line.ends_with('\n')
+            && line.len() < usize::try_from(ANSWER_LEN_MAX).unwrap_or(usize::MAX)
         {
             return Err(Error::Ended { path: self.path.to_owned() });
         }
-        match serde_json::from_str(&answer).map_err(|error| self.no_answer(error.to_string()))? {
-            Response::Ok(value) => Ok(value),
-            Response::Error(why) => Err(Error::Refused(why)),
-            Response::Wrong(why) => Err(Error::Wrong(why)),
-        }
+        serde_json::from_str(&line).map_err(|error| self.no_answer(error.to_string()))
     }
 
     fn cut_off(&self, source: std::io::Error) -> Error {

@@ -36,7 +36,7 @@ impl AdminEndpointAddress {
 #[derive(Debug, Clone)]
 pub(crate) struct NodeContext {
     pub(crate) mesh: Mesh,
-    pub(crate) agreement: Consensus,
+    pub(crate) consensus: Consensus,
     pub(crate) crdts: Crdts,
     /// The node's supervision tree, once it has started.
     pub(crate) tree: Arc<OnceLock<Observer>>,

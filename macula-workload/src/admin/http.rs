@@ -10,12 +10,12 @@
 //!
 //! The handlers are those of the admin socket. [`guard`] decides which requests are allowed.
 
-mod api;
 mod certificate;
 mod clients;
 mod console;
 mod guard;
 mod openapi;
+mod parameters;
 mod routes;
 mod sse;
 mod token;
@@ -26,9 +26,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::Router;
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{Backoff, Worker};
 use macula_infra::transport::tls::TcpAcceptor;
@@ -40,11 +42,12 @@ use tokio::time::timeout;
 
 use super::context::{AdminEndpointAddress, NodeContext};
 use super::limits::AdminLimits;
+use crate::admin::AdminToken;
 use crate::health::{FindingKind, NodeFinding, ReportedFindings};
 use crate::telemetry;
 use clients::{ClientActivity, ClientTable};
 use guard::{Guard, PublicAccess};
-use routes::{REQUEST_WITHIN, Router};
+use routes::{HttpClient, REQUEST_WITHIN};
 
 pub(crate) use certificate::EndpointCertificate;
 pub(crate) use token::FILE as TOKEN;
@@ -74,8 +77,10 @@ const LISTENER: &str = "admin listener";
 pub(crate) struct AdminEndpointSettings {
     /// The address; without one it is [`ADDRESS`], or a free port of loopback if that is in use.
     pub(crate) listen: Option<SocketAddr>,
-    /// The file of the token that changes need.
+    /// The file of the token that allows everything.
     pub(crate) token_file: Option<PathBuf>,
+    /// Tokens with limited rights.
+    pub(crate) tokens: Vec<AdminToken>,
     /// The files of the certificate chain and its key.
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
     /// True if metrics need no token.
@@ -165,8 +170,12 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
             (true, true) => PublicAccess::Metrics,
             (_, false) => PublicAccess::Probes,
         };
-    let guard = Guard::new(address, token::load(settings.token_file.as_deref()), public);
-    let router = Arc::new(Router::new(about, guard, limits.clone()));
+    let guard = Guard::new(
+        address,
+        token::load_all(settings.token_file.as_deref(), &settings.tokens),
+        public,
+    );
+    let router = routes::router(about, guard, limits.clone());
     certificate.iter().try_for_each(EndpointCertificate::load)?;
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -191,7 +200,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
                     continue;
                 }
                 let tls = certificate.as_ref().and_then(EndpointCertificate::acceptor);
-                clients.spawn(|client| connection(stream, from, tls, Arc::clone(&router), client));
+                clients.spawn(|client| connection(stream, from, tls, router.clone(), client));
             }
             Err(error) => {
                 tracing::debug!(%error, "admin endpoint failed to accept a connection");
@@ -211,7 +220,7 @@ async fn connection(
     stream: TcpStream,
     from: SocketAddr,
     tls: Option<TcpAcceptor>,
-    router: Arc<Router>,
+    router: Router,
     client: Arc<ClientActivity>,
 ) {
     let stream: Box<dyn ClientStream> = match tls {
@@ -225,9 +234,19 @@ async fn connection(
             Err(_elapsed) => return,
         },
     };
-    let service = service_fn(|request| {
-        let (router, client) = (Arc::clone(&router), Arc::clone(&client));
-        async move { Ok::<_, Infallible>(router.answer(from, &client, request).await) }
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(|mut request| {
+        let client = Arc::clone(&client);
+        client.touch();
+        request
+            .extensions_mut()
+            .insert(HttpClient { address: from, activity: Arc::clone(&client) });
+        let response = router.call(request);
+        async move {
+            let response = response.await;
+            client.touch();
+            response.map(routes::with_common_headers)
+        }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())

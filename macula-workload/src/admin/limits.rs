@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use macula_core::error_code::ErrorCode;
 use rustix::process::{Resource, getrlimit};
 
-use super::request::RequestFailure;
+use super::failure::RequestFailure;
 use crate::telemetry::admin as metrics;
 
 /// Minimum of the limit of HTTP connections.
@@ -19,26 +20,6 @@ const REQUESTS_MAX: usize = 64;
 
 /// Maximum size of a reserve.
 const RESERVE_MAX: usize = 8;
-
-/// Commands that may use a reserve.
-const RESERVED: [&str; 11] = [
-    "status",
-    "peers",
-    "connections",
-    "tree",
-    "metrics",
-    "events",
-    "recent_events",
-    "drain",
-    "cancel_drain",
-    "raft_status",
-    "raft_recover",
-];
-
-/// Returns true if operators need a command while clients overload the node, or while the store hangs.
-pub(super) fn has_reserve(command: &str) -> bool {
-    RESERVED.contains(&command)
-}
 
 /// Limits of a node's admin interfaces, with their current use. Clones share the use.
 #[derive(Debug, Clone)]
@@ -98,29 +79,29 @@ impl AdminLimits {
     }
 
     /// Returns a permit for an HTTP request, or the message of its refusal.
-    pub(super) fn http_request(&self, command: &str) -> Result<LimitPermit, String> {
+    pub(super) fn http_request(&self, has_reserve: bool) -> Result<LimitPermit, String> {
         let max = REQUESTS_MAX.min(self.connections_max() / 8);
-        self.acquire(&self.http_requests, max, command, "requests")
+        self.acquire(&self.http_requests, max, has_reserve, "requests")
             .ok_or_else(|| format!("too many concurrent requests (at most {max}): try again later"))
     }
 
     /// Returns a permit for a stream over HTTP, which holds the guard of its connection.
     pub(super) fn http_stream(
         &self,
-        command: &str,
+        has_reserve: bool,
         connection: Arc<()>,
     ) -> Result<StreamPermit, RequestFailure> {
         let share = self.connections_max() * 5 / 8;
         let raise = "admin.connections_max and the limit of open files";
-        let permit = self.stream(&self.http_streams, share, command, raise)?;
+        let permit = self.stream(&self.http_streams, share, has_reserve, raise)?;
         Ok(StreamPermit { _permit: permit, _connection: Some(connection) })
     }
 
     /// Returns a permit for a stream over the admin socket. HTTP clients cannot use these up.
-    pub(super) fn socket_stream(&self, command: &str) -> Result<StreamPermit, RequestFailure> {
+    pub(super) fn socket_stream(&self, has_reserve: bool) -> Result<StreamPermit, RequestFailure> {
         let share = (self.files_max)() / 4;
         let permit =
-            self.stream(&self.socket_streams, share, command, "the limit of open files")?;
+            self.stream(&self.socket_streams, share, has_reserve, "the limit of open files")?;
         Ok(StreamPermit { _permit: permit, _connection: None })
     }
 
@@ -141,13 +122,13 @@ impl AdminLimits {
         &self,
         used: &Arc<AtomicUsize>,
         share: usize,
-        command: &str,
+        has_reserve: bool,
         raise: &str,
     ) -> Result<LimitPermit, RequestFailure> {
         let max = self.streams_max.min(share);
         let raise = if max == self.streams_max { "admin.streams_max" } else { raise };
-        self.acquire(used, max, command, "streams").ok_or_else(|| {
-            RequestFailure::Failed(format!(
+        self.acquire(used, max, has_reserve, "streams").ok_or_else(|| {
+            RequestFailure::new(ErrorCode::Overloaded, format!(
                 "too many open streams (at most {max}): close another one first, or raise {raise}"
             ))
         })
@@ -157,11 +138,11 @@ impl AdminLimits {
         &self,
         used: &Arc<AtomicUsize>,
         max: usize,
-        command: &str,
+        has_reserve: bool,
         limit: &'static str,
     ) -> Option<LimitPermit> {
         let reserve = RESERVE_MAX.min(self.connections_max() / CONNECTIONS_MIN);
-        let max = if has_reserve(command) { max + reserve } else { max };
+        let max = if has_reserve { max + reserve } else { max };
         let permit = LimitPermit(Arc::clone(used));
         if used.fetch_add(1, Ordering::Relaxed) < max {
             return Some(permit);
@@ -177,6 +158,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::AdminLimits;
+    use crate::admin::operation::OperationEntry;
+
+    fn has_reserve(command: &str) -> bool {
+        OperationEntry::find(command).unwrap().has_reserve
+    }
 
     #[test]
     fn streams_and_requests_leave_connections_for_probes_at_every_limit_of_files() {
@@ -184,8 +170,10 @@ mod tests {
         for files_max in files {
             let limits = AdminLimits { files_max, ..AdminLimits::new(1_024, 65_536) };
             let streams: Vec<_> =
-                from_fn(|| limits.http_stream("events", Arc::default()).ok()).collect();
-            let requests: Vec<_> = from_fn(|| limits.http_request("status").ok()).collect();
+                from_fn(|| limits.http_stream(has_reserve("events"), Arc::default()).ok())
+                    .collect();
+            let requests: Vec<_> =
+                from_fn(|| limits.http_request(has_reserve("status")).ok()).collect();
             let connections = limits.connections_max();
             assert!(streams.len() + requests.len() + connections / 8 <= connections);
             assert!(connections <= (files_max() / 2).max(32));
@@ -195,13 +183,15 @@ mod tests {
     #[test]
     fn operators_have_a_reserve_and_ended_streams_free_their_permits() {
         let limits = AdminLimits { files_max: || 1_024, ..AdminLimits::new(1_024, 3) };
-        let mut watches: Vec<_> = from_fn(|| limits.socket_stream("kv_watch").ok()).collect();
+        let mut watches: Vec<_> =
+            from_fn(|| limits.socket_stream(has_reserve("kv_watch")).ok()).collect();
         assert_eq!(watches.len(), 3);
-        assert!(limits.socket_stream("events").is_ok());
-        assert!(limits.http_stream("kv_watch", Arc::default()).is_ok());
+        assert!(limits.socket_stream(has_reserve("events")).is_ok());
+        assert!(limits.http_stream(has_reserve("kv_watch"), Arc::default()).is_ok());
         watches.pop();
-        assert!(limits.socket_stream("kv_watch").is_ok());
-        let _hanging: Vec<_> = from_fn(|| limits.http_request("kv_put").ok()).collect();
-        assert!(limits.http_request("status").is_ok());
+        assert!(limits.socket_stream(has_reserve("kv_watch")).is_ok());
+        let _hanging: Vec<_> =
+            from_fn(|| limits.http_request(has_reserve("kv_put")).ok()).collect();
+        assert!(limits.http_request(has_reserve("status")).is_ok());
     }
 }

@@ -1,9 +1,10 @@
 //! Transactions of the key-value store in admin requests.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A transaction: conditions, and the operations for either case.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KvTxnRequest {
     /// Conditions that all have to hold.
@@ -15,7 +16,7 @@ pub struct KvTxnRequest {
 }
 
 /// A condition on one key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeyCondition {
     /// The key.
@@ -25,7 +26,7 @@ pub struct KeyCondition {
 }
 
 /// Predicate on a key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyPredicate {
     /// The key exists, or does not.
@@ -39,7 +40,7 @@ pub enum KeyPredicate {
 }
 
 /// An operation on one key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
 pub enum KeyOperation {
     /// Reads a key.

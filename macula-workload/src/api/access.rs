@@ -23,7 +23,10 @@ pub use macula_infra::access::Authorizer;
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::access::*;
+pub use macula_infra::access::{
+    AUDITED_MAX, Action, Audit, ChangeRecord, DenialRecord, PermissionRule, RULES_MAX, RuleEffect,
+    RuleSet,
+};
 
 // Names of release 546fc10.
 #[doc(hidden)]

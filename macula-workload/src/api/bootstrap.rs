@@ -15,4 +15,4 @@ pub use macula_infra::bootstrap::{Config, InvalidSeed, Seed};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::bootstrap::*;
+pub use macula_infra::bootstrap::needs_zone;

@@ -15,12 +15,15 @@
 #[doc(inline)]
 pub use macula_platform::consensus::{
     ClusterFormation, ClusterRole, Config, Error, InvalidClusterConfig, RebuildError, RecoverError,
-    Recovery,
+    Recovery, StoreSize,
 };
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::consensus::*;
+pub use macula_platform::consensus::{
+    Consensus, MeshView, RaftKvParts, VoterHandles, VoterProblem, VoterServices, has_voter_files,
+    supervisor,
+};
 
 // Names of release 546fc10.
 #[doc(hidden)]

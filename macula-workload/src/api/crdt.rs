@@ -9,7 +9,7 @@
 //! # async fn main() -> macula_workload::Result<()> {
 //! let node = Node::start().await?;
 //! let players = node.crdt().or_set::<String>("lobby/players");
-//! players.add(&"ada".to_owned()).await?;
+//! players.insert(&"ada".to_owned()).await?;
 //! assert!(players.contains(&"ada".to_owned()).await?);
 //! # node.shutdown().await?;
 //! # Ok(())
@@ -26,7 +26,9 @@ pub use macula_platform::crdt::{guide, types};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::crdt::*;
+pub use macula_platform::crdt::{
+    DeltaBuilder, Replicator, dot, kind, replication, state, store, traits,
+};
 
 // Names of release 546fc10.
 #[doc(hidden)]
@@ -38,10 +40,14 @@ pub use macula_platform::crdt::{
 
 #[doc(hidden)]
 pub mod codec {
-    pub use macula_platform::crdt::codec::*;
+    pub use macula_platform::crdt::codec::{
+        ByteCursor, Decoder, Encoder, InvalidEncoding, RewindPoint, StateDigest, VERSION,
+        put_number, put_ordered,
+    };
     #[doc(hidden)]
     pub use macula_platform::crdt::codec::{
         ByteCursor as Reader, InvalidEncoding as DecodeError, RewindPoint as Mark,
+        StateDigest as Digest,
     };
 }
 
@@ -49,19 +55,22 @@ pub mod codec {
 pub mod config {
     #[doc(hidden)]
     pub use macula_platform::crdt::config::BucketConfigError as Invalid;
-    pub use macula_platform::crdt::config::*;
+    pub use macula_platform::crdt::config::{
+        BUCKET_LEN_MAX, BucketConfigError, Config, CrdtConfigError, FRAME_LEN_MIN,
+        ReplicationConfig,
+    };
 }
 
 #[doc(hidden)]
 pub mod context {
     #[doc(hidden)]
     pub use macula_platform::crdt::context::DotSet as Context;
-    pub use macula_platform::crdt::context::*;
+    pub use macula_platform::crdt::context::DotSet;
 }
 
 #[doc(hidden)]
 pub mod contract {
-    pub use macula_platform::crdt::traits::*;
+    pub use macula_platform::crdt::traits::{Crdt, Delta, StateChunk, StatePath, Tidy};
     #[doc(hidden)]
     pub use macula_platform::crdt::traits::{StateChunk as Piece, StatePath as Place};
 }
@@ -74,21 +83,28 @@ pub mod limits {
     };
 
     #[doc(hidden)]
-    pub use macula_platform::crdt::limits::UpdateRefused as Refused;
+    pub use macula_platform::crdt::limits::Limits;
     #[doc(hidden)]
-    pub use macula_platform::crdt::limits::*;
+    pub use macula_platform::crdt::limits::UpdateRefused as Refused;
 }
 
 #[doc(hidden)]
 pub mod proto {
-    pub use macula_platform::crdt::proto::*;
+    pub use macula_platform::crdt::proto::{
+        BucketWriteBatch, CausalToken, Checkpoint, ConsistencyLevel, Event, Input, KeyMutation,
+        MemberEviction, Output, Replica, ReplicaParts, ReplicaStartError, SavedBucket, Skew, Stats,
+        UpdateFailure, UpdateOutcome,
+    };
     #[doc(hidden)]
     pub use macula_platform::crdt::proto::{CausalToken as Token, UpdateOutcome as Done};
 }
 
 #[doc(hidden)]
 pub mod settings {
-    pub use macula_platform::crdt::settings::*;
+    pub use macula_platform::crdt::settings::{
+        BUCKET_LEN_MAX, BucketConfigError, Config, CrdtConfigError, FRAME_LEN_MIN,
+        ReplicationConfig,
+    };
     #[doc(hidden)]
     pub use macula_platform::crdt::settings::{
         CrdtConfigError as Invalid, ReplicationConfig as Settings,
@@ -99,12 +115,31 @@ pub mod settings {
 pub mod stamps {
     #[doc(hidden)]
     pub use macula_platform::crdt::stamps::WriteClock as Stamps;
-    pub use macula_platform::crdt::stamps::*;
+    pub use macula_platform::crdt::stamps::WriteClock;
 }
 
 #[doc(hidden)]
 pub mod write {
     #[doc(hidden)]
     pub use macula_platform::crdt::write::MutationContext as Write;
-    pub use macula_platform::crdt::write::*;
+    pub use macula_platform::crdt::write::MutationContext;
+}
+
+#[doc(hidden)]
+pub mod bucket {
+    #[doc(hidden)]
+    pub use macula_platform::crdt::bucket::CrdtEntry as Entry;
+    pub use macula_platform::crdt::bucket::{Bucket, CrdtEntry, KeyDelta, put_state, take_state};
+}
+
+#[doc(hidden)]
+pub mod tree {
+    pub use macula_platform::crdt::tree::{
+        BuildError, ReplicaOrigin, ReplicationTransport, Replicator, ReplicatorParts, number_of,
+        worker,
+    };
+    #[doc(hidden)]
+    pub use macula_platform::crdt::tree::{
+        ReplicaOrigin as Origin, ReplicationTransport as Wiring, ReplicatorParts as Parts,
+    };
 }

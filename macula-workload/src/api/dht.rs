@@ -27,29 +27,35 @@ pub use macula_infra::dht::{Dht, Error, MembersUnknown};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::dht::*;
+pub use macula_infra::dht::validation;
 
 #[doc(hidden)]
 pub mod key {
     #[doc(hidden)]
     pub use macula_infra::dht::key::KademliaId as Key;
-    pub use macula_infra::dht::key::*;
+    pub use macula_infra::dht::key::{BITS, Distance, KademliaId, RealmId};
 }
 
 #[doc(hidden)]
 pub mod proto {
-    pub use macula_infra::dht::proto::*;
+    #[cfg(feature = "test-util")]
+    pub use macula_infra::dht::proto::bug;
+    pub use macula_infra::dht::proto::{
+        cache, density, limits, providers, published, requests, time,
+    };
 
     #[doc(hidden)]
     pub mod diversity {
         #[doc(hidden)]
         pub use macula_infra::dht::proto::diversity::NetworkPrefix as Prefix;
-        pub use macula_infra::dht::proto::diversity::*;
+        pub use macula_infra::dht::proto::diversity::{Limits, NetworkPrefix};
     }
 
     #[doc(hidden)]
     pub mod lookup {
-        pub use macula_infra::dht::proto::lookup::*;
+        pub use macula_infra::dht::proto::lookup::{
+            Config, DhtLookupOutcome, DhtStopReason, Input, Lookup, Output, PEERS_MAX,
+        };
         #[doc(hidden)]
         pub use macula_infra::dht::proto::lookup::{
             DhtLookupOutcome as Outcome, DhtStopReason as End,
@@ -58,7 +64,13 @@ pub mod proto {
 
     #[doc(hidden)]
     pub mod node {
-        pub use macula_infra::dht::proto::node::*;
+        #[cfg(feature = "test-util")]
+        pub use macula_infra::dht::proto::node::DhtDefect;
+        pub use macula_infra::dht::proto::node::{
+            Command, CommandId, Config, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus,
+            GetProvidersOk, GetRecordOk, Input, Kademlia, Output, ProviderList, PutRecordOk,
+            Quorum, RecordRole, Stats,
+        };
         #[doc(hidden)]
         pub use macula_infra::dht::proto::node::{
             DhtQueryError as Failure, DhtQueryResult as Answer, DhtStoreStatus as Told,
@@ -70,19 +82,24 @@ pub mod proto {
     pub mod peer {
         #[doc(hidden)]
         pub use macula_infra::dht::proto::peer::KeyedContact as Peer;
-        pub use macula_infra::dht::proto::peer::*;
+        pub use macula_infra::dht::proto::peer::KeyedContact;
     }
 
     #[doc(hidden)]
     pub mod records {
         #[doc(hidden)]
         pub use macula_infra::dht::proto::records::RecordCondition as Condition;
-        pub use macula_infra::dht::proto::records::*;
+        pub use macula_infra::dht::proto::records::{
+            Bound, Config, Output, PutOutcome, RecordCondition, Records,
+        };
     }
 
     #[doc(hidden)]
     pub mod table {
-        pub use macula_infra::dht::proto::table::*;
+        pub use macula_infra::dht::proto::table::{
+            Config, KBuckets, OUTPUTS_MAX, Output, PeerInsertResult, RoutingSnapshot, SavedPeer,
+            Stats,
+        };
         #[doc(hidden)]
         pub use macula_infra::dht::proto::table::{
             RoutingSnapshot as Snapshot, SavedPeer as Saved,
@@ -92,7 +109,9 @@ pub mod proto {
 
 #[doc(hidden)]
 pub mod provider {
-    pub use macula_infra::dht::provider::*;
+    pub use macula_infra::dht::provider::{
+        ContentRejected, DhtProviderRecord, SignedProviderEnvelope, VerifiedProviderEntry,
+    };
     #[doc(hidden)]
     pub use macula_infra::dht::provider::{
         DhtProviderRecord as Provider, SignedProviderEnvelope as Signed,
@@ -104,7 +123,9 @@ pub mod provider {
 
 #[doc(hidden)]
 pub mod record {
-    pub use macula_infra::dht::record::*;
+    pub use macula_infra::dht::record::{
+        ContentRejected, Record, SignedRecordEnvelope, VerifiedRecordEntry,
+    };
     #[doc(hidden)]
     pub use macula_infra::dht::record::{
         SignedRecordEnvelope as Signed, VerifiedRecordEntry as Verified,
@@ -115,7 +136,10 @@ pub mod record {
 
 #[doc(hidden)]
 pub mod rules {
-    pub use macula_infra::dht::validation::*;
+    pub use macula_infra::dht::validation::{
+        BuiltinValidator, Content, Limits, Oversized, Part, RecordPolicy, SignError, Validator,
+        ValidatorInput, Validators, own_name, space,
+    };
     #[doc(hidden)]
     pub use macula_infra::dht::validation::{
         BuiltinValidator as Writers, RecordPolicy as Rules, ValidatorInput as Entry,
@@ -124,14 +148,17 @@ pub mod rules {
 
 #[doc(hidden)]
 pub mod signed {
-    pub use macula_infra::dht::signed::*;
     #[doc(hidden)]
     pub use macula_infra::dht::signed::{ContentRejected as Refusal, SignableContent as Statement};
+    pub use macula_infra::dht::signed::{ContentRejected, SignableContent, Signed, Verified};
 }
 
 #[doc(hidden)]
 pub mod wire {
     #[doc(hidden)]
     pub use macula_infra::dht::wire::DhtRejectReason as Refusal;
-    pub use macula_infra::dht::wire::*;
+    pub use macula_infra::dht::wire::{
+        BODY_LEN_MAX, CONTACTS_MAX, DhtDecodeError, DhtRejectReason, DhtReply, KademliaRpc,
+        OPS_MAX, OpKind, OpResult, PROVIDERS_MAX, Request,
+    };
 }

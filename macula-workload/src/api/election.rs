@@ -32,7 +32,7 @@ pub use macula_platform::election::{
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::election::*;
+pub use macula_platform::election::{CandidateParts, actor, limits, proto};
 
 // Names of release 546fc10.
 #[doc(hidden)]
@@ -45,5 +45,7 @@ pub use macula_platform::election::{
 pub mod observation {
     #[doc(hidden)]
     pub use macula_platform::election::observation::ElectionPage as Page;
-    pub use macula_platform::election::observation::*;
+    pub use macula_platform::election::observation::{
+        ElectionPage, Leader, LeaderUpdate, Observation, Observed,
+    };
 }

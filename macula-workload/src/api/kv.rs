@@ -40,7 +40,10 @@ pub use macula_platform::kv::{
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::kv::*;
+pub use macula_platform::kv::{
+    NAME, StoreClientParts, StoreServer, TtlPutResponse, access_name, access_pattern, actor,
+    lease_timers,
+};
 
 // Names of release 546fc10.
 #[doc(hidden)]
@@ -58,7 +61,9 @@ pub mod command {
     };
 
     #[doc(hidden)]
-    pub use macula_platform::kv::command::*;
+    pub use macula_platform::kv::command::{
+        Command, KvCommandResult, KvSessionRequest, LeaseCheckpoint, NOBODY,
+    };
     #[doc(hidden)]
     pub use macula_platform::kv::command::{
         Compare as Holds, KeyValue as Item, KvCommandResult as Answer, KvRejection as Refusal,
@@ -70,12 +75,12 @@ pub mod command {
 pub mod expiry {
     #[doc(hidden)]
     pub use macula_platform::kv::lease_timers::LeaseTimers as Expiry;
-    pub use macula_platform::kv::lease_timers::*;
+    pub use macula_platform::kv::lease_timers::{Input, LeaseTimers, Output};
 }
 
 #[doc(hidden)]
 pub mod state {
     #[doc(hidden)]
     pub use macula_platform::kv::state::KeyPage as Page;
-    pub use macula_platform::kv::state::*;
+    pub use macula_platform::kv::state::{Events, KeyPage, Lease, State, after_prefix};
 }

@@ -13,7 +13,7 @@ pub use macula_infra::membership::{Config, DepartureKind, Event, Member, Members
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::membership::*;
+pub use macula_infra::membership::{RejectedMessages, config, proto, wire};
 
 // Names of release 546fc10.
 #[doc(hidden)]
@@ -23,7 +23,7 @@ pub use macula_infra::membership::{DepartureKind as Parting, RejectedMessages as
 pub mod event {
     #[doc(hidden)]
     pub use macula_infra::membership::event::DepartureKind as Parting;
-    pub use macula_infra::membership::event::*;
+    pub use macula_infra::membership::event::{DepartureKind, Event};
 }
 
 /// Role and status of members.
@@ -32,11 +32,13 @@ pub mod update {
     pub use macula_infra::membership::update::{MemberRole, MemberStatus};
 
     #[doc(hidden)]
-    pub use macula_infra::membership::update::*;
-    #[doc(hidden)]
     pub use macula_infra::membership::update::{
         Accusation as Claim, AccusedStatus as Verdict, MemberRole as Role, MemberState as Belief,
         MemberStatus as Status, NodeRecord as Presence, RecordVersion as Stamp,
         SignedNodeRecord as Seen,
+    };
+    #[doc(hidden)]
+    pub use macula_infra::membership::update::{
+        Accusation, AccusedStatus, MemberState, NodeRecord, RecordVersion, SignedNodeRecord, Update,
     };
 }

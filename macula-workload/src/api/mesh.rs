@@ -11,7 +11,7 @@ pub use macula_infra::mesh::Mesh;
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::mesh::*;
+pub use macula_infra::mesh::ShutdownGuard;
 
 // Names of release 546fc10.
 #[doc(hidden)]

@@ -12,11 +12,13 @@
 //! ```
 
 #[doc(inline)]
+pub use macula_infra::names::service::{ActorService, ServiceClient, ServiceRequest};
+#[doc(inline)]
 pub use macula_infra::names::{LocateError, NODES_MAX, NamedHandle};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::names::*;
+pub use macula_infra::names::Resolver;
 
 // Names of release 546fc10.
 #[doc(hidden)]

@@ -7,7 +7,7 @@ pub use macula_infra::pool::{Config, ConnectError, Pool, ProtectReason, Stats};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::pool::*;
+pub use macula_infra::pool::{AddressBook, config, proto};
 
 // Names of release 546fc10.
 #[doc(hidden)]

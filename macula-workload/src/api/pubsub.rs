@@ -28,7 +28,7 @@ pub use macula_infra::pubsub::{
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::pubsub::*;
+pub use macula_infra::pubsub::{config, proto};
 
 // Names of release 546fc10.
 #[doc(hidden)]

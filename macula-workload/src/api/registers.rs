@@ -10,7 +10,7 @@ pub use macula_platform::registers::{
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::registers::*;
+pub use macula_platform::registers::{BUCKET, Message, worker};
 
 // Names of release 546fc10.
 #[doc(hidden)]

@@ -8,7 +8,7 @@ pub use macula_infra::relay::{ClientMode, Config, ForwardingStats, Relay};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::relay::*;
+pub use macula_infra::relay::{ForwardingDefect, client, routes, server};
 
 // Names of release 546fc10.
 #[doc(hidden)]
@@ -18,7 +18,10 @@ pub use macula_infra::relay::{
 
 #[doc(hidden)]
 pub mod ledger {
-    pub use macula_infra::relay::server::*;
+    pub use macula_infra::relay::server::{
+        Config, ForwardError, GRACE, KIB_PER_S_MAX, RelayTenant, ReservationRefused,
+        ReservationTable,
+    };
     #[doc(hidden)]
     pub use macula_infra::relay::server::{
         ForwardError as NotCarried, RelayTenant as Realm, ReservationRefused as Denial,
@@ -28,7 +31,7 @@ pub mod ledger {
 
 #[doc(hidden)]
 pub mod paths {
-    pub use macula_infra::relay::routes::*;
+    pub use macula_infra::relay::routes::{RelayRoute, RouteTable};
     #[doc(hidden)]
     pub use macula_infra::relay::routes::{RelayRoute as Way, RouteTable as Paths};
 }
@@ -37,5 +40,5 @@ pub mod paths {
 pub mod reserver {
     #[doc(hidden)]
     pub use macula_infra::relay::client::ReservationManager as Reserver;
-    pub use macula_infra::relay::client::*;
+    pub use macula_infra::relay::client::{Input, Output, ReservationManager};
 }

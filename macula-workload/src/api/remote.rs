@@ -33,7 +33,7 @@ pub use macula_infra::remote::{
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::remote::*;
+pub use macula_infra::remote::ServiceRegistry;
 
 // Names of release 546fc10.
 #[doc(hidden)]

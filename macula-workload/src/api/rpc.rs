@@ -23,7 +23,7 @@
 #[doc(inline)]
 pub use macula_infra::rpc::{
     Advertisement, Balance, Broadcast, CallOptions, METADATA_LEN_MAX, Options, ProcedureBuilder,
-    ProcedureProvider, RequestBuilder, Rpc, StreamReceiver, StreamSender, TASKS_MAX,
+    ProcedureProvider, RequestBuilder, Rpc, StreamBuilder, StreamReceiver, StreamSender, TASKS_MAX,
 };
 
 // Names of release 546fc10.

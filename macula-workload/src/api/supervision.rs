@@ -81,7 +81,9 @@ pub use macula_core::supervision::{
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_core::supervision::*;
+pub use macula_core::supervision::{
+    BlockingDetector, ChildKey, TreeEnvironment, error, exit, path_of, watched,
+};
 
 // Names of release 546fc10.
 #[doc(hidden)]
@@ -93,7 +95,9 @@ pub use macula_core::supervision::{
 
 #[doc(hidden)]
 pub mod event {
-    pub use macula_core::supervision::event::*;
+    pub use macula_core::supervision::event::{
+        CrashReport, DeadLetterReason, Event, Offender, TreeEventKind,
+    };
     #[doc(hidden)]
     pub use macula_core::supervision::event::{
         CrashReport as Report, DeadLetterReason as DeadReason, TreeEventKind as What,
@@ -104,12 +108,19 @@ pub mod event {
 pub mod policy {
     #[doc(hidden)]
     pub use macula_core::supervision::policy::SupervisorFlags as Flags;
-    pub use macula_core::supervision::policy::*;
+    pub use macula_core::supervision::policy::{
+        AutoShutdown, Backoff, ChildKind, ChildPolicy, IllegalPolicy, LIVENESS_MIN, Restart,
+        Shutdown, Strategy, SupervisorFlags,
+    };
 }
 
 #[doc(hidden)]
 pub mod proto {
-    pub use macula_core::supervision::proto::*;
+    pub use macula_core::supervision::proto::{
+        AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildInfo, ChildKey, ChildState,
+        FailureRow, HELD_MAX, Input, KILL_GRACE, LifecycleChange, Output, ReportContext, Request,
+        STOP_WAVE_MAX, Spec, SupervisorMachine, Target,
+    };
     #[doc(hidden)]
     pub use macula_core::supervision::proto::{
         LifecycleChange as Change, ReportContext as Context,

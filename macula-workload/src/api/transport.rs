@@ -9,7 +9,16 @@ pub use macula_infra::transport::{
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::transport::*;
+pub use macula_infra::transport::{
+    Connection, ConnectionLimits, EmptyBody, Endpoint, EndpointActor, EndpointActorState,
+    EndpointFailed, EndpointParts, EndpointSlot, EndpointStartError, Goodbye, IncomingConnection,
+    IncomingHandler, IncomingStreams, LocalNode, PeerHandle, SocketId, Sockets, TWIN_HINT, Twin,
+    UNSUPPORTED, Unsupported, UntypedStream, kind, metrics, worker,
+};
+// Internals, which programs could reach in release 546fc10.
+#[doc(hidden)]
+#[cfg(feature = "test-util")]
+pub use macula_infra::transport::MemoryNetwork;
 
 // Names of release 546fc10.
 #[doc(hidden)]
@@ -22,10 +31,14 @@ pub use macula_infra::transport::{
 
 #[doc(hidden)]
 pub mod lane {
-    pub use macula_infra::transport::lane::*;
+    pub use macula_infra::transport::lane::{
+        BULK, BULKS_MAX, BodyReader, BodyStreams, BulkError, BulkReader, BulkSender, FrameReader,
+        FrameWriter, Lane, ReadError, SendFrameError, TypedStream,
+    };
     #[doc(hidden)]
     pub use macula_infra::transport::lane::{
-        BodyReader as Body, FrameReader as Reader, TypedStream as Incoming,
+        BodyReader as Body, BodyStreams as Bulks, FrameReader as Reader, FrameWriter as Sender,
+        SendFrameError as SendError, TypedStream as Incoming,
     };
 }
 
@@ -38,10 +51,19 @@ pub mod tls {
     };
 
     #[doc(hidden)]
-    pub use macula_infra::transport::tls::*;
+    pub use macula_infra::transport::tls::{
+        ALPN, ALPN_JOIN_PROOF, TcpAcceptor, UnusableList, VerifiedPeer, verify_peer,
+    };
     #[doc(hidden)]
     pub use macula_infra::transport::tls::{
         KeyAndChain as Showing, PeerVerifyError as Refusal, RealmAuthorities as Realm,
         VerifiedPeer as Judged, verify_peer as judge,
     };
+}
+
+#[doc(hidden)]
+pub mod overlay {
+    #[doc(hidden)]
+    pub use macula_infra::transport::overlay::PacketSink as Carrier;
+    pub use macula_infra::transport::overlay::{Datagram, Overlay, PacketSink, is_overlay};
 }

@@ -1,4 +1,4 @@
-//! Keys of `[access]` and of its rules.
+//! Keys of `[access]` and of its rules, and of the tokens that these rules limit.
 
 use macula_core::topic::{Pattern, pattern_here};
 use macula_infra::access::{Action, PermissionRule, RULES_MAX, RuleEffect, RuleSet};
@@ -6,7 +6,12 @@ use serde_json::json;
 
 use super::entry::{ConfigEntry, node_id, set};
 use super::error::{Error, Problem};
+use super::sections::AdminEndpointSection;
 use super::table::{Table, WIDTH, doc};
+use crate::admin::{AdminScope, AdminToken};
+
+/// Maximum number of `[[admin.tokens]]`.
+const TOKENS_MAX: usize = 256;
 
 const EFFECTS: &[(&str, RuleEffect)] = &[("allow", RuleEffect::Allow), ("deny", RuleEffect::Deny)];
 
@@ -42,6 +47,29 @@ fn rule_keys() -> Table<PermissionRule> {
         .key("nodes", "[]", |rule, entry| set(&mut rule.nodes, entry.each(node_id)))
         .key("roles", "[]", |rule, entry| set(&mut rule.roles, entry.each(role)))
         .key("names", "[]", |rule, entry| set(&mut rule.names, entry.each(pattern)))
+}
+
+/// Returns the keys of `[admin]` for HTTP clients.
+pub(super) fn endpoint_keys() -> Table<AdminEndpointSection> {
+    let scopes = AdminScope::ALL.map(|scope| (scope.name(), scope));
+    let token = Table::<AdminToken>::new()
+        .key("file", "\"none\"", |token, entry| set(&mut token.file, entry.file_or_none()))
+        .key("scopes", "[]", move |token, entry| {
+            set(&mut token.scopes, entry.each(|entry, name| entry.one_of(name, &scopes)))
+        })
+        .key("roles", "[]", |token, entry| set(&mut token.roles, entry.each(role)));
+    let schema = json!({ "items": token.to_schema() });
+    let description = format!(
+        "{} Each can be a table of its own, with these keys:\n\n[[admin.tokens]]\n{}",
+        doc::<AdminEndpointSection>("tokens"),
+        token.reference("", WIDTH - 2).trim_end()
+    );
+    Table::<AdminEndpointSection>::declared()
+        .key("tokens", "[]", move |endpoint, entry| {
+            set(&mut endpoint.tokens, token.parse_array(entry, TOKENS_MAX))
+        })
+        .description(description)
+        .schema(schema)
 }
 
 fn role(entry: &ConfigEntry<'_>, name: &str) -> Result<String, Error> {

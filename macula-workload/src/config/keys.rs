@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use macula_core::features::Feature;
 use macula_core::path::ChildId;
 use macula_core::settings::{DAY, secs};
 use macula_infra::dht::proto::{node, table};
@@ -14,9 +15,10 @@ use macula_platform::consensus::{self, ClusterRole};
 use macula_platform::crdt;
 use serde_json::json;
 
-use super::access::access_keys;
+use super::access::{access_keys, endpoint_keys};
 use super::entry::{ConfigEntry, node_id, pin, seed, set};
 use super::error::{Error, Problem};
+use super::sections::RuntimeSection;
 use super::sections::{
     AdminSection, Config, ConsensusSection, CrdtSection, DataPath, DhtSection, Listen, MeshSection,
     NodeSection,
@@ -74,9 +76,9 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
     let node = Table::<Config>::new().part(|config| &mut config.node, node());
     let node = node
         .key("data_folder", AUTO, |config, entry| set(&mut config.data_folder, data_path(entry)))
-        .settings(|config| &mut config.runtime);
+        .part(|config| &mut config.runtime, runtime());
     let admin = Table::<Config>::new().part(|config| &mut config.admin, admin());
-    let admin = admin.settings(|config| &mut config.endpoint);
+    let admin = admin.part(|config| &mut config.endpoint, endpoint_keys());
     Table::<Config>::new()
         .table("node", |config| config, node)
         .table("transport", |config| &mut config.transport, transport())
@@ -204,6 +206,13 @@ fn nat() -> Table<nat::Config> {
         .schema(json!({ "items": { "type": "integer", "minimum": 1, "maximum": u16::MAX } }))
 }
 
+fn runtime() -> Table<RuntimeSection> {
+    Table::<RuntimeSection>::declared().key("held_features", "[]", |node, entry| {
+        let names: Vec<_> = Feature::ALL.iter().map(|feature| (feature.name(), *feature)).collect();
+        set(&mut node.held_features, entry.each(|entry, name| entry.one_of(name, &names)))
+    })
+}
+
 fn consensus() -> Table<Config> {
     let group = Table::<consensus::Config>::new()
         .word("role", "auto", CLUSTER_ROLES, |group, word| group.role = word)
@@ -221,6 +230,7 @@ fn consensus() -> Table<Config> {
         .key("folder", AUTO, |consensus, entry| set(&mut consensus.folder, data_path(entry)));
     Table::<Config>::new()
         .settings(|config| &mut config.formation)
+        .settings(|config| &mut config.store_size)
         .part(|config| &mut config.consensus, section)
 }
 

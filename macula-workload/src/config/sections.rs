@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use macula_core::features::Feature;
 use macula_core::identity::NodeId;
 use macula_core::path::Path;
 use macula_core::settings::{GIB, KIB, MIB, secs};
@@ -15,7 +16,7 @@ use macula_platform::{consensus, crdt};
 use super::entry::DURATION_MAX;
 use super::sources::Sources;
 use super::supervision::Section;
-use crate::admin::{CONNECTIONS_MIN, SOCKET, http};
+use crate::admin::{AdminToken, CONNECTIONS_MIN, SOCKET, http};
 use crate::identity::Tls;
 use crate::setting::Setting;
 
@@ -98,6 +99,8 @@ macula_core::settings! {
         pub consensus: ConsensusSection = ConsensusSection::default();
         /// Formation of that cluster by nodes with the same configuration. The keys are in the table `consensus`.
         pub formation: consensus::ClusterFormation = consensus::ClusterFormation::default();
+        /// Size of the key-value store. The keys are in the table `consensus`.
+        pub store_size: consensus::StoreSize = consensus::StoreSize::default();
         /// Replicated data types (CRDTs): state that every node can write at any time, and that converges.
         /// A key has the form `bucket/rest`, and a node holds the buckets that it uses. Access rules see the
         /// messages between replicas as calls of `macula.crdt`, and of `macula.crdt.carts` for the bucket
@@ -149,6 +152,9 @@ macula_core::settings! {
         /// `transport.keep_alive` and `idle_timeout`, of `pool.lifetime` and of `dht.provider_ttl_max`. Set it on all
         /// nodes of the mesh, once none runs release 0.1.0: those may not find the names of metered nodes.
         pub metered: bool = false, false..=true;
+        /// Features that this node neither announces nor uses: "kv-batches", "kv-forwarding". A feature of the store
+        /// begins by itself once all voters announce it. `macula status` shows the state of each.
+        pub held_features: Vec<Feature> = Vec::new();
     }
 }
 
@@ -235,6 +241,8 @@ macula_core::settings! {
         /// socket. Those over HTTP take at most five eighths of the connections, and those over the socket at
         /// most a quarter of the files that the process may open.
         pub streams_max: usize = 512, 1..=65_536;
+        /// Further tokens for HTTP clients, each with limited rights.
+        pub tokens: Vec<AdminToken> = Vec::new();
     }
 }
 
@@ -298,12 +306,6 @@ impl Config {
             ..config.clone()
         };
         without_sources(self) == without_sources(other)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `same_values`")]
-    pub fn says_the_same(&self, other: &Self) -> bool {
-        self.same_values(other)
     }
 
     /// Returns the keys that are set, without those that have their defaults.
@@ -374,7 +376,8 @@ impl Config {
         };
         let tls = certificate.clone().zip(key.clone());
         let (token_file, public_metrics) = (self.admin_token_file(), self.endpoint.public_metrics);
-        Some(http::AdminEndpointSettings { listen, token_file, tls, public_metrics })
+        let tokens = self.endpoint.tokens.clone();
+        Some(http::AdminEndpointSettings { listen, token_file, tokens, tls, public_metrics })
     }
 
     /// Returns the consensus settings, with the folder of the files.

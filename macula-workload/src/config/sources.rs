@@ -32,6 +32,9 @@ impl Sources {
         for (key, value) in table {
             let known = keys.and_then(|keys| keys.resolve(key.get_ref()));
             let name: &str = key.get_ref();
+            // A path in the tree may begin with the root.
+            let name =
+                name.strip_prefix("root/").filter(|_| above == "supervision").unwrap_or(name);
             let path = join(above, &quoted(known.map_or(name, |(name, _)| name)));
             let location = text.location(key.span().start);
             if let DeValue::Table(inner) = value.get_ref() {

@@ -21,9 +21,6 @@ const INTENSITY_MAX: u64 = 10_000;
 /// Default of `backoff`, as TOML.
 const BACKOFF: &str = "{ initial = \"0s\", max = \"0s\", jitter = 0.0, reset_after = \"1m\" }";
 
-/// Name of the root in the configuration; its path is empty.
-const ROOT: &str = "root";
-
 const STRATEGIES: &[(&str, Strategy)] = &[
     ("one_for_one", Strategy::OneForOne),
     ("one_for_all", Strategy::OneForAll),
@@ -196,8 +193,8 @@ fn backoff_keys() -> Table<PartialBackoff> {
 
 /// Returns the full path of the section of a supervision path in the configuration.
 pub(super) fn section_path(path: &Path) -> String {
-    let name = if path.as_str().is_empty() { ROOT } else { path.as_str() };
-    join("supervision", &quoted(name))
+    let name = path.to_string();
+    join("supervision", &quoted(&name))
 }
 
 /// Parses the section of one supervision path.
@@ -206,10 +203,9 @@ pub(super) fn parse(
     entry: &ConfigEntry<'_>,
 ) -> Result<(), Error> {
     let path = match entry.name() {
-        ROOT => Ok(Path::root()),
         // An empty name would be the path of the root, which has a name of its own.
         "" => Path::parse("/"),
-        name => Path::parse(name),
+        name => Path::parse_pattern(name),
     };
     let path = path.map_err(|source| {
         entry.key_fault(Problem::NotPath { path: entry.name().to_owned(), source })

@@ -99,6 +99,20 @@ fn commented() -> String {
 }
 
 #[test]
+fn pattern_applies_to_declared_children() {
+    let config = load("[supervision.'workload/party/*']\nliveness = '7s'\n", &[], &[]).unwrap();
+    let scout = Path::parse("workload/party/scout").unwrap();
+    assert_eq!(effect(&config, &tree()).unwrap()[&scout].0.liveness, Some(Duration::from_secs(7)));
+}
+
+#[test]
+fn section_is_checked_if_its_path_begins_with_root() {
+    let file = "[supervision.'root/workload/matchmaker']\nstrategy = 'one_for_all'\n";
+    let error = effect(&load(file, &[], &[]).unwrap(), &tree()).unwrap_err();
+    assert!(error.to_string().contains("strategy"), "{error}");
+}
+
+#[test]
 fn example_file_has_default_values() {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/macula.toml");
     let config = Config::load(Some(&file), [], &[]).unwrap_or_else(|error| panic!("{error}"));

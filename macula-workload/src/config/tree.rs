@@ -76,7 +76,7 @@ fn overrides(
     for (path, section) in sections {
         if let Some(child) = declared.get(path) {
             misplaced(path, sources, child).into_iter().for_each(|fault| faults.push(fault));
-        } else if !starts_at_run_time(path, &declared) {
+        } else if !starts_at_run_time(path, &declared) && !fits_declared_workload(path, &declared) {
             let place = sources.innermost(&section_path(path));
             faults.push(Diagnostic { place, problem: unknown_path(path, &declared) });
         }
@@ -130,6 +130,12 @@ fn starts_at_run_time(path: &Path, declared: &DeclaredChildren<'_>) -> bool {
             && above.as_str().split('/').next() == Some(WORKLOAD)
             && child.spec.supervisor().is_some_and(|(_, is_dynamic)| is_dynamic)
     })
+}
+
+/// Returns `true` if the path is a pattern below the workload that fits a declared child.
+fn fits_declared_workload(pattern: &Path, declared: &DeclaredChildren<'_>) -> bool {
+    pattern.as_str().split('/').next() == Some(WORKLOAD)
+        && declared.keys().any(|path| pattern.matches(path))
 }
 
 /// Returns the errors for keys that have no meaning for the child at the path.

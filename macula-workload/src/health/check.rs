@@ -98,7 +98,7 @@ fn voter_finding(voter: &VoterHandles) -> Option<NodeFinding> {
         VoterProblem::WithoutCluster(_) => FindingKind::VoterWithoutCluster,
         VoterProblem::Removed => FindingKind::VoterNotMember,
         VoterProblem::Restored | VoterProblem::NoLeader => FindingKind::VoterWithoutLeader,
-        VoterProblem::Behind => FindingKind::VoterBehind,
+        VoterProblem::Behind | VoterProblem::Copying(_) => FindingKind::VoterBehind,
         VoterProblem::DiskFull(_) => FindingKind::DiskFull,
     };
     Some(NodeFinding {

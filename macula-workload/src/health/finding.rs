@@ -5,6 +5,7 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::kind::FindingKind;
@@ -17,10 +18,11 @@ const CERTIFICATE_FIRST: &str =
     "correct the certificate of this node first: other nodes refuse its connections";
 
 /// Condition of a node that makes requests fail, or soon will.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct NodeFinding {
     /// Kind of the condition.
+    #[schemars(with = "String")]
     pub kind: FindingKind,
     /// Part of the node that has the condition.
     pub subsystem: String,

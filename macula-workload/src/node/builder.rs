@@ -69,12 +69,6 @@ impl Builder {
         Self { kinds: self.kinds.with::<C>(), ..self }
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `register_crdt`")]
-    pub fn replicated<C: Crdt>(self) -> Self {
-        self.register_crdt::<C>()
-    }
-
     /// Sets the node's credentials, instead of those that its configuration names.
     #[must_use]
     pub fn credentials(self, credentials: Credentials) -> Self {

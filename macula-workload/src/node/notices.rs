@@ -55,7 +55,7 @@ async fn unused_policies(
     let all_started = async {
         while !awaited.is_empty() {
             match events.recv().await {
-                Ok(event) => awaited.retain(|path| *path != event.path),
+                Ok(event) => awaited.retain(|path| !path.matches(&event.path)),
                 // The node has ended, or events were lost. So the children may have started.
                 Err(_) => awaited.clear(),
             }

@@ -80,7 +80,7 @@ impl AdminInterfaces {
         };
         let about = NodeContext {
             mesh: mesh.clone(),
-            agreement: consensus.clone(),
+            consensus: consensus.clone(),
             crdts: platform.types.crdts.clone(),
             drain: NodeDrain::new(mesh, platform, &tree),
             tree,

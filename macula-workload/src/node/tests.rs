@@ -1,5 +1,8 @@
 //! Tests of the findings about a program's own work.
 
+mod services;
+mod streams;
+
 use std::time::Duration;
 
 use super::Node;

@@ -11,6 +11,7 @@ use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{Event, ExitReason, TreeEventKind};
 use macula_infra::membership;
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::broadcast::Receiver;
@@ -39,11 +40,13 @@ struct Shared {
     last: watch::Sender<u64>,
 }
 
-/// An event with its number, which grows by one for each.
-#[derive(Debug, Serialize)]
+/// Event of a node with its number, which grows by one for each. The other fields depend on the field `kind`.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "NodeEvent")]
 pub(crate) struct Numbered {
     pub(crate) sequence: u64,
     #[serde(flatten)]
+    #[schemars(with = "serde_json::Map<String, Value>")]
     pub(crate) event: Value,
 }
 

@@ -13,7 +13,7 @@ struct ReportedNodes(BTreeSet<NodeId>);
 
 impl ReportedNodes {
     /// Updates the set with an event, and returns true if the event is to be logged.
-    fn hears(&mut self, event: &Event) -> bool {
+    fn is_new(&mut self, event: &Event) -> bool {
         match event {
             Event::Joined { node, .. } | Event::Returned { node, .. } => self.0.insert(*node),
             Event::Gone { node, .. } => self.0.remove(node),
@@ -35,26 +35,26 @@ impl ReportedNodes {
 /// [`Node::run_until_signal`](crate::Node::run_until_signal) does this. A program that waits in another way can spawn
 /// this future.
 pub async fn log_members(membership: Membership) {
-    let mut told = ReportedNodes::default();
+    let mut reported = ReportedNodes::default();
     // The subscription starts before the first read, so that no change is missed.
     let mut events = membership.events();
-    catch_up(&mut told, &membership);
+    catch_up(&mut reported, &membership);
     loop {
         match events.recv().await {
-            Ok(event) if told.hears(&event) => say(&event, &membership),
+            Ok(event) if reported.is_new(&event) => say(&event, &membership),
             Ok(_) => {}
             Err(RecvError::Lagged(lost)) => {
                 tracing::info!(lost, "missed membership events");
-                catch_up(&mut told, &membership);
+                catch_up(&mut reported, &membership);
             }
             Err(RecvError::Closed) => return,
         }
     }
 }
 
-fn catch_up(told: &mut ReportedNodes, membership: &Membership) {
+fn catch_up(reported: &mut ReportedNodes, membership: &Membership) {
     let members = membership.members().into_iter().map(|member| member.contact.node);
-    let (joined, gone) = told.catches_up(members.collect());
+    let (joined, gone) = reported.catches_up(members.collect());
     let names = membership.names();
     joined.iter().for_each(|node| tracing::info!("member joined {}", named(node, &names)));
     gone.iter().for_each(|node| tracing::info!("member departed {}", named(node, &names)));
@@ -89,17 +89,21 @@ mod tests {
     fn member_log_reports_each_joined_node_once() {
         let node = |number| Keypair::from_seed([number; 32]).node_id();
         let joined = |number| Event::Joined { node: node(number), life: 1 };
-        let mut told = ReportedNodes::default();
-        assert!(told.hears(&joined(1)));
-        assert_eq!(told.catches_up([node(1), node(2)].into()), (vec![node(2)], vec![]));
+        let mut reported = ReportedNodes::default();
+        assert!(reported.is_new(&joined(1)));
+        assert_eq!(reported.catches_up([node(1), node(2)].into()), (vec![node(2)], vec![]));
         // The change is in the log already.
-        assert!(!told.hears(&joined(2)));
-        assert!(told.hears(&joined(3)));
-        let (joined_since, gone) = told.catches_up([node(3)].into());
+        assert!(!reported.is_new(&joined(2)));
+        assert!(reported.is_new(&joined(3)));
+        let (joined_since, gone) = reported.catches_up([node(3)].into());
         let both = BTreeSet::from([node(1), node(2)]);
         assert_eq!((joined_since, gone), (vec![], both.into_iter().collect()));
-        assert!(!told.hears(&Event::Gone { node: node(1), life: 1, how: DepartureKind::Left }));
-        assert!(told.hears(&Event::Returned { node: node(1), life: 2 }));
-        assert!(!told.hears(&Event::Updated { node: node(1), life: 2 }));
+        assert!(!reported.is_new(&Event::Gone {
+            node: node(1),
+            life: 1,
+            how: DepartureKind::Left
+        }));
+        assert!(reported.is_new(&Event::Returned { node: node(1), life: 2 }));
+        assert!(!reported.is_new(&Event::Updated { node: node(1), life: 2 }));
     }
 }

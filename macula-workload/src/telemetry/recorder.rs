@@ -155,20 +155,36 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fmt::Write as _;
 
-    use super::{MetricKind, declared};
+    use super::{MetricKind, declared, process};
+
+    const INTRODUCTION: &str = "# Metrics
+
+A node has these metrics at `/metrics` of its [admin endpoint](operating.md#metrics-logs-and-traces). A metric appears with
+its first value. This page is generated from the declarations in the code.
+
+| metric | kind | meaning |
+|---|---|---|
+";
 
     /// Dashboards and alerts name metrics: a renamed metric needs its old name for one release.
     #[test]
-    fn declared_metrics_match_the_list() {
-        let mut lines: Vec<String> = declared()
-            .map(|metric| {
-                format!("{:<9} {}", format!("{:?}", metric.kind).to_lowercase(), metric.name)
-            })
-            .collect();
-        lines.sort_by(|a, b| a.split_whitespace().last().cmp(&b.split_whitespace().last()));
-        let mut list = String::new();
-        lines.iter().for_each(|line| writeln!(list, "{line}").unwrap());
-        insta::assert_snapshot!(list);
+    fn metrics_page_is_reference() {
+        let mut metrics: Vec<_> = declared().chain(process::METRICS).collect();
+        metrics.sort_by_key(|metric| metric.name);
+        let mut page = INTRODUCTION.to_owned();
+        for metric in metrics {
+            let kind = format!("{:?}", metric.kind).to_lowercase();
+            writeln!(page, "| `{}` | {kind} | {} |", metric.name, metric.help.trim()).unwrap();
+        }
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+        if std::env::var_os("MACULA_WRITE_REFERENCE").is_some() {
+            std::fs::write(file, &page).unwrap();
+        }
+        let is_current = std::fs::read_to_string(file).unwrap() == page;
+        assert!(
+            is_current,
+            "docs/metrics.md is outdated: run this test with MACULA_WRITE_REFERENCE=1 to write it"
+        );
     }
 
     #[test]

@@ -122,7 +122,7 @@ impl MeshBuilder {
     ///     config.crdt.settings.durable = vec!["shop".to_owned()];
     /// });
     /// mesh.run(async |mesh| {
-    ///     mesh.node(0).crdt().counter("shop/visits").count(3).await?;
+    ///     mesh.node(0).crdt().counter("shop/visits").increment(3).await?;
     ///     let node = mesh.restart(0).await?;
     ///     assert_eq!(node.crdt().counter("shop/visits").value().await?, 3);
     ///     Ok(())

@@ -208,7 +208,7 @@ impl LocalMesh {
     /// # fn main() -> test::Result {
     /// # LocalMesh::simulated(2).run(async |mesh| {
     /// let (here, there) = (mesh.node(0), mesh.node(1));
-    /// here.crdt().counter("shop/visits").count(3).await?;
+    /// here.crdt().counter("shop/visits").increment(3).await?;
     /// let visits = there.crdt().counter("shop/visits");
     /// let visits = mesh.until(async || visits.value().await, |visits| matches!(visits, Ok(3..))).await??;
     /// assert_eq!(visits, 3);

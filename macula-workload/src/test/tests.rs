@@ -114,7 +114,7 @@ fn corrected_clock_applies_to_one_node_only() -> Result<(), Failure> {
 #[test]
 fn program_runs_on_each_node_and_again_after_restart() -> Result<(), Failure> {
     async fn start(node: Node) -> Result<(), BoxError> {
-        node.crdt().counter("starts/all").count(1).await?;
+        node.crdt().counter("starts/all").increment(1).await?;
         Ok(())
     }
     LocalMesh::simulated(2).program(start).run(async |mesh| {

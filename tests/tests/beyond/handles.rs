@@ -169,7 +169,7 @@ async fn call_times_out_after_five_seconds_by_default() {
     let (result, took) = timed(handle.call(hang)).await;
     let five = Duration::from_secs(5);
     assert_eq!((result, took), (Err(ActorCallError::Timeout(five)), five));
-    let (result, took) = timed(handle.call_within(ms(30), hang)).await;
+    let (result, took) = timed(handle.timeout(ms(30)).call(hang)).await;
     assert_eq!((result, took), (Err(ActorCallError::Timeout(ms(30))), ms(30)));
 }
 

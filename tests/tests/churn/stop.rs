@@ -23,7 +23,7 @@ impl Actor for CountsAtStop {
 
     async fn post_stop(&self, _: ActorRef<()>, (): &mut ()) -> Result<(), ActorProcessingErr> {
         tokio::time::sleep(self.1).await;
-        self.0.crdt().counter("stops/count").count(1).await?;
+        self.0.crdt().counter("stops/count").increment(1).await?;
         Ok(())
     }
 }

@@ -169,8 +169,8 @@ async fn write_always(mut life: Life<Seen>, bucket: &'static str, bug: Option<Bu
         _ if bucket == DISK || lies => ConsistencyLevel::Local,
         _ => ConsistencyLevel::Majority,
     };
-    let set = set(node.crdt(), bucket).with_level(level).within(WITHIN);
-    let sum = node.crdt().counter("memory/sum").with_level(level).within(WITHIN);
+    let set = set(node.crdt(), bucket).with_level(level).timeout(WITHIN);
+    let sum = node.crdt().counter("memory/sum").with_level(level).timeout(WITHIN);
     for n in 0.. {
         tokio::time::sleep(Duration::from_millis(life.entropy.gen_range(150) + 1)).await;
         if life.now() >= STORM {
@@ -183,8 +183,8 @@ async fn write_always(mut life: Life<Seen>, bucket: &'static str, bug: Option<Bu
         let element = (wide(life.index) << 56) | (kind << 48) | (life.number << 32) | n;
         life.saw(Seen::Asked { element });
         // The sum counts attempted writes, and nothing else.
-        let counted = bucket == DISK || sum.count(1).await.is_ok();
-        if set.add(&element).await.is_ok() && counted {
+        let counted = bucket == DISK || sum.increment(1).await.is_ok();
+        if set.insert(&element).await.is_ok() && counted {
             life.saw(Seen::Acknowledged { bucket, element });
         }
     }

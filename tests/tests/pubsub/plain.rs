@@ -10,8 +10,7 @@ use macula_infra::dht::validation::space;
 use macula_infra::pubsub::{
     Event, Message, PubSub, PublishOptions, PublishOutcome, SubscribeOptions, Subscription,
 };
-use macula_infra::remote::{CallError, Context, Unavailability};
-use macula_infra::rpc::Options;
+use macula_infra::remote::{CallError, Unavailability};
 use macula_tests::world::{Faults, Life, Log, Look, Scenario, What, World};
 use tokio::sync::watch;
 
@@ -146,7 +145,7 @@ impl Plain {
             2 => {
                 let subscription = subscribe(life, "chat", &<_>::default());
                 let rpc = life.node.mesh().rpc();
-                rpc.advertise(&topic(PROCEDURE), &Options::default(), double).unwrap().keep();
+                rpc.serve(PROCEDURE, double).scoped().unwrap().keep();
                 read(life, subscription).await;
             }
             _ => {}
@@ -158,12 +157,12 @@ impl Plain {
 const PROCEDURE: &str = "double";
 const PROCEDURE_NAME: &[u8] = b"rpc/double";
 
-async fn double(number: u64, _: Context) -> Result<u64, Infallible> {
+async fn double(number: u64) -> Result<u64, Infallible> {
     Ok(number * 2)
 }
 
 async fn call(life: &Life<Seen>) -> Result<u64, CallError> {
-    life.node.mesh().rpc().call(&topic(PROCEDURE), &2).await
+    life.node.mesh().rpc().request(PROCEDURE, &2).await
 }
 
 fn topic(name: &str) -> Topic {

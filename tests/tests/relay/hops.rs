@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use macula_core::topic::Topic;
 use macula_infra::relay::ClientMode;
-use macula_infra::remote::{CallError, Context, Unavailability};
-use macula_infra::rpc::{CallOptions, Options};
+use macula_infra::remote::{CallError, Unavailability};
+use macula_infra::rpc::CallOptions;
 use macula_infra::transport::overlay::is_overlay;
 use macula_tests::world::{Faults, Life, Log, Look, Scenario, What, World};
 use macula_workload::Config;
@@ -46,13 +46,13 @@ fn topic(name: &str) -> Topic {
 
 fn provide(life: &Life<Seen>) {
     let rpc = life.node.mesh().rpc();
-    let add = |(a, b): (u64, u64), _: Context| async move { Ok::<_, Infallible>(a + b) };
-    rpc.advertise(&topic("test.calculator.add"), &Options::default(), add).unwrap().keep();
-    let never = |(): (), _: Context| async move {
+    let add = |(a, b): (u64, u64)| async move { Ok::<_, Infallible>(a + b) };
+    rpc.serve("test.calculator.add", add).scoped().unwrap().keep();
+    let never = |(): ()| async move {
         std::future::pending::<()>().await;
         Ok::<_, Infallible>(())
     };
-    rpc.advertise(&topic("test.calculator.never"), &Options::default(), never).unwrap().keep();
+    rpc.serve("test.calculator.never", never).scoped().unwrap().keep();
 }
 
 async fn call(life: &Life<Seen>) {
@@ -60,7 +60,7 @@ async fn call(life: &Life<Seen>) {
     let options = CallOptions { within: WITHIN, ..CallOptions::default() };
     let add = topic("test.calculator.add");
     let sum = loop {
-        match rpc.call_with::<_, u64>(&add, &(5_u64, 3_u64), &options).await {
+        match rpc.request::<_, u64>(&add, &(5_u64, 3_u64)).options(options.clone()).await {
             Ok(sum) => break sum,
             // The provider, or the way to it, is not known yet.
             Err(CallError::Unavailable(_)) => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -72,14 +72,14 @@ async fn call(life: &Life<Seen>) {
     let link = links.iter().find(|link| Some(link.node()) == provider);
     let relayed = link.is_some_and(|link| is_overlay(link.peer().address));
     life.saw(Seen::Sum { sum, relayed });
-    let none = rpc.call_with::<_, u64>(&topic("test.nothing"), &(), &options).await;
+    let none = rpc.request::<_, u64>("test.nothing", &()).options(options.clone()).await;
     life.saw(match none {
         Err(CallError::Unavailable(Unavailability::NoProvider(_))) => Seen::NoProvider,
         other => Seen::Other(format!("{other:?}")),
     });
     let never = topic("test.calculator.never");
     let short = CallOptions { within: Duration::from_secs(1), ..CallOptions::default() };
-    let late = rpc.call_with::<_, ()>(&never, &(), &short).await;
+    let late = rpc.request::<_, ()>(&never, &()).options(short.clone()).await;
     life.saw(match late {
         Err(CallError::TimedOut { .. }) => Seen::TimedOut,
         other => Seen::Other(format!("{other:?}")),

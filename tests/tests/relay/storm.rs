@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use macula_core::random::SeededRng;
 use macula_core::topic::Topic;
-use macula_infra::remote::{CallError, Context, ReplyTo};
-use macula_infra::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use macula_infra::remote::{CallError, ReplyTo};
+use macula_infra::rpc::{CallOptions, StreamReceiver, StreamSender};
 use macula_infra::transport::overlay::is_overlay;
 use macula_tests::world::{Life, Log, Look, Scenario, What};
 use macula_workload::prelude::Worker;
@@ -140,11 +140,11 @@ impl Scenario for Storm {
         let edge = life.node.spawn(Worker::new("edge", make).unwrap()).await.unwrap();
         life.node.serve(NAME, &edge, Ask).unwrap().keep();
         let serves = life.clone();
-        let handler = move |items: StreamReceiver<u64>, back: StreamSender<u64>, _: Context| {
+        let handler = move |items: StreamReceiver<u64>, back: StreamSender<u64>| {
             echo(serves.clone(), items, back)
         };
         let rpc = life.node.mesh().rpc();
-        rpc.advertise_stream(&topic(life.index), &Options::default(), handler).unwrap().keep();
+        rpc.serve_stream(&topic(life.index), handler).scoped().unwrap().keep();
         for (of, id) in life.others().filter(|(of, _)| *of >= RELAYS) {
             let (one, other) = (life.entropy.split(), life.entropy.split());
             let client = |entropy| Client { life: life.clone(), of, id, entropy };
@@ -238,7 +238,7 @@ impl Client {
         for n in 0.. {
             let call = self.number(2 * n);
             self.life.saw(Seen::Asked { call, of: self.of });
-            let answer = edge.call_timeout(WITHIN, &call).await;
+            let answer = edge.timeout(WITHIN).call(&call).await;
             self.life.saw(match answer {
                 Ok(answer) => Seen::Answered { call, answer },
                 Err(error) => {
@@ -265,7 +265,8 @@ impl Client {
     async fn stream(&mut self, stream: u64) -> Result<(), CallError> {
         let options = CallOptions { within: Duration::from_secs(60), ..CallOptions::default() };
         let rpc = self.life.node.mesh().rpc().clone();
-        let (mut items, mut back) = rpc.open::<u64, u64>(&topic(self.of), &options).await?;
+        let (mut items, mut back) =
+            rpc.stream::<u64, u64>(&topic(self.of)).options(options.clone()).await?;
         self.life.saw(Seen::Opened { stream, of: self.of });
         items.send(&stream).await?;
         for item in 0..ITEMS {

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use macula_infra::remote::Context;
 use macula_infra::rpc::{CallOptions, Options, Rpc};
 use macula_tests::seeds::{Case, FailedSeed};
 use macula_tests::world::{self, Faults, Life, Log, Look, Scenario, What, World};
@@ -74,7 +73,7 @@ impl Failing {
 fn provide(life: &Life<Seen>, name: &str, idempotent: bool) {
     let options = Options { idempotent, ..Options::default() };
     let (seen, index) = (life.clone(), life.index);
-    let handler = move |call: u64, _: Context| {
+    let handler = move |call: u64| {
         let seen = seen.clone();
         async move {
             seen.saw(Seen::Handled { call });
@@ -83,13 +82,13 @@ fn provide(life: &Life<Seen>, name: &str, idempotent: bool) {
             Ok::<_, Infallible>(!call)
         }
     };
-    life.node.rpc().advertise(&topic(name), &options, handler).unwrap().keep();
+    life.node.rpc().serve(name, handler).options(options.clone()).scoped().unwrap().keep();
 }
 
 async fn call(life: &Life<Seen>, rpc: &Rpc, attempts_max: usize, name: &'static str, call: u64) {
     life.saw(Seen::Asked { name, call });
     let options = CallOptions { within: WITHIN, attempts_max, ..CallOptions::default() };
-    let answer = rpc.call_with::<u64, u64>(&topic(name), &call, &options).await;
+    let answer = rpc.request::<u64, u64>(name, &call).options(options.clone()).await;
     life.saw(match answer {
         Ok(answer) if answer == !call => Seen::Answered { call },
         Ok(answer) => panic!("{answer} is no answer to {call}"),

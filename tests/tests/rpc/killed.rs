@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use macula_infra::remote::{CallError, Context, Interruption};
+use macula_infra::remote::{CallError, Interruption};
 use macula_infra::rpc::{CallOptions, Options, Rpc};
 use macula_tests::world::{Faults, Life, Log, Look, Scenario, What, World};
 
@@ -45,7 +45,7 @@ struct Killed;
 async fn work(life: Life<Seen>, rpc: Rpc) {
     loop {
         let (begun, options) = (life.now(), CallOptions::default());
-        let answer = rpc.call_with::<(), ()>(&topic("work"), &(), &options).await;
+        let answer = rpc.request::<(), ()>("work", &()).options(options.clone()).await;
         life.saw(Seen::Worked(life.now() - begun, answer.err().map(|error| error.to_string())));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -54,7 +54,7 @@ async fn work(life: Life<Seen>, rpc: Rpc) {
 async fn hold(life: &Life<Seen>, rpc: &Rpc) {
     let options = CallOptions { within: Duration::from_secs(60), ..CallOptions::default() };
     loop {
-        match rpc.call_with::<(), ()>(&topic("hold"), &(), &options).await {
+        match rpc.request::<(), ()>("hold", &()).options(options.clone()).await {
             Err(CallError::Interrupted(Interruption::ConnectionLost(_))) => break,
             Err(CallError::Unavailable(_)) => tokio::time::sleep(LOOK_EVERY).await,
             other => panic!("{other:?}"),
@@ -70,19 +70,19 @@ impl Scenario for Killed {
         let rpc = life.node.rpc().clone();
         if life.index < PROVIDERS {
             let again = Options { idempotent: true, ..Options::default() };
-            let work = |(): (), _: Context| async {
+            let work = |(): ()| async {
                 tokio::time::sleep(Duration::from_millis(5)).await;
                 Ok::<_, Infallible>(())
             };
-            rpc.advertise(&topic("work"), &again, work).unwrap().keep();
+            rpc.serve("work", work).options(again.clone()).scoped().unwrap().keep();
         }
         if life.index == KILLED {
             let told = life.clone();
-            let held = move |(): (), _: Context| {
+            let held = move |(): ()| {
                 told.saw(Seen::Held);
                 std::future::pending::<Result<(), Infallible>>()
             };
-            rpc.advertise(&topic("hold"), &Options::default(), held).unwrap().keep();
+            rpc.serve("hold", held).scoped().unwrap().keep();
         }
         if life.index == PROVIDERS {
             let knows_all = || async {

@@ -188,10 +188,10 @@ impl Client {
         for n in 0.. {
             let (call, then) = (self.number(n), self.then());
             self.life.saw(Seen::Asked { call, of: self.of });
-            let mut answer = counter.call_timeout(WITHIN, &Question { call, then }).await;
+            let mut answer = counter.timeout(WITHIN).call(&Question { call, then }).await;
             if self.bug == Some(Bug::AsksAgain) && matches!(answer, Err(CallError::Interrupted(_)))
             {
-                answer = counter.call_timeout(WITHIN, &Question { call, then }).await;
+                answer = counter.timeout(WITHIN).call(&Question { call, then }).await;
             }
             self.life.saw(match answer {
                 Ok(answer) => Seen::Answered { call, answer },

@@ -79,7 +79,7 @@ impl<P> Child<P> {
             policy: spec.policy,
             payload: Some(spec.payload),
             state: State::Down,
-            incarnation: spec.lives,
+            incarnation: spec.last_incarnation,
             restarts: 0,
             failures: spec.failures,
             last_exit: None,

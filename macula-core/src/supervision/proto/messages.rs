@@ -72,7 +72,7 @@ pub struct Spec<P> {
     pub policy: ChildPolicy,
     /// Number of incarnations under an earlier incarnation of the supervisor. Numbering continues
     /// from there.
-    pub lives: u64,
+    pub last_incarnation: u64,
     /// Consecutive failures under an earlier incarnation of the supervisor.
     pub failures: Option<FailureRow>,
     /// Payload that is returned with each order to start the child.

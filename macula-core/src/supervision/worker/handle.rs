@@ -78,11 +78,15 @@ pub enum ActorCallError {
 /// # Ok(())
 /// # }
 /// ```
-pub struct Handle<M>(pub(super) Arc<WorkerRecord<M>>);
+pub struct Handle<M>(
+    pub(super) Arc<WorkerRecord<M>>,
+    /// Time limit of calls, in place of that of the mailbox.
+    pub(super) Option<Duration>,
+);
 
 impl<M> Clone for Handle<M> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self(Arc::clone(&self.0), self.1)
     }
 }
 
@@ -171,23 +175,7 @@ impl<M: Send + 'static> Handle<M> {
         &self,
         request: impl FnOnce(RpcReplyPort<R>) -> M,
     ) -> Result<R, ActorCallError> {
-        self.call_within(self.0.mailbox.call_timeout, request).await
-    }
-
-    /// As [`call`](Self::call), with a timeout of its own.
-    ///
-    /// # Errors
-    ///
-    /// As [`call`](Self::call).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`call`](Self::call).
-    pub async fn call_within<R: Send + 'static>(
-        &self,
-        timeout: Duration,
-        request: impl FnOnce(RpcReplyPort<R>) -> M,
-    ) -> Result<R, ActorCallError> {
+        let timeout = self.1.unwrap_or(self.0.mailbox.call_timeout);
         let (port, response) = tokio::sync::oneshot::channel();
         let message = request(RpcReplyPort::from((port, timeout)));
         let call = async {
@@ -200,6 +188,12 @@ impl<M: Send + 'static> Handle<M> {
         within(timeout, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
     }
 
+    /// Returns a handle whose calls have another time limit than that of the [`Mailbox`](crate::supervision::Mailbox).
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self(Arc::clone(&self.0), Some(timeout))
+    }
+
     /// Waits until the mailbox has capacity, or the actor has started or stopped.
     ///
     /// # Cancel safety
@@ -207,12 +201,6 @@ impl<M: Send + 'static> Handle<M> {
     /// If the future is dropped, nothing happens.
     pub async fn wait_capacity(&self) {
         self.0.wait_capacity().await;
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `wait_capacity`")]
-    pub async fn room(&self) {
-        self.wait_capacity().await;
     }
 
     /// Waits until the actor runs, and returns its incarnation, or `None` if it will not run.
@@ -228,12 +216,6 @@ impl<M: Send + 'static> Handle<M> {
         self.0.wait_started(incarnation).await
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `wait_restarted`")]
-    pub async fn next_life(&self, incarnation: u64) -> Option<u64> {
-        self.wait_restarted(incarnation).await
-    }
-
     /// Waits until an incarnation has ended with everything that it owned, and returns the exit
     /// reason.
     ///
@@ -245,12 +227,6 @@ impl<M: Send + 'static> Handle<M> {
     /// If the future is dropped, the reason can be requested again.
     pub async fn wait_exit(&self, incarnation: u64) -> Option<ExitReason> {
         self.0.wait_exit(incarnation).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `wait_exit`")]
-    pub async fn ended(&self, incarnation: u64) -> Option<ExitReason> {
-        self.wait_exit(incarnation).await
     }
 
     /// Returns the actor of the current incarnation, for code that needs a plain ractor reference.

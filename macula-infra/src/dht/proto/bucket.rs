@@ -28,12 +28,12 @@ pub(super) struct KBucketState {
     /// Time of the next refresh, unless a lookup comes first.
     pub(super) refresh_at: Instant,
     /// Peer that is being pinged, and the time when the ping expires.
-    pub(super) question: Option<(NodeId, Instant)>,
+    pub(super) ping: Option<(NodeId, Instant)>,
 }
 
 impl KBucketState {
     pub(super) const fn new(refresh_at: Instant) -> Self {
-        Self { entries: Vec::new(), cache: Vec::new(), refresh_at, question: None }
+        Self { entries: Vec::new(), cache: Vec::new(), refresh_at, ping: None }
     }
 
     pub(super) fn position(&self, peer: &KeyedContact) -> Option<usize> {

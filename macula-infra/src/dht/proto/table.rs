@@ -3,7 +3,7 @@
 //! The index of a peer's bucket is the length of the prefix that its key shares with the table's
 //! own. A bucket has up to [`k`](Config::k) entries in the order in which they were last seen. Only
 //! a node that took part in a verified exchange enters ([`KBuckets::on_alive`]). A node reported by
-//! others causes no more than a [`Question`](Output::Question) to it.
+//! others causes no more than a [`Ping`](Output::Ping) to it.
 //!
 //! Nodes with a long uptime are likely to stay (section 2.2 of the paper). So a newcomer to a full
 //! bucket waits in the replacement cache while the least recently seen entry is pinged. The
@@ -99,7 +99,7 @@ impl Config {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Ping a peer.
-    Question {
+    Ping {
         /// Peer to ping.
         peer: KeyedContact,
     },
@@ -225,7 +225,7 @@ impl KBuckets {
         if is_full && leaving.is_none() {
             // The limits of the whole table are checked when the peer leaves the cache.
             let kept = bucket.keep(entry, self.config.cache_len, &self.config.limits);
-            self.question_oldest(now, index);
+            self.ping_oldest(now, index);
             return if kept { PeerInsertResult::Cached } else { PeerInsertResult::Refused };
         }
         if prefix.is_some_and(|prefix| self.prefix_fills_table(prefix)) {
@@ -257,7 +257,7 @@ impl KBuckets {
         self.candidates.retain(|_, until| *until > now);
         if !self.candidates.contains_key(&peer.node())
             && self.candidates.len() < self.config.candidates_max
-            && self.question(peer.clone())
+            && self.ping(peer.clone())
         {
             self.candidates.insert(peer.node(), now + self.config.question_ttl);
         }
@@ -269,7 +269,7 @@ impl KBuckets {
         let Some(index) = self.index(peer.key()) else { return };
         let Some(bucket) = self.buckets.get_mut(index) else { return };
         bucket.uncache(peer);
-        bucket.question.take_if(|(asked, _)| *asked == peer.node());
+        bucket.ping.take_if(|(asked, _)| *asked == peer.node());
         let Some(entry) = bucket.entry_mut(peer) else { return };
         entry.failures = entry.failures.saturating_add(1);
         if entry.failures >= k_failures {
@@ -277,8 +277,8 @@ impl KBuckets {
         } else {
             // The entry is pinged until its state is clear, or dead nodes would be reported to
             // others.
-            bucket.question = Some((peer.node(), now + ttl));
-            self.question(peer.clone());
+            bucket.ping = Some((peer.node(), now + ttl));
+            self.ping(peer.clone());
         }
     }
 
@@ -427,7 +427,7 @@ impl KBuckets {
         let key = self.random_key(index);
         self.refresh(key);
         for peer in again {
-            self.question(peer);
+            self.ping(peer);
         }
     }
 
@@ -463,7 +463,7 @@ impl KBuckets {
     fn update_entry(&mut self, now: Instant, index: usize, peer: &KeyedContact) -> bool {
         let limits = &self.config.limits;
         let Some(bucket) = self.buckets.get_mut(index) else { return false };
-        bucket.question.take_if(|(asked, _)| *asked == peer.node());
+        bucket.ping.take_if(|(asked, _)| *asked == peer.node());
         let Some(mut entry) = bucket.remove(peer) else { return false };
         let prefix = limits.prefix(peer);
         if entry.prefix == prefix || !self.is_crowded(index, peer) {
@@ -494,16 +494,16 @@ impl KBuckets {
     }
 
     /// Pings the least recently seen entry, unless it was seen lately or a ping is pending.
-    fn question_oldest(&mut self, now: Instant, index: usize) {
+    fn ping_oldest(&mut self, now: Instant, index: usize) {
         let Some(bucket) = self.buckets.get_mut(index) else { return };
         let Some(oldest) = bucket.entries.first() else { return };
-        let asking = bucket.question.is_some_and(|(_, until)| until > now);
-        if asking || now.saturating_duration_since(oldest.last_seen) < self.config.fresh {
+        let is_pinging = bucket.ping.is_some_and(|(_, until)| until > now);
+        if is_pinging || now.saturating_duration_since(oldest.last_seen) < self.config.fresh {
             return;
         }
         let peer = oldest.peer.clone();
-        bucket.question = Some((peer.node(), now + self.config.question_ttl));
-        self.question(peer);
+        bucket.ping = Some((peer.node(), now + self.config.question_ttl));
+        self.ping(peer);
     }
 
     /// Replaces a questionable entry with a peer of the replacement cache, if one may enter.
@@ -531,10 +531,10 @@ impl KBuckets {
         true
     }
 
-    fn question(&mut self, peer: KeyedContact) -> bool {
+    fn ping(&mut self, peer: KeyedContact) -> bool {
         let asks = self.out.len() < OUTPUTS_MAX;
         if asks {
-            self.out.push_back(Output::Question { peer });
+            self.out.push_back(Output::Ping { peer });
         }
         asks
     }

@@ -307,7 +307,7 @@ impl DhtSimPeer {
     fn drive_table(&mut self, now: Instant) {
         while let Some(output) = self.table.poll_output() {
             match output {
-                table::Output::Question { peer } => self.ask(now, peer, None, None),
+                table::Output::Ping { peer } => self.ask(now, peer, None, None),
                 table::Output::Refresh { key } => {
                     let seeds = self.table.seeds(key, self.settings.lookup.k);
                     self.start(now, DhtSimLookupReason::Refresh, key, &seeds);

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
+use macula_core::features::FeatureSet;
 use macula_core::identity::{Keypair, NodeId};
 
 use super::super::proof::{CertifiedSigner, Receiver, Sender};
@@ -17,7 +18,7 @@ use super::super::wire::{MESSAGE_LEN_MAX, NodeRecordSigner, Seal, decode_for, en
 use super::{BodyLimits, Config, GossipRejection, Membership, RejectedMessages};
 use crate::contact::Contact;
 use crate::stack::tests::{authority, credentials};
-use crate::transport::tls::{CertificateChain, Credentials, Standing};
+use crate::transport::tls::{CertificateChain, Credentials, TrustStatus};
 
 fn key(seed: u8) -> Keypair {
     Keypair::from_seed([seed; 32])
@@ -93,7 +94,7 @@ fn certified(credentials: &Credentials, version: u64) -> SignedNodeRecord {
     let credentials = credentials.clone();
     let signer = NodeRecordSigner { keypair: credentials.keypair().clone(), name: None };
     let record = record(credentials.node(), version);
-    CertifiedSigner { signer, credentials }.seal(record)
+    CertifiedSigner { signer, credentials, features: FeatureSet::ALL }.seal(record)
 }
 
 fn record(node: NodeId, version: u64) -> NodeRecord {
@@ -127,14 +128,14 @@ fn forwarded_record_is_proven_by_certificate_of_its_node() {
     let [sender, member] = [1, 2].map(|seed| credentials(&authority(), seed));
     let membership = membership(&Config::default());
     let received = forward(&membership, &sender, certified(&member, 0));
-    assert_eq!(received.standing(), Standing::Proven);
+    assert_eq!(received.trust_status(), TrustStatus::Proven);
     assert_eq!(received.certificate(), member.own_chain().as_ref());
     let received = forward(&membership, &sender, uncertified(2, 0));
-    assert_eq!((received.standing(), received.certificate()), (Standing::Unproven, None));
+    assert_eq!((received.trust_status(), received.certificate()), (TrustStatus::Unproven, None));
     // An invented node shows the certificate of another one.
     let invented = uncertified(3, 0).proved_by(certified(&member, 0).proof().clone());
     let received = forward(&membership, &sender, invented);
-    assert_eq!((received.standing(), received.certificate()), (Standing::Unproven, None));
+    assert_eq!((received.trust_status(), received.certificate()), (TrustStatus::Unproven, None));
 }
 
 #[test]
@@ -156,7 +157,7 @@ fn version_of_member_is_known_from_forwarded_record() {
 fn connection_proves_record_of_its_peer_to_third_nodes_too() {
     let (membership, sender) = (membership(&Config::default()), credentials(&authority(), 2));
     let received = forward(&membership, &sender, uncertified(2, 0));
-    assert_eq!(received.standing(), Standing::Proven);
+    assert_eq!(received.trust_status(), TrustStatus::Proven);
     assert_eq!(received.certificate(), sender.own_chain().as_ref());
 }
 
@@ -166,13 +167,13 @@ fn certificate_of_member_is_verified_once() {
     // Certificates that would be refused now.
     let proved = |version, certificate: u8| {
         let certificate: CertificateChain = Arc::from(vec![vec![certificate; 450]]);
-        let (standing, certificate) = (Standing::Proven, Some(certificate));
-        uncertified(2, version).proved_by(Proof { standing, certificate })
+        let (trust_status, certificate) = (TrustStatus::Proven, Some(certificate));
+        uncertified(2, version).proved_by(Proof { trust_status, certificate })
     };
-    assert_eq!(forward(&membership, &sender, proved(0, 7)).standing(), Standing::Unproven);
+    assert_eq!(forward(&membership, &sender, proved(0, 7)).trust_status(), TrustStatus::Unproven);
     let member = Arc::new(proved(0, 7));
     membership.0.members.insert(member.node(), (Arc::clone(&member), MemberStatus::Alive));
     assert!(Arc::ptr_eq(&forward(&membership, &sender, proved(0, 7)), &member));
-    assert_eq!(forward(&membership, &sender, proved(1, 7)).standing(), Standing::Proven);
-    assert_eq!(forward(&membership, &sender, proved(1, 8)).standing(), Standing::Unproven);
+    assert_eq!(forward(&membership, &sender, proved(1, 7)).trust_status(), TrustStatus::Proven);
+    assert_eq!(forward(&membership, &sender, proved(1, 8)).trust_status(), TrustStatus::Unproven);
 }

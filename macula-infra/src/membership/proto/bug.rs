@@ -10,7 +10,7 @@ pub enum MembershipDefect {
     /// A suspect has the maximum time, however many members suspect it.
     ConfirmationsDoNotShorten,
     /// A node does not change its incarnation although others know a later one.
-    KeepsItsLife,
+    KeepsIncarnation,
     /// All reported nodes count as members, as in releases before certificates.
     CountsUnverifiedNodes,
 }

@@ -210,7 +210,7 @@ impl Swim {
             return;
         }
         let is_repeated = self.exceeded_at.is_some_and(|at| now < at + EXCEED_EVERY)
-            || planted!(self.config.bug, super::bug::MembershipDefect::KeepsItsLife);
+            || planted!(self.config.bug, super::bug::MembershipDefect::KeepsIncarnation);
         if let Some(life) = later.checked_add(1).filter(|_| !is_repeated) {
             self.exceeded_at = Some(now);
             self.out.push_back(Output::Exceeded { life });

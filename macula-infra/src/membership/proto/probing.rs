@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 
 use super::api::{GossipBody, MembershipViolation};
-use super::swim::{IndirectPing, Probe, Stage, Swim, Timer};
+use super::swim::{IndirectPing, MemberProbe, Stage, Swim, Timer};
 
 /// Assumed response time of nearly all pings, until one is measured.
 const RTT_UNKNOWN: Duration = Duration::from_millis(300);
@@ -57,7 +57,7 @@ impl Swim {
             return;
         }
         let nonce = self.entropy.next_u64();
-        let probe = Probe { target, version, sent_at: now, relays: None, nacks: Vec::new() };
+        let probe = MemberProbe { target, version, sent_at: now, relays: None, nacks: Vec::new() };
         self.probes.insert(nonce, probe);
         self.stats.probes += 1;
         let wait = self.health.scale_timeout(self.response_timeout(target));
@@ -92,7 +92,7 @@ impl Swim {
 
     fn probe_failed(&mut self, now: Instant, nonce: u64) {
         let Some(probe) = self.end_probe(nonce) else { return };
-        let Probe { target, version, relays, nacks, .. } = probe;
+        let MemberProbe { target, version, relays, nacks, .. } = probe;
         self.stats.failed += 1;
         // If the others report no response either, this node is not at fault. A missing report
         // means that this node and the other cannot reach each other.
@@ -136,7 +136,7 @@ impl Swim {
         }
     }
 
-    fn end_probe(&mut self, nonce: u64) -> Option<Probe> {
+    fn end_probe(&mut self, nonce: u64) -> Option<MemberProbe> {
         let probe = self.probes.remove(&nonce)?;
         self.probed.remove(&probe.target);
         self.timers.clear(Timer::Probe(nonce));

@@ -98,7 +98,7 @@ impl Timer {
 
 /// Probe in progress.
 #[derive(Debug)]
-pub(super) struct Probe {
+pub(super) struct MemberProbe {
     pub(super) target: NodeId,
     /// Version of the target's record. A newer one shows that the target is alive.
     pub(super) version: RecordVersion,
@@ -109,7 +109,7 @@ pub(super) struct Probe {
     pub(super) nacks: Vec<NodeId>,
 }
 
-impl Probe {
+impl MemberProbe {
     /// Returns true if a node was requested to ping the target.
     pub(super) fn is_relay(&self, node: NodeId) -> bool {
         self.relays.as_ref().is_some_and(|relays| relays.contains(&node))
@@ -171,7 +171,7 @@ pub struct Swim {
     pub(super) probe_list: ProbeList,
     pub(super) checksums: ViewChecksums,
     pub(super) broadcasts: BroadcastQueue,
-    pub(super) probes: BTreeMap<u64, Probe>,
+    pub(super) probes: BTreeMap<u64, MemberProbe>,
     /// Targets of the current probes.
     pub(super) probed: BTreeSet<NodeId>,
     pub(super) indirect_pings: BTreeMap<u64, IndirectPing>,

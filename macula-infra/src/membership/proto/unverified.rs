@@ -15,10 +15,10 @@ use super::super::update::SignedNodeRecord;
 use super::api::GossipBody;
 use super::swim::{Stage, Swim};
 use crate::contact::Contact;
-use crate::transport::tls::Standing;
+use crate::transport::tls::TrustStatus;
 
 /// Part of the list that one member can take.
-const TELLER_SHARE: usize = 8;
+const REPORTER_SHARE: usize = 8;
 
 /// Number of nodes that are asked at once, at the beginning and at most.
 const ASKED_INITIAL: usize = 4;
@@ -81,8 +81,10 @@ impl Unverified {
         if self.waiting.contains_key(&node) || self.asked.contains_key(&node) {
             return true;
         }
-        let told = self.reporters.get(&reporter).map_or(0, |reporter| reporter.nodes.len());
-        if told >= max / TELLER_SHARE || (self.waiting.len() >= max && !self.make_room(told)) {
+        let reported = self.reporters.get(&reporter).map_or(0, |reporter| reporter.nodes.len());
+        if reported >= max / REPORTER_SHARE
+            || (self.waiting.len() >= max && !self.make_room(reported))
+        {
             return false;
         }
         if self.reporters.len() >= max && !self.reporters.contains_key(&reporter) {
@@ -95,10 +97,10 @@ impl Unverified {
         true
     }
 
-    /// Removes a node of the member with the most nodes, if these are more than `told`.
-    fn make_room(&mut self, told: usize) -> bool {
+    /// Removes a node of the member with the most nodes, if these are more than `reported`.
+    fn make_room(&mut self, reported: usize) -> bool {
         let greatest = self.reporters.values_mut().max_by_key(|reporter| reporter.nodes.len());
-        let removed = greatest.filter(|reporter| reporter.nodes.len() > told + 1);
+        let removed = greatest.filter(|reporter| reporter.nodes.len() > reported + 1);
         let removed = removed.and_then(|reporter| reporter.nodes.pop_last());
         removed.is_some_and(|(_, contact)| self.waiting.remove(&contact.node).is_some())
     }
@@ -170,7 +172,7 @@ impl Swim {
     /// the identity of a node that sends its own record.
     pub(super) fn is_proven(&self, from: NodeId, record: &SignedNodeRecord) -> bool {
         from == record.node()
-            || record.standing() == Standing::Proven
+            || record.trust_status() == TrustStatus::Proven
             || planted!(self.config.bug, super::bug::MembershipDefect::CountsUnverifiedNodes)
     }
 
@@ -178,7 +180,7 @@ impl Swim {
     /// dialled has to contact this one.
     pub(super) fn add_unverified(&mut self, from: NodeId, record: &SignedNodeRecord) {
         let contact = &record.presence().contact;
-        if contact.addresses.is_empty() || record.standing() == Standing::Unlisted {
+        if contact.addresses.is_empty() || record.trust_status() == TrustStatus::Unlisted {
             return;
         }
         if !self.unverified.add(from, contact, self.config.unverified_max) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use macula_core::features::FeatureSet;
 use macula_core::identity::{BadSignature, Envelope, Keypair, NodeId};
 use macula_core::wire::Limits;
 use proptest::prelude::*;
@@ -25,7 +26,7 @@ use super::{
     decode_for, encode, open, seal,
 };
 use crate::contact::Contact;
-use crate::transport::tls::{CertificateChain, Standing};
+use crate::transport::tls::{CertificateChain, TrustStatus};
 
 const LEN_MAX: usize = 65_536;
 
@@ -47,7 +48,7 @@ pub(in crate::membership) fn unsigned(record: NodeRecord) -> SignedNodeRecord {
 fn certificate() -> Proof {
     static CERTIFICATE: OnceLock<CertificateChain> = OnceLock::new();
     let chain = CERTIFICATE.get_or_init(|| Arc::from(vec![vec![7; 450]]));
-    Proof { standing: Standing::Proven, certificate: Some(Arc::clone(chain)) }
+    Proof { trust_status: TrustStatus::Proven, certificate: Some(Arc::clone(chain)) }
 }
 
 /// Returns a message as a node of an earlier release forwards it: without certificates, but for the
@@ -192,7 +193,7 @@ impl KnownNodes for Credulous {
 
     fn prove(&self, _node: NodeId, certificate: Option<&NodeCertificate<'_>>) -> Proof {
         let Some(certificate) = certificate else { return Proof::NONE };
-        Proof { standing: Standing::Proven, certificate: certificate.chain() }
+        Proof { trust_status: TrustStatus::Proven, certificate: certificate.chain() }
     }
 }
 
@@ -222,7 +223,7 @@ fn certificates_of_records_round_trip() {
 #[test]
 fn certificates_that_do_not_fit_are_left_out() {
     let long: CertificateChain = Arc::from(vec![vec![7; CHAIN_LEN_MAX / 4]; 4]);
-    let proof = Proof { standing: Standing::Proven, certificate: Some(long) };
+    let proof = Proof { trust_status: TrustStatus::Proven, certificate: Some(long) };
     let record =
         |seed| Update::Presence(Arc::new(key(seed).seal(presence(seed)).proved_by(proof.clone())));
     let told: Vec<Update> = (1..=10).map(record).collect();
@@ -243,7 +244,7 @@ fn certificates_that_do_not_fit_are_left_out() {
 fn too_long_certificates_are_ignored_and_too_many_rejected() {
     let encoded = |count: usize, len: usize| {
         let chain: CertificateChain = Arc::from(vec![vec![7; len]]);
-        let proof = Proof { standing: Standing::Proven, certificate: Some(chain) };
+        let proof = Proof { trust_status: TrustStatus::Proven, certificate: Some(chain) };
         let record = Arc::new(key(1).seal(presence(1)).proved_by(proof));
         let updates = vec![Update::Presence(record); count];
         encode(&Message { updates, body: GossipBody::Gossip }, LEN_MAX).unwrap()
@@ -309,6 +310,7 @@ fn node_record_with_invalid_signature_is_rejected() {
         addresses: presence(1).contact.addresses.repeat(9),
         name: None,
         release: None,
+        features: None,
     };
     let body = macula_core::wire::to_body(&many, LEN_MAX).unwrap();
     let many = Envelope::sign(&key(1), super::CONTEXT, body);
@@ -322,7 +324,7 @@ fn longest_node_record_can_be_signed() {
     let stamp = RecordVersion { life: u64::MAX, version: u64::MAX };
     let presence = NodeRecord { contact, stamp, role: MemberRole::Bootstrap, leaving: true };
     let release = "9".repeat(super::RELEASE_LEN_MAX);
-    open(seal(&presence, &key(1), None, Some(&release))).unwrap();
+    open(seal(&presence, &key(1), None, Some((&release, FeatureSet::ALL)))).unwrap();
     // A name that does not fit is left out, and the presence is sent all the same.
     let named = NodeRecordSigner { keypair: key(1), name: Some("n".repeat(128).into()) };
     let sealed = named.seal(presence.clone());
@@ -341,9 +343,11 @@ fn node_record_has_node_name_unless_invalid() {
 }
 
 #[test]
-fn node_record_has_release_unless_invalid() {
+fn node_record_has_features_and_release_unless_invalid() {
     let read = |release: Option<&str>| {
+        let release = release.map(|version| (version, FeatureSet::ALL));
         let record = open(seal(&presence(1), &key(1), None, release)).unwrap();
+        assert_eq!(record.features(), release.map_or(FeatureSet::NONE, |(_, features)| features));
         record.release().map(ToString::to_string)
     };
     for valid in [super::RELEASE, "10.0.0-rc.1+build"] {

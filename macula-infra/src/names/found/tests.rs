@@ -165,7 +165,7 @@ fn slow_or_failed_lookup_leaves_known_nodes_to_callers() {
     );
     let found = cache.get(now + ms(2_000), "!a", ANY).known;
     assert_eq!(*found.nodes, [node(1)]);
-    assert!(matches!(found.doubt, Some(LocateError::Directory(_))), "{found:?}");
+    assert!(matches!(found.lookup_error, Some(LocateError::Directory(_))), "{found:?}");
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn partial_lookup_keeps_known_nodes_and_says_that_it_is_incomplete() {
     cache.finish(&lookup, vec![node(3), node(2)], Some(failure.clone()));
     let found = cache.get(later, "a", ANY).known;
     assert_eq!(*found.nodes, [node(3), node(2), node(1)]);
-    assert_eq!(found.doubt, Some(failure.into()));
+    assert_eq!(found.lookup_error, Some(failure.into()));
 }
 
 #[test]
@@ -186,8 +186,8 @@ fn list_of_too_many_providers_says_that_it_is_incomplete() {
     let (mut cache, now) = cache();
     let many: Vec<_> = (0..).take(NODES_MAX + 1).map(node).collect();
     assert_eq!(ask(&mut cache, now, "!all", &many[..NODES_MAX]).0.len(), NODES_MAX);
-    assert_eq!(cache.get(now, "!all", ANY).known.doubt, None);
+    assert_eq!(cache.get(now, "!all", ANY).known.lookup_error, None);
     assert_eq!(ask(&mut cache, now, "!more", &many).0.len(), NODES_MAX);
-    let doubt = cache.get(now, "!more", ANY).known.doubt;
-    assert_eq!(doubt, Some(LocateError::TooMany("more".to_owned())));
+    let lookup_error = cache.get(now, "!more", ANY).known.lookup_error;
+    assert_eq!(lookup_error, Some(LocateError::TooMany("more".to_owned())));
 }

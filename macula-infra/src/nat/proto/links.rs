@@ -1,15 +1,12 @@
 //! Connections of the node, and what happens when their paths change.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-
-use macula_core::identity::NodeId;
 
 use super::super::wire::{Report, Token};
 use super::api::{Link, Output, Route};
+use super::link_table::{LinkState, LinkTable};
 use super::traversal::{Timer, Traversal};
-use crate::contact::is_public;
 use crate::link::ConnId;
 use crate::transport::Side;
 
@@ -26,99 +23,6 @@ const STALL_LASTS: Duration = Duration::from_secs(15);
 /// peer was slow for a moment.
 const UPGRADE_MIN: Duration = Duration::from_millis(250);
 const UPGRADE_MAX: Duration = Duration::from_secs(30);
-
-/// Connection, with what the peer has reported on it.
-#[derive(Debug)]
-pub(super) struct LinkState {
-    pub(super) link: Link,
-    pub(super) opened_at: Instant,
-    /// Last address of this node that the peer has reported.
-    observed: Option<SocketAddr>,
-    moves: u32,
-    /// Begin of the last stall.
-    stalled_at: Option<Instant>,
-    /// Token of the peer's check.
-    check: Option<Token>,
-}
-
-/// Connections by their ids and their peers.
-#[derive(Debug, Default)]
-pub(super) struct LinkTable {
-    links: BTreeMap<ConnId, LinkState>,
-    by_peer: BTreeSet<(NodeId, ConnId)>,
-    checks: BTreeMap<Token, ConnId>,
-    /// Connections over UDP to public addresses. Those within a LAN show nothing about its firewall.
-    udp: BTreeSet<ConnId>,
-    /// Number of connections that this node has dialled over TCP.
-    tunnels: usize,
-    pub(super) has_had_remote: bool,
-}
-
-impl Link {
-    pub(super) const fn is_udp(&self) -> bool {
-        matches!(self.route, Route::Udp { .. } | Route::Punched)
-    }
-
-    fn is_own_tunnel(&self) -> bool {
-        self.route == Route::Tcp && self.side == Side::Dialler
-    }
-}
-
-impl LinkTable {
-    pub(super) fn get(&self, conn: ConnId) -> Option<&Link> {
-        self.links.get(&conn).map(|state| &state.link)
-    }
-
-    pub(super) fn all(&self) -> impl Iterator<Item = (ConnId, &Link)> {
-        self.links.iter().map(|(conn, state)| (*conn, &state.link))
-    }
-
-    pub(super) fn of(&self, peer: NodeId) -> impl Iterator<Item = (ConnId, &Link)> {
-        let conns = self.by_peer.range((peer, ConnId(0))..=(peer, ConnId(u64::MAX)));
-        conns.filter_map(|(_, conn)| Some((*conn, self.get(*conn)?)))
-    }
-
-    /// Returns true if a node is connected from an IP address.
-    pub(super) fn is_at(&self, node: NodeId, ip: IpAddr) -> bool {
-        self.of(node).any(|(_, link)| link.route != Route::Relayed && link.remote.ip() == ip)
-    }
-
-    /// Returns true if this node reaches other machines only over TCP.
-    pub(super) fn is_udp_blocked(&self) -> bool {
-        self.udp.is_empty() && self.tunnels > 0
-    }
-
-    /// Returns the connection of the check with a token, once.
-    pub(super) fn take_check(&mut self, token: Token) -> Option<ConnId> {
-        self.checks.remove(&token)
-    }
-
-    fn insert(&mut self, now: Instant, conn: ConnId, link: Link) {
-        self.remove(conn);
-        self.udp.extend((link.is_udp() && is_public(link.remote)).then_some(conn));
-        self.tunnels += usize::from(link.is_own_tunnel());
-        self.has_had_remote |= link.route != Route::Relayed;
-        self.by_peer.insert((link.peer, conn));
-        let state = LinkState {
-            link,
-            opened_at: now,
-            observed: None,
-            moves: 0,
-            stalled_at: None,
-            check: None,
-        };
-        self.links.insert(conn, state);
-    }
-
-    fn remove(&mut self, conn: ConnId) -> Option<Link> {
-        let LinkState { link, check, .. } = self.links.remove(&conn)?;
-        self.udp.remove(&conn);
-        self.tunnels -= usize::from(link.is_own_tunnel());
-        self.by_peer.remove(&(link.peer, conn));
-        check.and_then(|token| self.checks.remove(&token));
-        Some(link)
-    }
-}
 
 impl Traversal {
     pub(super) fn opened(&mut self, now: Instant, conn: ConnId, link: Link) {

@@ -4,20 +4,16 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
-use macula_core::rate_limit::{TokenBucket, TokenRate};
 
 use super::super::status::{NatKind, RelayReason};
 use super::super::wire::{Candidates, Signal, Token};
 use super::api::Output;
-use super::punching::{Attempt, AttemptStage};
+use super::attempt::{AttemptStage, PunchAttempt};
+use super::pair_state::Penalty;
 use super::traversal::{Timer, Traversal};
 
 /// Minimum interval between the attempts with one peer.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(250);
-
-/// Rate limit of the attempts that one peer causes: eight at once, and then one in four seconds.
-const DEMANDS: TokenRate = TokenRate { per_s: 1, burst: 8 * DEMAND_COST };
-const DEMAND_COST: u32 = 4;
 
 /// Time limit for an answer, and time after which the node with the greater id asks for an offer.
 const SIGNAL_WAIT: Duration = Duration::from_secs(3);
@@ -33,29 +29,6 @@ const POSTPONED_MAX: Duration = Duration::from_secs(60);
 
 /// Minimum lifetime of a punched path that has worked.
 const LASTING_MIN: Duration = Duration::from_secs(30);
-
-/// Peer with a relayed connection.
-#[derive(Debug, Default)]
-pub(super) struct Pair {
-    pub(super) attempt: Option<Attempt>,
-    /// Number of consecutive failed attempts.
-    failures: u32,
-    begun_at: Option<Instant>,
-    /// Rate limiter of the peer's offers, and of its requests for some.
-    demands: Option<TokenBucket>,
-    /// Number of consecutive attempts for which a side had no capacity to probe ports.
-    postponed: u32,
-    /// Addresses of this node in the last attempt.
-    offered: Option<Candidates>,
-    is_unsupported: bool,
-}
-
-/// Delay of the attempts with a peer whose punched paths have stalled soon.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Penalty {
-    stalls: u32,
-    until: Instant,
-}
 
 impl Traversal {
     fn set_reason(&mut self, peer: NodeId, reason: RelayReason) {
@@ -142,7 +115,7 @@ impl Traversal {
             .pairs
             .get(&peer)
             .and_then(|pair| pair.attempt.as_ref())
-            .is_some_and(Attempt::is_opening)
+            .is_some_and(PunchAttempt::is_opening)
         {
             return self.schedule(now + ATTEMPT_EVERY, peer);
         }
@@ -152,7 +125,7 @@ impl Traversal {
         pair.offered = Some(candidates.clone());
         let failures = pair.failures;
         pair.begun_at = Some(now);
-        pair.attempt = Some(Attempt::new(token, candidates.clone(), failures));
+        pair.attempt = Some(PunchAttempt::new(token, candidates.clone(), failures));
         self.attempts.insert(token, peer);
         self.timers.set(Timer::Deadline(peer), now + SIGNAL_WAIT * (1 + failures.min(4)));
         self.signal(peer, Signal::Offer { token, candidates, failures });
@@ -178,7 +151,7 @@ impl Traversal {
                 self.answer(
                     now,
                     peer,
-                    Attempt::new(token, Candidates::default(), failures),
+                    PunchAttempt::new(token, Candidates::default(), failures),
                     candidates,
                     round_trip,
                 );
@@ -213,7 +186,7 @@ impl Traversal {
         &mut self,
         now: Instant,
         peer: NodeId,
-        mut attempt: Attempt,
+        mut attempt: PunchAttempt,
         theirs: Candidates,
         round_trip: Duration,
     ) {
@@ -285,7 +258,7 @@ impl Traversal {
         }
     }
 
-    fn end_attempt(&mut self, peer: NodeId) -> Option<Attempt> {
+    fn end_attempt(&mut self, peer: NodeId) -> Option<PunchAttempt> {
         let attempt = self.pairs.get_mut(&peer)?.attempt.take()?;
         self.attempts.remove(&attempt.token);
         self.timers.clear(Timer::Round(peer));
@@ -332,16 +305,5 @@ impl Traversal {
             self.penalties
                 .insert(peer, Penalty { stalls: before.saturating_add(1), until: now + wait });
         }
-    }
-}
-
-impl Pair {
-    fn allows_demand(&mut self, now: Instant) -> bool {
-        let demands = self.demands.get_or_insert_with(|| TokenBucket::full(now, DEMANDS));
-        demands.take(now, DEMANDS, DEMAND_COST).is_ok()
-    }
-
-    fn is_dialling(&self) -> bool {
-        self.attempt.as_ref().is_some_and(|attempt| attempt.stage == AttemptStage::Dialling)
     }
 }

@@ -1,4 +1,4 @@
-//! One attempt: the addresses of both sides, the rounds of pings, and the dial.
+//! Steps of an attempt: the addresses of both sides, the rounds of pings, and the dial.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,7 +8,8 @@ use macula_core::identity::{NodeId, keyed_digest};
 use super::super::status::NatKind;
 use super::super::wire::{Candidates, Probe, ProbeKind, Token};
 use super::api::{Output, UdpPath};
-use super::port_probing::PortRole;
+use super::attempt::{AttemptStage, PunchAttempt, ROUNDS};
+use super::port_state::PortRole;
 use super::traversal::{Timer, Traversal};
 use crate::contact::AddressScope;
 use crate::transport::overlay::is_overlay;
@@ -25,18 +26,6 @@ const LEARNED_MAX: usize = 4;
 /// Maximum number of pongs in one attempt.
 const PONGS_MAX: u32 = 600;
 
-/// Hop limit of each round, and the time until the next one in milliseconds.
-const ROUNDS: [(Option<u8>, u64); 8] = [
-    (Some(2), 0),
-    (Some(3), 20),
-    (Some(5), 20),
-    (None, 100),
-    (None, 200),
-    (None, 400),
-    (None, 800),
-    (None, 400),
-];
-
 /// Interval of the pings on learned paths, after the rounds.
 const LEARNED_EVERY: Duration = Duration::from_millis(400);
 
@@ -48,54 +37,6 @@ const DIAL_TIME: Duration = Duration::from_secs(60);
 
 /// Maximum round-trip time that prolongs an attempt.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
-
-/// Running attempt.
-#[derive(Debug)]
-pub(super) struct Attempt {
-    pub(super) token: Token,
-    pub(super) stage: AttemptStage,
-    pub(super) own: Candidates,
-    pub(super) theirs: Candidates,
-    /// Number of failed attempts before, as the offer has it.
-    failures: u32,
-    /// True if this side dials.
-    dials: bool,
-    round: usize,
-    /// Minimum time between rounds. The two sides may begin that much apart.
-    round_min: Duration,
-    learned: Vec<UdpPath>,
-    pongs: u32,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AttemptStage {
-    Offered,
-    Pinging,
-    Dialling,
-}
-
-impl Attempt {
-    pub(super) fn new(token: Token, own: Candidates, failures: u32) -> Self {
-        let (stage, theirs) = (AttemptStage::Offered, Candidates::default());
-        Self {
-            token,
-            stage,
-            own,
-            theirs,
-            failures,
-            dials: false,
-            round: 0,
-            round_min: Duration::ZERO,
-            learned: Vec::new(),
-            pongs: 0,
-        }
-    }
-
-    /// Returns true while the pings with a hop limit are sent.
-    pub(super) fn is_opening(&self) -> bool {
-        self.round > 0 && ROUNDS.get(self.round).is_some_and(|(hops, _)| hops.is_some())
-    }
-}
 
 /// Returns the addresses that may be pinged: a few of single machines elsewhere.
 fn usable(addresses: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
@@ -226,7 +167,7 @@ impl Traversal {
         hash.first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
     }
 
-    fn attempt_of(&mut self, token: Token) -> Option<(NodeId, &mut Attempt)> {
+    fn attempt_of(&mut self, token: Token) -> Option<(NodeId, &mut PunchAttempt)> {
         let peer = *self.attempts.get(&token)?;
         let attempt = self.pairs.get_mut(&peer)?.attempt.as_mut()?;
         (attempt.stage == AttemptStage::Pinging).then_some((peer, attempt))

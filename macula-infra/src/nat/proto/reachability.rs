@@ -1,7 +1,6 @@
 //! Addresses of this node, the kind of its NAT, and whether it can be dialled.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
@@ -10,17 +9,15 @@ use macula_core::rate_limit::{TokenBucket, TokenRate};
 use super::super::status::{NatKind, Reachability};
 use super::super::wire::{Probe, ProbeKind, Report, Token};
 use super::api::{Link, Output, Route, UdpPath};
+use super::own_addresses::{CheckStage, ObservedAddress, OwnAddresses, ReachabilityCheck};
 use super::traversal::{Timer, Traversal};
-use crate::contact::{AddressScope, is_public};
+use crate::contact::AddressScope;
 use crate::link::ConnId;
+use crate::transport::Side;
 use crate::transport::overlay::is_overlay;
-use crate::transport::{Side, SocketId};
 
 /// Maximum number of connections whose reports count.
 const OBSERVERS_MAX: usize = 8;
-
-/// Maximum number of reported addresses that the node offers or announces.
-const OBSERVED_MAX: usize = 3;
 
 /// Time limit for the response to a check.
 const CHECK_WAIT: Duration = Duration::from_secs(10);
@@ -40,166 +37,11 @@ const AGREED_WITHIN: Duration = Duration::from_secs(5);
 /// Delay before a failed check is repeated.
 const RECHECK_AFTER: Duration = Duration::from_secs(300);
 
-/// Time after a change of the network in which a stalled path is taken for its effect.
-const CHANGE_LASTS: Duration = Duration::from_secs(15);
-
 /// Time for which the node uses relays after a member could not dial it.
 const WANTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// Minimum interval at which a connection over IPv4 is tried.
 const IPV4_EVERY: Duration = Duration::from_secs(30);
-
-/// What the node knows about its addresses.
-#[derive(Debug, Default)]
-pub(super) struct OwnAddresses {
-    /// Addresses on the interfaces of the machine. `None` until they are first read.
-    local: Option<Vec<SocketAddr>>,
-    /// Reports of peers since the last change of the network.
-    observations: BTreeMap<ConnId, Observation>,
-    /// Addresses at which peers have reached this node.
-    dialled: Vec<SocketAddr>,
-    /// Checks since the last change of the network, by the observed address.
-    checks: BTreeMap<IpAddr, Check>,
-    changed_at: Option<Instant>,
-    changes: Option<TokenBucket>,
-    /// Peer that has last reported another address than before.
-    moved: Option<(NodeId, Instant)>,
-    /// Time at which the node has last asked for a connection over IPv4.
-    asked_for_ipv4_at: Option<Instant>,
-    /// True while a member wants a relay to this node.
-    is_wanted: bool,
-    mapped: Option<SocketAddr>,
-    /// Last result.
-    pub(super) current: Reachability,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Observation {
-    link: Link,
-    socket: SocketId,
-    /// Port of the socket, if the node listens there.
-    port: Option<u16>,
-    address: SocketAddr,
-}
-
-#[derive(Debug)]
-struct Check {
-    token: Token,
-    observation: Observation,
-    /// Address that the peer dials back.
-    dialled: Option<SocketAddr>,
-    is_dialled_back: bool,
-    /// Address that the peer has seen on its second port.
-    reflected: Option<SocketAddr>,
-    stage: CheckStage,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CheckStage {
-    Requested,
-    /// The peer has responded with its second port, to which so many probes were sent.
-    Reflecting {
-        port: u16,
-        sent: u32,
-    },
-    Done,
-    /// The peer has not taken part.
-    Unanswered,
-}
-
-impl Check {
-    /// Returns true if the peer has dialled back in vain.
-    const fn has_failed(&self) -> bool {
-        let has_waited =
-            matches!(self.stage, CheckStage::Done | CheckStage::Reflecting { sent: 1.., .. });
-        has_waited && self.dialled.is_some() && !self.is_dialled_back
-    }
-
-    const fn is_running(&self) -> bool {
-        matches!(self.stage, CheckStage::Requested | CheckStage::Reflecting { .. })
-    }
-}
-
-impl OwnAddresses {
-    pub(super) fn local(&self) -> &[SocketAddr] {
-        self.local.as_deref().unwrap_or_default()
-    }
-
-    pub(super) fn has_changed_lately(&self, now: Instant) -> bool {
-        self.changed_at.is_some_and(|at| now < at + CHANGE_LASTS)
-    }
-
-    /// Returns the kind of NAT that the reports show.
-    fn nat(&self) -> NatKind {
-        if self.local.is_none() || self.observations.is_empty() && !self.is_dialled_locally() {
-            return NatKind::Unknown;
-        }
-        let translated =
-            self.observations.values().filter(|seen| !self.local().contains(&seen.address));
-        let mut kind = NatKind::None;
-        for seen in translated {
-            let is_comparable = |other: &&Observation| {
-                // A peer may have dialled a forwarded port, which outgoing packets do not use.
-                [seen.link.side, other.link.side] == [Side::Dialler; 2]
-                    && other.socket == seen.socket
-                    && other.address.ip() == seen.address.ip()
-                    && other.link.remote != seen.link.remote
-            };
-            let others = self
-                .observations
-                .values()
-                .filter(is_comparable)
-                .map(|other| other.address == seen.address);
-            let check = self.checks.get(&seen.address.ip());
-            let reflected =
-                check.and_then(|check| Some(check.reflected? == check.observation.address));
-            match others.chain(reflected).min() {
-                Some(false) => return NatKind::Symmetric,
-                Some(true) => kind = NatKind::Cone,
-                None if kind == NatKind::None => kind = NatKind::Unclassified,
-                None => {}
-            }
-        }
-        kind
-    }
-
-    /// Returns the reported addresses, one for each IP address, the public one of a NAT first.
-    fn observed(&self) -> Vec<SocketAddr> {
-        let mut observations: Vec<&Observation> = self.observations.values().collect();
-        // Of several, the latest connection that this node has dialled counts.
-        observations.sort_by_key(|seen| seen.link.side == Side::Dialler);
-        let by_ip: BTreeMap<IpAddr, SocketAddr> =
-            observations.into_iter().map(|seen| (seen.address.ip(), seen.address)).collect();
-        let mut observed: Vec<SocketAddr> = by_ip.into_values().collect();
-        observed.sort_by_key(|address| (self.local().contains(address), !is_public(*address)));
-        observed.truncate(OBSERVED_MAX);
-        observed
-    }
-
-    /// Returns the number of peers with such a report.
-    fn peers(&self, is_such: impl Fn(&&Observation) -> bool) -> usize {
-        self.observations
-            .values()
-            .filter(is_such)
-            .map(|seen| seen.link.peer)
-            .collect::<BTreeSet<_>>()
-            .len()
-    }
-
-    fn add_dialled(&mut self, address: SocketAddr) {
-        if self.dialled.len() < OBSERVED_MAX && !self.dialled.contains(&address) {
-            self.dialled.push(address);
-        }
-    }
-
-    fn is_dialled_locally(&self) -> bool {
-        self.dialled.iter().any(|address| self.local().contains(address))
-    }
-
-    fn check_with(&mut self, token: Token) -> Option<&mut Check> {
-        self.checks.values_mut().find(|check| check.token == token)
-    }
-}
 
 impl Traversal {
     pub(super) fn set_interfaces(&mut self, now: Instant, addresses: Vec<SocketAddr>) {
@@ -235,7 +77,9 @@ impl Traversal {
 
     /// Forgets the report on a connection that has ended, and asks other peers if it was the last one.
     pub(super) fn forget_observation(&mut self, now: Instant, conn: ConnId) {
-        let Some(Observation { link, .. }) = self.own.observations.remove(&conn) else { return };
+        let Some(ObservedAddress { link, .. }) = self.own.observations.remove(&conn) else {
+            return;
+        };
         self.own.checks.retain(|_, check| !check.is_running() || check.observation.link != link);
         self.start_check(now);
         if self.own.observations.is_empty() {
@@ -294,7 +138,7 @@ impl Traversal {
         if observations.len() < OBSERVERS_MAX * (1 + usize::from(is_new))
             || observations.contains_key(&conn)
         {
-            observations.insert(conn, Observation { link, socket, port, address });
+            observations.insert(conn, ObservedAddress { link, socket, port, address });
         }
         if link.side == Side::Acceptor
             && self.own.peers(|seen| seen.link.side == Side::Acceptor && seen.address == address)
@@ -326,11 +170,11 @@ impl Traversal {
         let own = &self.own;
         if own.local.is_none()
             || own.checks.len() >= OBSERVERS_MAX
-            || own.checks.values().any(Check::is_running)
+            || own.checks.values().any(ReachabilityCheck::is_running)
         {
             return;
         }
-        let is_due = |(_, seen): &(&ConnId, &Observation)| {
+        let is_due = |(_, seen): &(&ConnId, &ObservedAddress)| {
             seen.link.side == Side::Dialler
                 && !own.checks.contains_key(&seen.address.ip())
                 && (seen.port.is_some() || !own.local().contains(&seen.address))
@@ -348,8 +192,14 @@ impl Traversal {
             .find(|address| observation.port.is_some() && address.ip() == ip)
             .or(forwarded);
         let (token, stage) = (self.token(), CheckStage::Requested);
-        let check =
-            Check { token, observation, dialled, is_dialled_back: false, reflected: None, stage };
+        let check = ReachabilityCheck {
+            token,
+            observation,
+            dialled,
+            is_dialled_back: false,
+            reflected: None,
+            stage,
+        };
         self.own.checks.insert(ip, check);
         self.timers.set(Timer::Check, now + CHECK_WAIT);
         self.timers.set(Timer::Recheck, now + RECHECK_AFTER);
@@ -411,7 +261,7 @@ impl Traversal {
     pub(super) fn check_due(&mut self, now: Instant) {
         let OwnAddresses { checks, local, .. } = &mut self.own;
         if let Some(check) = checks.values_mut().find(|check| check.is_running()) {
-            let Observation { link, socket, address, .. } = check.observation;
+            let ObservedAddress { link, socket, address, .. } = check.observation;
             let is_translated = !local.iter().flatten().any(|local| *local == address);
             match check.stage {
                 CheckStage::Reflecting { port, sent } if is_translated && sent < REFLECTS_MAX => {
@@ -452,7 +302,8 @@ impl Traversal {
             NatKind::Unknown => own.current.nat,
             // The check after a change of the network has not ended.
             NatKind::Unclassified
-                if own.current.nat.translates() && own.checks.values().any(Check::is_running) =>
+                if own.current.nat.translates()
+                    && own.checks.values().any(ReachabilityCheck::is_running) =>
             {
                 own.current.nat
             }
@@ -461,10 +312,10 @@ impl Traversal {
         let is_hidden =
             nat == NatKind::UdpBlocked || nat.translates() && self.me.advertised.is_empty();
         let is_undecided =
-            own.observations.is_empty() || own.checks.values().any(Check::is_running);
+            own.observations.is_empty() || own.checks.values().any(ReachabilityCheck::is_running);
         let needs_relay = is_hidden
             || own.is_wanted
-            || own.checks.values().any(Check::has_failed)
+            || own.checks.values().any(ReachabilityCheck::has_failed)
             || own.current.needs_relay
                 && is_undecided
                 && !(own.observations.is_empty() && own.is_dialled_locally());

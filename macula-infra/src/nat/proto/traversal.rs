@@ -13,10 +13,10 @@ use zeroize::Zeroizing;
 use super::super::config::Config;
 use super::super::wire::{Probe, ProbeKind, Report, Token};
 use super::api::{Input, Output, UdpPath};
-use super::links::LinkTable;
-use super::pair::{Pair, Penalty};
-use super::port_probing::PortProbing;
-use super::reachability::OwnAddresses;
+use super::link_table::LinkTable;
+use super::own_addresses::OwnAddresses;
+use super::pair_state::{Penalty, RelayedPair};
+use super::port_state::PortProbing;
 use crate::link::ConnId;
 
 /// Identity and configured addresses of a state machine's node.
@@ -62,7 +62,7 @@ pub struct Traversal {
     pub(super) links: LinkTable,
     pub(super) own: OwnAddresses,
     /// Peers with a relayed connection.
-    pub(super) pairs: BTreeMap<NodeId, Pair>,
+    pub(super) pairs: BTreeMap<NodeId, RelayedPair>,
     /// Peer of each running attempt.
     pub(super) attempts: BTreeMap<Token, NodeId>,
     /// Peers whose punched paths have stalled soon.

@@ -55,7 +55,7 @@ pub enum Input {
         /// Known addresses of the peer.
         addresses: Vec<SocketAddr>,
         /// True if the peer is known only from reports of third nodes.
-        is_hearsay: bool,
+        is_unverified: bool,
     },
     /// A caller has cancelled its request.
     Forget {
@@ -173,7 +173,7 @@ pub enum AcquireError {
         high: usize,
     },
     /// Too many peers that are known only from reports are dialled.
-    Hearsay,
+    Unverified,
     /// All addresses failed, the last one in this way.
     Failed(DialFailure),
     /// The node stops.

@@ -10,7 +10,7 @@ pub enum PoolDefect {
     /// Both sides close the connection that they dialled.
     BothLetGo,
     /// Neither side closes the connection that it dialled.
-    NobodyLetsGo,
+    KeepsBothConnections,
     /// A lost connection is granted to callers.
     GrantsTheLost,
 }

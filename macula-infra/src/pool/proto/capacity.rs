@@ -15,7 +15,7 @@ const ASKED_MAX: usize = 32;
 
 /// Part of the concurrent dials that peers which are known only from reports can take. Each races
 /// two addresses, so they take at most half of all attempts.
-const HEARSAY_SHARE: usize = 4;
+const UNVERIFIED_SHARE: usize = 4;
 
 /// Time for which a connection that was in use is not asked to drain again.
 pub(super) const SPARED: Duration = Duration::from_secs(1);
@@ -48,18 +48,18 @@ impl Policy {
 
     /// Returns the number of further peers that can be dialled although they are known only from
     /// reports.
-    fn hearsay_left(&self) -> usize {
+    fn unverified_left(&self) -> usize {
         let is_dialled = |peer: &&PooledNode| {
-            peer.is_hearsay && peer.dial.as_ref().is_some_and(Dial::takes_capacity)
+            peer.is_unverified && peer.dial.as_ref().is_some_and(Dial::takes_capacity)
         };
         let dialled = self.peers.values().filter(is_dialled).count();
-        (self.config.dials_max / HEARSAY_SHARE).max(1).saturating_sub(dialled)
+        (self.config.dials_max / UNVERIFIED_SHARE).max(1).saturating_sub(dialled)
     }
 
     /// Returns true for the dial of a peer that is known only from reports.
-    fn is_hearsay(&self, waiter: CapacityWaiter) -> bool {
+    fn is_unverified(&self, waiter: CapacityWaiter) -> bool {
         let CapacityWaiter::Dial(id) = waiter else { return false };
-        let peer = self.peers.get(&id).filter(|peer| peer.is_hearsay);
+        let peer = self.peers.get(&id).filter(|peer| peer.is_unverified);
         peer.and_then(|peer| peer.dial.as_ref()).is_some_and(|dial| !dial.is_exempt)
     }
 
@@ -70,16 +70,16 @@ impl Policy {
             return;
         }
         let mut free = self.config.live_high.saturating_sub(self.live());
-        let mut hearsay_left = self.hearsay_left();
-        let (mut rest, mut hearsay) = (VecDeque::new(), VecDeque::new());
+        let mut unverified_left = self.unverified_left();
+        let (mut rest, mut unverified) = (VecDeque::new(), VecDeque::new());
         while let Some(waiter) = self.waiting.pop_front() {
             let is_exempt = self.is_exempt(waiter);
-            if self.is_hearsay(waiter) {
-                if free == 0 || hearsay_left == 0 {
-                    hearsay.push_back(waiter);
+            if self.is_unverified(waiter) {
+                if free == 0 || unverified_left == 0 {
+                    unverified.push_back(waiter);
                     continue;
                 }
-                hearsay_left -= 1;
+                unverified_left -= 1;
             }
             if !is_exempt && free == 0 {
                 rest.push_back(waiter);
@@ -97,7 +97,7 @@ impl Policy {
         // An admission may have added new entries to the queue.
         rest.append(&mut self.waiting);
         let is_full = !rest.is_empty();
-        rest.append(&mut hearsay);
+        rest.append(&mut unverified);
         self.waiting = rest;
         if is_full {
             self.evict(now);
@@ -172,13 +172,13 @@ impl Policy {
     }
 
     pub(super) fn refuse_dial(&mut self, now: Instant, id: NodeId) {
-        let is_hearsay = self.is_hearsay(CapacityWaiter::Dial(id));
+        let is_unverified = self.is_unverified(CapacityWaiter::Dial(id));
         self.end_dial(id);
         let (live, high) = (self.live(), self.config.live_high);
         self.deny_all(
             id,
-            match is_hearsay && live < high {
-                true => AcquireError::Hearsay,
+            match is_unverified && live < high {
+                true => AcquireError::Unverified,
                 false => AcquireError::Full { live, high },
             },
         );

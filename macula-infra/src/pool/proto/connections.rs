@@ -29,7 +29,7 @@ impl Policy {
         self.close_surplus(conn.peer);
         let peer = self.peer(now, conn.peer);
         peer.conns.push(id);
-        peer.is_hearsay = false;
+        peer.is_unverified = false;
         self.conns.insert(id, conn);
     }
 
@@ -169,8 +169,8 @@ impl Policy {
 
     /// Returns true if this node has to drain its own connection of a duplicate pair.
     fn drains_own(&self, peer: NodeId) -> bool {
-        let is_greater =
-            self.local > peer && !planted!(self.config.bug, super::bug::PoolDefect::NobodyLetsGo);
+        let is_greater = self.local > peer
+            && !planted!(self.config.bug, super::bug::PoolDefect::KeepsBothConnections);
         is_greater || planted!(self.config.bug, super::bug::PoolDefect::BothLetGo)
     }
 

@@ -15,7 +15,7 @@ use crate::link::ConnId;
 const ADDRESSES_MAX: usize = 8;
 
 /// Maximum number of concurrent attempts to dial a peer that is known only from reports.
-const HEARSAY_ATTEMPTS_MAX: usize = 2;
+const UNVERIFIED_ATTEMPTS_MAX: usize = 2;
 
 /// Maximum duration of a dial once it has capacity. The endpoint's handshake timeout ends each
 /// attempt earlier. If that notification is lost, the dial ends all the same.
@@ -90,12 +90,12 @@ impl Policy {
     /// Dials the next address of a peer, unless the limit of concurrent dials is reached.
     pub(super) fn dial_next(&mut self, now: Instant, id: NodeId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let is_hearsay = peer.is_hearsay;
+        let is_unverified = peer.is_unverified;
         let Some(dial) = &mut peer.dial else { return };
         if !dial.has_begun || dial.todo.is_empty() {
             return;
         }
-        if is_hearsay && !dial.is_exempt && dial.attempts.len() >= HEARSAY_ATTEMPTS_MAX {
+        if is_unverified && !dial.is_exempt && dial.attempts.len() >= UNVERIFIED_ATTEMPTS_MAX {
             // The next address is dialled as soon as an attempt has failed.
             return;
         }

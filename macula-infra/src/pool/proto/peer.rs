@@ -34,7 +34,7 @@ pub(super) struct PooledNode {
     pub(super) protected: BTreeSet<ProtectReason>,
     pub(super) addresses: Vec<SocketAddr>,
     /// True if the peer is known only from reports of third nodes.
-    pub(super) is_hearsay: bool,
+    pub(super) is_unverified: bool,
     /// Number of consecutive failed dials.
     failures: u32,
     /// Number of consecutive failed attempts to replace a relayed connection with a direct one.
@@ -58,7 +58,7 @@ impl PooledNode {
             dial: None,
             protected: BTreeSet::new(),
             addresses: Vec::new(),
-            is_hearsay: false,
+            is_unverified: false,
             failures: 0,
             upgrades: 0,
             losses: 0,

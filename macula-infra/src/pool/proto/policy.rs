@@ -217,7 +217,7 @@ impl Policy {
         now: Instant,
         request: AcquireId,
         id: NodeId,
-        (addresses, is_hearsay): (Vec<SocketAddr>, bool),
+        (addresses, is_unverified): (Vec<SocketAddr>, bool),
     ) {
         if self.requests.contains_key(&request) {
             return;
@@ -227,7 +227,7 @@ impl Policy {
         }
         self.extend_dial(now, id, &addresses);
         let peer = self.peer(now, id);
-        peer.is_hearsay = is_hearsay;
+        peer.is_unverified = is_unverified;
         if !addresses.is_empty() {
             peer.addresses = addresses;
         }
@@ -379,8 +379,8 @@ impl Machine for Policy {
     fn handle(&mut self, now: Instant, input: Input) {
         self.forget_unused(now);
         match input {
-            Input::Want { ticket, peer, addresses, is_hearsay } => {
-                self.acquire(now, ticket, peer, (addresses, is_hearsay));
+            Input::Want { ticket, peer, addresses, is_unverified } => {
+                self.acquire(now, ticket, peer, (addresses, is_unverified));
             }
             Input::Forget { ticket } => self.cancel(ticket),
             Input::Protect { peer, class, addresses } => {

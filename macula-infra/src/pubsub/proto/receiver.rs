@@ -47,7 +47,7 @@ pub(crate) struct ReceiverSession {
     /// Messages to send in order, each with the prefixes whose response it completes.
     queue: VecDeque<(SessionMessage, Vec<Arc<str>>)>,
     /// Prefixes with an incomplete response. A repeated request does not start another.
-    answering: BTreeSet<Arc<str>>,
+    unanswered: BTreeSet<Arc<str>>,
     /// Subscriptions that have requested a replay.
     pub(crate) replaying: BTreeSet<SubId>,
     /// Set if an interest update or a replay request was not sent, until it is repeated.
@@ -70,7 +70,7 @@ impl ReceiverSession {
             version: 0,
             changes: BTreeMap::new(),
             queue: VecDeque::new(),
-            answering: BTreeSet::new(),
+            unanswered: BTreeSet::new(),
             replaying: BTreeSet::new(),
             has_unsent: false,
         }
@@ -100,7 +100,7 @@ impl ReceiverSession {
     /// request.
     pub(crate) fn to_be_answered(&self, mut prefixes: Vec<Arc<str>>) -> Vec<Arc<str>> {
         let is_full = self.queue.len() >= QUEUE_LEN_MAX;
-        prefixes.retain(|prefix| !is_full && !self.answering.contains(prefix));
+        prefixes.retain(|prefix| !is_full && !self.unanswered.contains(prefix));
         prefixes
     }
 
@@ -139,7 +139,7 @@ impl ReceiverSession {
         let mut messages = Vec::new();
         for (message, answered) in self.queue.drain(..self.queue.len().min(PORTIONS_MAX)) {
             for prefix in &answered {
-                self.answering.remove(prefix);
+                self.unanswered.remove(prefix);
             }
             messages.push(message);
         }
@@ -192,7 +192,7 @@ impl ReceiverSession {
         mut replaced: Vec<Arc<str>>,
         entries: Vec<(InterestKey, InterestState)>,
     ) {
-        self.answering.extend(replaced.iter().cloned());
+        self.unanswered.extend(replaced.iter().cloned());
         let answered = replaced.clone();
         let mut entries = entries.into_iter();
         loop {

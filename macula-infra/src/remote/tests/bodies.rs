@@ -19,11 +19,11 @@ async fn concurrent_long_bodies_do_not_block_small_calls() {
     let mut long = JoinSet::new();
     for _ in 0..32 {
         let echo = echo.clone();
-        long.spawn(async move { echo.call_timeout(LONG, &zeros(4 * MIB)).await });
+        long.spawn(async move { echo.timeout(LONG).call(&zeros(4 * MIB)).await });
     }
     let small = remote.handle::<ByteBuf, usize>("len");
     for len in 0..200 {
-        assert_eq!(small.call_timeout(LONG, &zeros(len)).await, Ok(len));
+        assert_eq!(small.timeout(LONG).call(&zeros(len)).await, Ok(len));
     }
     while let Some(answer) = long.join_next().await {
         assert_eq!(answer.unwrap().unwrap().len(), 4 * MIB);
@@ -36,19 +36,19 @@ async fn connection_works_after_aborted_long_bodies() {
     let (one, two) = pair().await;
     serve_lengths(&two).await;
     let len = one.infra.mesh.remote(two.infra.mesh.node()).handle::<ByteBuf, usize>("len");
-    assert_eq!(len.call_timeout(LONG, &zeros(1)).await, Ok(1));
+    assert_eq!(len.timeout(LONG).call(&zeros(1)).await, Ok(1));
     for _ in 0..2 {
         let mut long = JoinSet::new();
         for _ in 0..32 {
             let len = len.clone();
-            long.spawn(async move { len.call_timeout(LONG, &zeros(8 * MIB)).await });
+            long.spawn(async move { len.timeout(LONG).call(&zeros(8 * MIB)).await });
         }
         // The others are under way, or wait for their turn.
         assert_eq!(long.join_next().await.unwrap().unwrap(), Ok(8 * MIB));
         long.shutdown().await;
     }
-    assert_eq!(len.call_timeout(LONG, &zeros(1)).await, Ok(1));
-    assert_eq!(len.call_timeout(LONG, &zeros(32 * MIB)).await, Ok(32 * MIB));
+    assert_eq!(len.timeout(LONG).call(&zeros(1)).await, Ok(1));
+    assert_eq!(len.timeout(LONG).call(&zeros(32 * MIB)).await, Ok(32 * MIB));
     one_link(&one).await;
     stop([one, two]).await;
 }
@@ -64,16 +64,16 @@ async fn request_above_limit_of_peer_fails_as_too_large() {
     serve_zeros(&one).await;
     let len = one.infra.mesh.remote(two.infra.mesh.node()).handle::<ByteBuf, usize>("len");
     for _ in 0..5 {
-        let refused = len.call_timeout(LONG, &zeros(16 * MIB)).await.unwrap_err();
+        let refused = len.timeout(LONG).call(&zeros(16 * MIB)).await.unwrap_err();
         assert!(
             matches!(refused, CallError::TooLarge { what: "question", max: 1_048_576, .. }),
             "{refused:?}"
         );
         assert!(!refused.may_have_run());
     }
-    assert_eq!(len.call_timeout(LONG, &zeros(MIB / 2)).await, Ok(MIB / 2));
+    assert_eq!(len.timeout(LONG).call(&zeros(MIB / 2)).await, Ok(MIB / 2));
     let make = two.infra.mesh.remote(one.infra.mesh.node()).handle::<usize, ByteBuf>("make");
-    let refused = make.call_timeout(LONG, &(16 * MIB)).await.unwrap_err();
+    let refused = make.timeout(LONG).call(&(16 * MIB)).await.unwrap_err();
     assert!(matches!(refused, CallError::TooLarge { what: "answer", .. }), "{refused:?}");
     one_link(&one).await;
     stop([one, two]).await;
@@ -106,10 +106,10 @@ async fn long_lists_are_accepted_and_too_deep_values_are_rejected() {
     let remote = one.infra.mesh.remote(two.infra.mesh.node());
     let many: Vec<u32> = (0..100_000).collect();
     let back = remote.handle::<Vec<u32>, Vec<u32>>("back");
-    assert_eq!(back.call_timeout(LONG, &many).await, Ok(many));
-    let deep = remote.handle::<Nest, u8>("back").call_timeout(LONG, &Nest::of(40)).await;
+    assert_eq!(back.timeout(LONG).call(&many).await, Ok(many));
+    let deep = remote.handle::<Nest, u8>("back").timeout(LONG).call(&Nest::of(40)).await;
     assert!(matches!(deep, Err(CallError::Unsupported(_))), "{deep:?}");
-    let deep = remote.handle::<usize, Nest>("nest").call_timeout(LONG, &40).await;
+    let deep = remote.handle::<usize, Nest>("nest").timeout(LONG).call(&40).await;
     assert!(matches!(deep, Err(CallError::NotUnderstood(_))), "{deep:?}");
     let hears = hears.recv().await.unwrap();
     assert!(matches!(hears, Err(CallError::NotUnderstood(_))), "{hears:?}");

@@ -234,7 +234,7 @@ async fn call_fails_as_busy_and_unsent_when_lane_is_full() {
     let link = one.infra.mesh.links().pop().unwrap();
     for _ in 0..64 {
         let deaf = deaf.clone();
-        waiting.spawn(async move { deaf.call_timeout(LONG, &zeros(32 * 1024)).await });
+        waiting.spawn(async move { deaf.timeout(LONG).call(&zeros(32 * 1024)).await });
     }
     // Frames under way to the peer may still free capacity.
     let mut full = 0;
@@ -248,16 +248,16 @@ async fn call_fails_as_busy_and_unsent_when_lane_is_full() {
         assert!(matches!(error, CallError::Refused(CallRefusal::Busy(_))), "{error:?}");
         assert!(!error.may_have_run());
     };
-    busy(deaf.try_call_within(LONG, &zeros(1)).await);
-    busy(deaf.call_timeout(Duration::from_millis(50), &zeros(1)).await);
+    busy(deaf.timeout(LONG).try_call(&zeros(1)).await);
+    busy(deaf.timeout(Duration::from_millis(50)).call(&zeros(1)).await);
     let mut long = JoinSet::new();
     for _ in 0..BULKS_MAX {
         let deaf = deaf.clone();
-        long.spawn(async move { deaf.call_timeout(LONG, &zeros(4 * MIB)).await });
+        long.spawn(async move { deaf.timeout(LONG).call(&zeros(4 * MIB)).await });
     }
     until(|| !link.bulks().is_free()).await;
-    busy(deaf.try_call_within(LONG, &zeros(4 * MIB)).await);
-    busy(deaf.call_timeout(Duration::from_millis(50), &zeros(4 * MIB)).await);
+    busy(deaf.timeout(LONG).try_call(&zeros(4 * MIB)).await);
+    busy(deaf.timeout(Duration::from_millis(50)).call(&zeros(4 * MIB)).await);
     drop((waiting, long));
     // The peer may have closed the connection by now: see the head of `lane/bulk.rs`.
     drop(peer.streams.next().await);
@@ -272,7 +272,7 @@ async fn unsupported_notice_ends_only_matching_call() {
     let asked = one.infra.mesh.remote(peer.node).handle::<(), u8>("any");
     let call = || {
         let asked = asked.clone();
-        tokio::spawn(async move { asked.call_timeout(LONG, &()).await })
+        tokio::spawn(async move { asked.timeout(LONG).call(&()).await })
     };
     let unsupported = |peer: &Peer, kind, id| {
         let head = (UNSUPPORTED, HeaderFlags::default(), id);

@@ -225,7 +225,7 @@ impl CallAttempts {
         }
         let hedge = match std::mem::replace(&mut self.is_hedged, true) {
             false => self.ask(now, balancer, AttemptReason::Hedge, true),
-            true => Err(SelectError::Nobody),
+            true => Err(SelectError::NoProvider),
         };
         let is_silent = self.silent_at(balancer).is_none_or(|at| at <= now);
         let asked = match hedge {
@@ -288,7 +288,7 @@ impl CallAttempts {
         only_idempotent: bool,
     ) -> Result<NodeId, SelectError> {
         if self.attempts >= self.plan.attempts_max {
-            return Err(SelectError::Nobody);
+            return Err(SelectError::NoProvider);
         }
         let may = |one: &CandidateProvider| {
             !self.tried.contains(&one.node) && (one.is_idempotent || !only_idempotent)

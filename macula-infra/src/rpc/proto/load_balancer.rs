@@ -66,7 +66,7 @@ pub(crate) struct Pick {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SelectError {
     /// No candidate is left.
-    Nobody,
+    NoProvider,
     /// All circuits are open: until then, if that is known.
     Open(Option<Instant>),
     /// The retry budget is spent.
@@ -202,7 +202,8 @@ impl LoadBalancer {
         });
         entry.used = now;
         let silent_after = entry.silent_after();
-        let (mut choices, mut crashing, mut error) = (Vec::new(), Vec::new(), SelectError::Nobody);
+        let (mut choices, mut crashing, mut error) =
+            (Vec::new(), Vec::new(), SelectError::NoProvider);
         for candidate in candidates {
             let provider = entry.provider(now, candidate.node);
             let is_probe = match provider.breaker.admission(now) {
@@ -432,7 +433,7 @@ impl SelectError {
     fn or_open(self, until: Option<Instant>) -> Self {
         match self {
             Self::Open(Some(first)) => Self::Open(Some(until.map_or(first, |at| first.min(at)))),
-            Self::Nobody | Self::Open(None) => Self::Open(until),
+            Self::NoProvider | Self::Open(None) => Self::Open(until),
             Self::NoBudget => Self::NoBudget,
         }
     }

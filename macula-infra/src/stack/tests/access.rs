@@ -22,16 +22,16 @@ use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
 use crate::pubsub::proto::api::Input;
 use crate::pubsub::{Event, PublishOptions, PublishOutcome, SubscribeOptions};
-use crate::remote::{CallError, CallRefusal, Context, ServeError, Unavailability};
-use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use crate::remote::{CallError, CallRefusal, ServeError, Unavailability};
+use crate::rpc::{Options, StreamReceiver, StreamSender};
 use crate::stack::{Config, Discovery};
 
 async fn doubled(node: &Node, name: &str) -> Result<u64, CallError> {
-    node.infra.mesh.rpc().call(&topic(name), &4).await
+    node.infra.mesh.rpc().request(name, &4).await
 }
 
 async fn opened(node: &Node) -> Result<(StreamSender<u64>, StreamReceiver<u64>), CallError> {
-    node.infra.mesh.rpc().open(&topic("game.echo"), &CallOptions::default()).await
+    node.infra.mesh.rpc().stream("game.echo").await
 }
 
 /// A node with these roles that goes by these rules.
@@ -66,14 +66,13 @@ fn rule(effect: RuleEffect, action: Action, roles: &[&str], name: &str) -> Permi
     PermissionRule { effect, actions: vec![action], roles, names, ..PermissionRule::default() }
 }
 
-async fn double(number: u64, _: Context) -> Result<u64, Infallible> {
+async fn double(number: u64) -> Result<u64, Infallible> {
     Ok(number * 2)
 }
 
 async fn echo(
     mut asked: StreamReceiver<u64>,
     mut answers: StreamSender<u64>,
-    _: Context,
 ) -> Result<(), CallError> {
     while let Some(number) = asked.next().await? {
         answers.send(&number).await?;
@@ -96,8 +95,8 @@ async fn unauthorized_call_is_refused_and_audited() {
     let player = ruled(2, &["player"], Some(&one), RuleSet::default()).await;
     let keeper = ruled(3, &["keeper"], Some(&one), RuleSet::default()).await;
     let rpc = one.infra.mesh.rpc();
-    rpc.advertise(&topic("game.double"), &Options::default(), double).unwrap().keep();
-    rpc.advertise_stream(&topic("game.echo"), &Options::default(), echo).unwrap().keep();
+    rpc.serve("game.double", double).scoped().unwrap().keep();
+    rpc.serve_stream("game.echo", echo).scoped().unwrap().keep();
     for node in [&player, &keeper] {
         has_members(node, 2).await;
         finds(node, 2).await;
@@ -138,7 +137,7 @@ async fn call_refused_by_one_provider_is_served_by_another() {
     let caller = ruled(3, &[], Some(&one), RuleSet::default()).await;
     for node in [&one, &two] {
         let rpc = node.infra.mesh.rpc();
-        rpc.advertise(&topic("game.double"), &Options::default(), double).unwrap().keep();
+        rpc.serve("game.double", double).scoped().unwrap().keep();
     }
     for node in [&two, &caller] {
         has_members(node, 2).await;
@@ -173,10 +172,10 @@ async fn unauthorized_provider_is_not_called() {
         finds(node, 2).await;
     }
     // A node goes by its own rules. This one goes by others.
-    let own = client.infra.mesh.rpc().advertise(&topic("bank.pay"), &Options::default(), double);
+    let own = client.infra.mesh.rpc().serve("bank.pay", double).scoped();
     assert!(matches!(own, Err(ServeError::Forbidden(_))), "{own:?}");
     let stolen = thief.infra.mesh.rpc();
-    stolen.advertise(&topic("bank.pay"), &Options::default(), double).unwrap().keep();
+    stolen.serve("bank.pay", double).scoped().unwrap().keep();
     let serving = thief.infra.mesh.serve("bank/vault", &thief.counter, Ask::Add).unwrap();
     announced(&thief).await;
     tokio::time::timeout(WITHIN, thief.infra.mesh.announced()).await.unwrap();
@@ -194,7 +193,14 @@ async fn unauthorized_provider_is_not_called() {
     drop(serving);
     // If a provider is allowed, it gets the call.
     let options = Options { idempotent: true, ..Options::default() };
-    bank.infra.mesh.rpc().advertise(&topic("bank.pay"), &options, double).unwrap().keep();
+    bank.infra
+        .mesh
+        .rpc()
+        .serve("bank.pay", double)
+        .options(options.clone())
+        .scoped()
+        .unwrap()
+        .keep();
     announced(&bank).await;
     let waiting = async { while doubled(&client, "bank.pay").await != Ok(8) {} };
     tokio::time::timeout(WITHIN, waiting).await.expect("the bank is asked");
@@ -232,8 +238,13 @@ impl Realms {
         let stranger = believing(&[&authority(), &other], &other, 4);
         let stranger = node_of(Config::new(stranger, 1)).await;
         let (mesh, options) = (&one.infra.mesh, Options::default());
-        mesh.rpc().advertise(&topic("game.double"), &options, double).unwrap().keep();
-        mesh.rpc().advertise_stream(&topic("game.echo"), &options, echo).unwrap().keep();
+        mesh.rpc().serve("game.double", double).options(options.clone()).scoped().unwrap().keep();
+        mesh.rpc()
+            .serve_stream("game.echo", echo)
+            .options(options.clone())
+            .scoped()
+            .unwrap()
+            .keep();
         mesh.serve("vault", &one.counter, Ask::Add).unwrap().keep();
         announced(&one).await;
         tokio::time::timeout(WITHIN, mesh.announced()).await.unwrap();

@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 use super::Node;
 use super::discovery::WITHIN;
 use super::names::{stop, three};
-use super::rpc::{announced, topic};
+use super::rpc::announced;
 use crate::link::PeerConnection;
 use crate::remote::{CallError, CallRefusal, Context};
-use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
 
 const MIB: usize = 1 << 20;
 
@@ -34,7 +34,7 @@ fn options() -> CallOptions {
 }
 
 async fn call(node: &Node, body: String) -> Result<usize, CallError> {
-    node.infra.mesh.rpc().call_with(&topic("slow"), &body, &options()).await
+    node.infra.mesh.rpc().request("slow", &body).options(options()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +43,8 @@ async fn provider_refuses_bodies_beyond_budget_and_serves_other_callers() {
     let greedy = one.infra.mesh.node();
     let gate = Arc::new(Semaphore::new(0));
     let (opens, is_slow) = (Arc::clone(&gate), move |context: &Context| context.caller() == greedy);
-    let slow = move |body: String, context: Context| {
+    let slow = move |body: String| {
+        let context = Context::current().unwrap();
         let (opens, is_slow) = (Arc::clone(&opens), is_slow(&context) && body.len() > MIB);
         async move {
             if is_slow {
@@ -52,7 +53,7 @@ async fn provider_refuses_bodies_beyond_budget_and_serves_other_callers() {
             Ok::<_, Infallible>(body.len())
         }
     };
-    two.infra.mesh.rpc().advertise(&topic("slow"), &Options::default(), slow).unwrap().keep();
+    two.infra.mesh.rpc().serve("slow", slow).scoped().unwrap().keep();
     announced(&two).await;
     let one = Arc::new(one);
     let mut calls = JoinSet::new();
@@ -94,7 +95,7 @@ async fn provider_refuses_bodies_beyond_budget_and_serves_other_callers() {
 
 /// Sends items to the procedure `reads` until its credit is used up, and returns the end of the stream.
 async fn fill(node: &Node) -> Result<Option<()>, CallError> {
-    let opened = node.infra.mesh.rpc().open::<ByteBuf, ()>(&topic("reads"), &options()).await;
+    let opened = node.infra.mesh.rpc().stream::<ByteBuf, ()>("reads").options(options()).await;
     let (mut items, mut end) = opened?;
     for _ in 0..5 {
         items.send(&ByteBuf::from(vec![1; 60_000])).await?;
@@ -109,7 +110,8 @@ async fn provider_ends_streams_whose_unread_items_exceed_budget() {
     let greedy = one.infra.mesh.node();
     let gate = Arc::new(Semaphore::new(0));
     let opens = Arc::clone(&gate);
-    let reads = move |mut items: StreamReceiver<ByteBuf>, _: StreamSender<()>, context: Context| {
+    let reads = move |mut items: StreamReceiver<ByteBuf>, _: StreamSender<()>| {
+        let context = Context::current().unwrap();
         let opens = Arc::clone(&opens);
         async move {
             if context.caller() == greedy {
@@ -120,7 +122,7 @@ async fn provider_ends_streams_whose_unread_items_exceed_budget() {
         }
     };
     let rpc = two.infra.mesh.rpc();
-    rpc.advertise_stream(&topic("reads"), &Options::default(), reads).unwrap().keep();
+    rpc.serve_stream("reads", reads).scoped().unwrap().keep();
     announced(&two).await;
     let one = Arc::new(one);
     let mut streams = JoinSet::new();

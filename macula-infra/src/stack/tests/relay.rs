@@ -8,13 +8,13 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::super::{Config, Discovery, transport};
 use super::discovery::{WITHIN, has_members};
-use super::rpc::{announced, topic};
+use super::rpc::announced;
 use super::{NOW, Node, authority, believing, credentials, node_of};
 use crate::bootstrap::{self, Seed};
 use crate::dht::validation::space;
 use crate::relay::{self, ForwardingStats};
-use crate::remote::{CallError, Context};
-use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use crate::remote::CallError;
+use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
 use crate::transport::overlay::is_overlay;
 use crate::transport::tls::Credentials;
 
@@ -97,7 +97,7 @@ async fn undialable_nodes_call_each_other_over_relay() {
     let (relays, [here, there]) = apart().await;
     let to = there.infra.mesh.node();
     let counter = here.infra.mesh.remote(to).handle::<u64, u64>("counter").wait_for_ready();
-    assert_eq!(counter.call_timeout(WITHIN, &5).await, Ok(5));
+    assert_eq!(counter.timeout(WITHIN).call(&5).await, Ok(5));
     let links = here.infra.mesh.links();
     let link = links.iter().find(|link| link.node() == to).unwrap();
     assert!(is_overlay(link.peer().address) && link.peer().trusted);
@@ -131,7 +131,7 @@ async fn shared_relay_isolates_realms() {
     }
     let to = there.infra.mesh.node();
     let counter = here.infra.mesh.remote(to).handle::<u64, u64>("counter").wait_for_ready();
-    assert_eq!(counter.call_timeout(WITHIN, &5).await, Ok(5));
+    assert_eq!(counter.timeout(WITHIN).call(&5).await, Ok(5));
     let away = stranger.infra.mesh.node();
     here.infra.mesh.connect(away).await.unwrap_err();
     stranger.infra.mesh.connect(to).await.unwrap_err();
@@ -172,7 +172,6 @@ async fn stop(relays: impl IntoIterator<Item = Relay>, nodes: [Node; 2]) {
 async fn sum(
     mut numbers: StreamReceiver<u64>,
     mut sums: StreamSender<u64>,
-    _: Context,
 ) -> Result<(), CallError> {
     let mut sum = 0;
     while let Some(number) = numbers.next().await? {
@@ -199,10 +198,10 @@ async fn goes_on_without_one(is_stopped: bool) {
     let (relays, [here, there]) = apart().await;
     let (to, back) = (there.infra.mesh.node(), here.infra.mesh.node());
     let rpc = there.infra.mesh.rpc();
-    rpc.advertise_stream(&topic("sum"), &Options::default(), sum).unwrap().keep();
+    rpc.serve_stream("sum", sum).scoped().unwrap().keep();
     announced(&there).await;
     let long = CallOptions { within: WITHIN, ..CallOptions::default() };
-    let opened = here.infra.mesh.rpc().open::<u64, u64>(&topic("sum"), &long).await;
+    let opened = here.infra.mesh.rpc().stream::<u64, u64>("sum").options(long.clone()).await;
     let (mut numbers, mut sums) = opened.unwrap();
     let counter = there.infra.mesh.remote(back).handle::<u64, u64>("counter");
     let (mut relays, mut expected) = (Vec::from(relays), 0);
@@ -221,7 +220,7 @@ async fn goes_on_without_one(is_stopped: bool) {
         expected += number;
         let next = tokio::time::timeout(FAILOVER_MAX, sums.next()).await;
         assert_eq!(next, Ok(Ok(Some(expected))), "number {number}");
-        assert_eq!(counter.call_timeout(FAILOVER_MAX, &1).await, Ok(number + 1));
+        assert_eq!(counter.timeout(FAILOVER_MAX).call(&1).await, Ok(number + 1));
     }
     numbers.finish();
     assert_eq!(sums.next().await, Ok(None));

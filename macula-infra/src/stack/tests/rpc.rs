@@ -40,7 +40,7 @@ async fn advertise<Q, R, E, F>(
     node: &Node,
     name: &str,
     options: Options,
-    handler: impl Fn(Q, Context) -> F + Send + Sync + 'static,
+    handler: impl Fn(Q) -> F + Send + Sync + 'static,
 ) -> Advertisement
 where
     Q: DeserializeOwned + Send + 'static,
@@ -48,7 +48,8 @@ where
     E: std::fmt::Display + Send + 'static,
     F: Future<Output = Result<R, E>> + Send + 'static,
 {
-    let advertised = node.infra.mesh.rpc().advertise(&topic(name), &options, handler).unwrap();
+    let advertised =
+        node.infra.mesh.rpc().serve(name, handler).options(options.clone()).scoped().unwrap();
     announced(node).await;
     advertised
 }
@@ -56,7 +57,7 @@ where
 /// Provides a procedure that returns the number of its node.
 async fn advertise_name(node: &Node, name: &str, says: u64) -> Advertisement {
     let options = Options { idempotent: true, ..Options::default() };
-    advertise(node, name, options, move |(): (), _| async move { Ok::<_, Infallible>(says) }).await
+    advertise(node, name, options, move |(): ()| async move { Ok::<_, Infallible>(says) }).await
 }
 
 async fn call<Q: Serialize + Sync, R: DeserializeOwned>(
@@ -64,7 +65,7 @@ async fn call<Q: Serialize + Sync, R: DeserializeOwned>(
     name: &str,
     question: &Q,
 ) -> Result<R, CallError> {
-    node.infra.mesh.rpc().call(&topic(name), question).await
+    node.infra.mesh.rpc().request(name, question).await
 }
 
 fn no_provider(name: &str) -> CallError {
@@ -80,7 +81,7 @@ async fn procedure_is_served_and_called_by_name() {
     rpc.serve("text.len", len).idempotent().concurrency_max(1).await.unwrap();
     announced(&one).await;
     let caller = two.infra.mesh.rpc();
-    assert_eq!(caller.request("text.len", "four").within(WITHIN).await, Ok(4_usize));
+    assert_eq!(caller.request("text.len", "four").timeout(WITHIN).await, Ok(4_usize));
     let failed: Result<usize, _> = caller.request("text.len", "").await;
     assert_eq!(failed, Err(CallError::Failed("empty".to_owned())));
     let providers = caller.providers(&topic("text.len")).await.unwrap();
@@ -98,7 +99,8 @@ async fn procedure_is_called_on_any_provider_node() {
     let none: Result<u64, _> = call(&three, "game.double", &1_u64).await;
     assert_eq!(none, Err(no_provider("game.double")));
     let options = Options { metadata: "eu".into(), ..Options::default() };
-    let double = |number: u64, context: Context| async move {
+    let double = |number: u64| async move {
+        let context = Context::current().unwrap();
         match context.headers().get("tenfold") {
             Some(_) => Ok(number * 20),
             None if number > 100 => Err("too much"),
@@ -115,7 +117,7 @@ async fn procedure_is_called_on_any_provider_node() {
     let headers = Headers::default().with("tenfold", "yes").unwrap();
     let options = CallOptions { headers, ..CallOptions::default() };
     let rpc = one.infra.mesh.rpc();
-    assert_eq!(rpc.call_with(&topic("game.double"), &4_u64, &options).await, Ok(80_u64));
+    assert_eq!(rpc.request("game.double", &4_u64).options(options.clone()).await, Ok(80_u64));
     let wrong: Result<u64, _> = call(&one, "game.double", &"four").await;
     assert!(matches!(wrong, Err(CallError::Unsupported(_))), "{wrong:?}");
     let providers = rpc.providers(&topic("game.double")).await.unwrap();
@@ -137,9 +139,17 @@ async fn actor_procedure_works_after_panic_and_restart() {
     let [one, two, three] = three().await;
     let options = Options::default();
     let rpc = two.infra.mesh.rpc();
-    let add = rpc.advertise_actor(&topic("sum.add"), &options, &two.counter, Ask::Add).unwrap();
+    let add = rpc
+        .serve_actor("sum.add", &two.counter, Ask::Add)
+        .options(options.clone())
+        .scoped()
+        .unwrap();
     let panic = |(): (), reply: ReplyTo<u64>| Ask::Panic(reply);
-    let panic = rpc.advertise_actor(&topic("sum.panic"), &options, &two.counter, panic).unwrap();
+    let panic = rpc
+        .serve_actor("sum.panic", &two.counter, panic)
+        .options(options.clone())
+        .scoped()
+        .unwrap();
     announced(&two).await;
     assert_eq!(call(&one, "sum.add", &3_u64).await, Ok(3_u64));
     assert_eq!(call(&three, "sum.add", &4_u64).await, Ok(7_u64));
@@ -158,7 +168,7 @@ async fn call_moves_to_another_provider_after_node_stop() {
     let round_robin = CallOptions { balance: Balance::RoundRobin, ..CallOptions::default() };
     let mut who = BTreeSet::new();
     for _ in 0..2 {
-        let said = one.infra.mesh.rpc().call_with(&topic("who"), &(), &round_robin).await;
+        let said = one.infra.mesh.rpc().request("who", &()).options(round_robin.clone()).await;
         who.insert(said.unwrap());
     }
     assert_eq!(who, BTreeSet::from([2_u64, 3]));
@@ -175,9 +185,9 @@ async fn call_moves_to_another_provider_after_node_stop() {
 /// Panics whenever it is called, which is counted.
 fn panics(
     asked: &Arc<AtomicUsize>,
-) -> impl Fn((), Context) -> BoxFuture<'static, Result<u64, String>> + Send + Sync + 'static {
+) -> impl Fn(()) -> BoxFuture<'static, Result<u64, String>> + Send + Sync + 'static {
     let asked = Arc::clone(asked);
-    move |(), _| {
+    move |()| {
         asked.fetch_add(1, Ordering::Relaxed);
         Box::pin(async { panic!("on purpose") })
     }
@@ -201,13 +211,13 @@ async fn calls_reach_healthy_provider_beside_failing_provider() {
     };
     let rpc = one.infra.mesh.rpc();
     for _ in 0..20 {
-        assert_eq!(rpc.call_with(&topic("try"), &(), &options).await, Ok(3_u64));
+        assert_eq!(rpc.request("try", &()).options(options.clone()).await, Ok(3_u64));
     }
     // The provider was selected ten times. Its circuit opened after five, and is probed now and
     // then.
     let tried = asked.swap(0, Ordering::Relaxed);
     assert!((5..10).contains(&tried), "{tried}");
-    let once: Result<u64, _> = rpc.call_with(&topic("once"), &(), &options).await;
+    let once: Result<u64, _> = rpc.request("once", &()).options(options.clone()).await;
     assert_eq!(once, Err(CallError::RemotePanic));
     assert_eq!(asked.load(Ordering::Relaxed), 1);
     stop([one, two, three]).await;
@@ -218,7 +228,7 @@ async fn handler_panic_is_reported_and_affects_no_other_call() {
     let node = node(&authority(), 1).await;
     let (begun, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (begins, goes) = (Arc::clone(&begun), Arc::clone(&go));
-    let handler = move |panics: bool, _: Context| {
+    let handler = move |panics: bool| {
         let (begins, goes) = (Arc::clone(&begins), Arc::clone(&goes));
         async move {
             assert!(!panics, "asked to");
@@ -227,11 +237,11 @@ async fn handler_panic_is_reported_and_affects_no_other_call() {
             Ok::<_, Infallible>(7_u64)
         }
     };
-    let advertise = node.infra.mesh.rpc().advertise(&topic("p"), &Options::default(), handler);
+    let advertise = node.infra.mesh.rpc().serve("p", handler).scoped();
     let _advertised = advertise.unwrap();
     let mut events = node.root.events();
     let rpc = node.infra.mesh.rpc().clone();
-    let waits = tokio::spawn(async move { rpc.call::<_, u64>(&topic("p"), &false).await });
+    let waits = tokio::spawn(async move { rpc.request::<_, u64>("p", &false).await });
     begun.notified().await;
     assert_eq!(call::<_, u64>(&node, "p", &true).await, Err(CallError::RemotePanic));
     let reported = async {
@@ -260,7 +270,7 @@ async fn call_moves_to_another_provider_when_first_is_overloaded() {
     let (begun, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (begins, goes) = (Arc::clone(&begun), Arc::clone(&go));
     let options = Options { concurrency_max: 1, queue_max: 1, ..Options::default() };
-    let slow = move |(): (), _: Context| {
+    let slow = move |(): ()| {
         let (begins, goes) = (Arc::clone(&begins), Arc::clone(&goes));
         async move {
             begins.notify_one();
@@ -272,7 +282,9 @@ async fn call_moves_to_another_provider_when_first_is_overloaded() {
     let within = CallOptions { within: WITHIN, ..CallOptions::default() };
     let spawn = || {
         let (rpc, within) = (one.infra.mesh.rpc().clone(), within.clone());
-        tokio::spawn(async move { rpc.call_with::<_, u64>(&topic("slow"), &(), &within).await })
+        tokio::spawn(
+            async move { rpc.request::<_, u64>("slow", &()).options(within.clone()).await },
+        )
     };
     let first = spawn();
     begun.notified().await;
@@ -315,7 +327,8 @@ async fn deadline_and_cancellation_propagate_through_nested_calls() {
     let [one, two, three] = three().await;
     let (begun, mut begins) = mpsc::channel(8);
     let (dropped, mut drops) = mpsc::channel(8);
-    let inner = move |(): (), context: Context| {
+    let inner = move |(): ()| {
+        let context = Context::current().unwrap();
         let (begun, dropped) = (begun.clone(), Dropped(dropped.clone()));
         async move {
             let parent = context.headers().get(TRACEPARENT).map(str::to_owned);
@@ -327,11 +340,11 @@ async fn deadline_and_cancellation_propagate_through_nested_calls() {
     };
     let _inner = advertise(&three, "inner", Options::default(), inner).await;
     let rpc = two.infra.mesh.rpc().clone();
-    let outer = move |(): (), _: Context| {
+    let outer = move |(): ()| {
         let rpc = rpc.clone();
         async move {
             let long = CallOptions { within: WITHIN * 10, ..CallOptions::default() };
-            rpc.call_with::<_, ()>(&topic("inner"), &(), &long).await
+            rpc.request::<_, ()>("inner", &()).options(long.clone()).await
         }
     };
     let _outer = advertise(&two, "outer", Options::default(), outer).await;
@@ -342,7 +355,7 @@ async fn deadline_and_cancellation_propagate_through_nested_calls() {
     // The connections are made by this one, which is dropped.
     let call = tokio::spawn({
         let (rpc, options) = (rpc.clone(), options(WITHIN));
-        async move { rpc.call_with::<_, ()>(&topic("outer"), &(), &options).await }
+        async move { rpc.request::<_, ()>("outer", &()).options(options.clone()).await }
     });
     let (left, parent) = begins.recv().await.unwrap();
     assert!(left <= WITHIN && left > WITHIN / 2, "{left:?}");
@@ -352,7 +365,7 @@ async fn deadline_and_cancellation_propagate_through_nested_calls() {
     let stopped = tokio::time::timeout(WITHIN, drops.recv());
     assert!(stopped.await.unwrap().is_some(), "the innermost handler stops");
     let within = Duration::from_millis(500);
-    let out = rpc.call_with::<_, ()>(&topic("outer"), &(), &options(within)).await;
+    let out = rpc.request::<_, ()>("outer", &()).options(options(within)).await;
     assert_eq!(out, Err(CallError::TimedOut { within }));
     let (left, _) = begins.recv().await.unwrap();
     assert!(left <= within, "{left:?}");
@@ -368,7 +381,7 @@ async fn idempotent_call_is_hedged_when_first_provider_is_slow() {
     let hangs = Arc::new(AtomicBool::new(false));
     let handler = || {
         let (hangs, dropped) = (Arc::clone(&hangs), dropped.clone());
-        move |(): (), _: Context| {
+        move |(): ()| {
             let (hangs, dropped) = (hangs.swap(false, Ordering::Relaxed), dropped.clone());
             async move {
                 if hangs {
@@ -386,10 +399,10 @@ async fn idempotent_call_is_hedged_when_first_provider_is_slow() {
     let rpc = one.infra.mesh.rpc();
     // Not before it is known how long its calls take.
     for _ in 0..40 {
-        assert_eq!(rpc.call_with(&topic("hedged"), &(), &options).await, Ok(7_u64));
+        assert_eq!(rpc.request("hedged", &()).options(options.clone()).await, Ok(7_u64));
     }
     hangs.store(true, Ordering::Relaxed);
-    assert_eq!(rpc.call_with(&topic("hedged"), &(), &options).await, Ok(7_u64));
+    assert_eq!(rpc.request("hedged", &()).options(options.clone()).await, Ok(7_u64));
     let stopped = tokio::time::timeout(WITHIN, drops.recv()).await;
     assert!(stopped.unwrap().is_some(), "the one that is slow is told that nobody waits");
     stop([one, two, three]).await;
@@ -400,13 +413,14 @@ async fn broadcast_call_returns_result_of_each_provider() {
     let [one, two, three] = three().await;
     let options = CallOptions { within: WITHIN, ..CallOptions::default() };
     let rpc = one.infra.mesh.rpc();
-    let none = rpc.broadcast::<_, u64>(&topic("nobody"), &(), &options).await;
+    let none = rpc.request::<_, u64>("nobody", &()).options(options.clone()).broadcast().await;
     assert_eq!(none.unwrap_err(), no_provider("nobody"));
     let _on_one = advertise_name(&one, "all", 1).await;
     let _on_two = advertise_name(&two, "all", 2).await;
-    let fails = |(): (), _: Context| async { Err::<u64, _>("not today") };
+    let fails = |(): ()| async { Err::<u64, _>("not today") };
     let _on_three = advertise(&three, "all", Options::default(), fails).await;
-    let mut broadcast = rpc.broadcast::<_, u64>(&topic("all"), &(), &options).await.unwrap();
+    let mut broadcast =
+        rpc.request::<_, u64>("all", &()).options(options.clone()).broadcast().await.unwrap();
     assert_eq!(broadcast.outstanding(), 3);
     let mut answers = Vec::new();
     while let Some((node, answer)) = broadcast.next().await {

@@ -8,9 +8,9 @@ use tokio::sync::mpsc;
 
 use super::discovery::WITHIN;
 use super::names::{stop, three};
-use super::rpc::{Dropped, announced, topic};
+use super::rpc::{Dropped, announced};
 use super::{Node, authority, node};
-use crate::remote::{CallError, CallRefusal, Context, Interruption, Unavailability};
+use crate::remote::{CallError, CallRefusal, Interruption, Unavailability};
 use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
 
 fn long() -> CallOptions {
@@ -21,7 +21,6 @@ fn long() -> CallOptions {
 async fn count(
     mut asked: StreamReceiver<u64>,
     mut numbers: StreamSender<u64>,
-    _: Context,
 ) -> Result<(), CallError> {
     let count = asked.next().await?.unwrap_or_default();
     for number in 0..count {
@@ -31,11 +30,7 @@ async fn count(
 }
 
 /// Answers each number with the sum so far.
-async fn sum(
-    mut numbers: StreamReceiver<u64>,
-    mut sums: StreamSender<u64>,
-    _: Context,
-) -> Result<(), String> {
+async fn sum(mut numbers: StreamReceiver<u64>, mut sums: StreamSender<u64>) -> Result<(), String> {
     let mut sum = 0;
     while let Some(number) = numbers.next().await.map_err(|error| error.to_string())? {
         match number {
@@ -50,10 +45,10 @@ async fn sum(
 
 async fn serve(node: &Node) {
     let rpc = node.infra.mesh.rpc();
-    rpc.advertise_stream(&topic("count"), &Options::default(), count).unwrap().keep();
-    rpc.advertise_stream(&topic("sum"), &Options::default(), sum).unwrap().keep();
-    let echo = |text: String, _: Context| async move { Ok::<_, Infallible>(text) };
-    rpc.advertise(&topic("echo"), &Options::default(), echo).unwrap().keep();
+    rpc.serve_stream("count", count).scoped().unwrap().keep();
+    rpc.serve_stream("sum", sum).scoped().unwrap().keep();
+    let echo = |text: String| async move { Ok::<_, Infallible>(text) };
+    rpc.serve("echo", echo).scoped().unwrap().keep();
     announced(node).await;
 }
 
@@ -62,16 +57,16 @@ async fn slow_stream_reader_does_not_delay_other_calls() {
     let [one, two, three] = three().await;
     serve(&two).await;
     let rpc = one.infra.mesh.rpc();
-    let (mut ask, mut numbers) = rpc.open::<u64, u64>(&topic("count"), &long()).await.unwrap();
+    let (mut ask, mut numbers) = rpc.stream::<u64, u64>("count").options(long()).await.unwrap();
     ask.send(&10_000).await.unwrap();
     ask.finish();
     for number in 0..10_000_u64 {
         assert_eq!(numbers.next().await, Ok(Some(number)));
         if number % 1_000 == 0 {
             // The stream is not read meanwhile, and calls and another stream still work.
-            let echo = rpc.call::<_, String>(&topic("echo"), &"hello").await;
+            let echo = rpc.request::<_, String>("echo", &"hello").await;
             assert_eq!(echo.as_deref(), Ok("hello"));
-            let (mut ask, mut others) = rpc.open(&topic("count"), &long()).await.unwrap();
+            let (mut ask, mut others) = rpc.stream("count").options(long()).await.unwrap();
             ask.send(&100_u64).await.unwrap();
             ask.finish();
             for other in 0..100_u64 {
@@ -92,7 +87,7 @@ async fn stream_carries_items_both_ways_and_reports_same_end() {
     // Over a connection, and on the node itself.
     for node in [&one, &two] {
         let rpc = node.infra.mesh.rpc();
-        let open = || async { rpc.open::<u64, u64>(&topic("sum"), &long()).await.unwrap() };
+        let open = || async { rpc.stream::<u64, u64>("sum").options(long()).await.unwrap() };
         let (mut numbers, mut sums) = open().await;
         let mut expected = 0;
         for number in 1..=10 {
@@ -116,13 +111,14 @@ async fn stream_carries_items_both_ways_and_reports_same_end() {
         drop((numbers, sums));
         let within = Duration::from_millis(300);
         let short = CallOptions { within, ..CallOptions::default() };
-        let (_numbers, mut sums) = rpc.open::<u64, u64>(&topic("sum"), &short).await.unwrap();
+        let (_numbers, mut sums) =
+            rpc.stream::<u64, u64>("sum").options(short.clone()).await.unwrap();
         assert_eq!(sums.next().await, Err(CallError::TimedOut { within }));
-        let none = rpc.open::<u64, u64>(&topic("nothing"), &long()).await.unwrap_err();
+        let none = rpc.stream::<u64, u64>("nothing").options(long()).await.unwrap_err();
         assert_eq!(none, CallError::Unavailable(Unavailability::NoProvider("nothing".to_owned())));
-        let question = rpc.call::<_, u64>(&topic("sum"), &1).await.unwrap_err();
+        let question = rpc.request::<_, u64>("sum", &1).await.unwrap_err();
         assert!(matches!(question, CallError::Unsupported(_)), "{question:?}");
-        let stream = rpc.open::<u64, u64>(&topic("echo"), &long()).await.unwrap_err();
+        let stream = rpc.stream::<u64, u64>("echo").options(long()).await.unwrap_err();
         assert!(matches!(stream, CallError::Unsupported(_)), "{stream:?}");
     }
     stop([one, two, three]).await;
@@ -132,7 +128,7 @@ async fn stream_carries_items_both_ways_and_reports_same_end() {
 async fn dropped_stream_cancels_handler() {
     let [one, two, three] = three().await;
     let (tell, mut told) = mpsc::channel(8);
-    let waits = move |_: StreamReceiver<()>, _: StreamSender<()>, _: Context| {
+    let waits = move |_: StreamReceiver<()>, _: StreamSender<()>| {
         let tell = tell.clone();
         async move {
             tell.try_send(()).unwrap();
@@ -143,13 +139,13 @@ async fn dropped_stream_cancels_handler() {
         }
     };
     let rpc = two.infra.mesh.rpc();
-    rpc.advertise_stream(&topic("waits"), &Options::default(), waits).unwrap().keep();
+    rpc.serve_stream("waits", waits).scoped().unwrap().keep();
     announced(&two).await;
     // Each handler reports its start and its end.
     let mut tells = async || tokio::time::timeout(WITHIN, told.recv()).await.unwrap().unwrap();
     for node in [&one, &two] {
         let rpc = node.infra.mesh.rpc();
-        let open = || async { rpc.open::<(), ()>(&topic("waits"), &long()).await.unwrap() };
+        let open = || async { rpc.stream::<(), ()>("waits").options(long()).await.unwrap() };
         let (_sender, receiver) = open().await;
         tells().await;
         drop(receiver);
@@ -166,7 +162,7 @@ async fn dropped_stream_cancels_handler() {
     }
     // And so does the end of its node.
     let (_sender, mut receiver) =
-        one.infra.mesh.rpc().open::<(), ()>(&topic("waits"), &long()).await.unwrap();
+        one.infra.mesh.rpc().stream::<(), ()>("waits").options(long()).await.unwrap();
     tells().await;
     one.infra.mesh.links().iter().for_each(|link| link.kill());
     let lost = receiver.next().await.unwrap_err();
@@ -180,7 +176,7 @@ async fn stream_item_length_and_stream_count_are_limited() {
     let node = node(&authority(), 1).await;
     let (tell, mut told) = mpsc::channel(8);
     let options = Options { concurrency_max: 1, queue_max: 0, ..Options::default() };
-    let reads = move |mut items: StreamReceiver<ByteBuf>, _: StreamSender<()>, _: Context| {
+    let reads = move |mut items: StreamReceiver<ByteBuf>, _: StreamSender<()>| {
         let tell = tell.clone();
         async move {
             let mut bytes = 0;
@@ -190,15 +186,22 @@ async fn stream_item_length_and_stream_count_are_limited() {
             tell.try_send(bytes).map_err(|error| error.to_string())
         }
     };
-    node.infra.mesh.rpc().advertise_stream(&topic("reads"), &options, reads).unwrap().keep();
+    node.infra
+        .mesh
+        .rpc()
+        .serve_stream("reads", reads)
+        .options(options.clone())
+        .scoped()
+        .unwrap()
+        .keep();
     let rpc = node.infra.mesh.rpc();
-    let (mut items, mut end) = rpc.open::<_, ()>(&topic("reads"), &long()).await.unwrap();
+    let (mut items, mut end) = rpc.stream::<_, ()>("reads").options(long()).await.unwrap();
     for _ in 0..100 {
         items.send(&ByteBuf::from(vec![1; 50_000])).await.unwrap();
     }
     let long_item = items.send(&ByteBuf::from(vec![1; 100_000])).await.unwrap_err();
     assert!(matches!(long_item, CallError::TooLarge { .. }), "{long_item:?}");
-    let second = rpc.open::<ByteBuf, ()>(&topic("reads"), &long()).await.unwrap_err();
+    let second = rpc.stream::<ByteBuf, ()>("reads").options(long()).await.unwrap_err();
     assert!(matches!(second, CallError::Refused(CallRefusal::Overloaded(_))), "{second:?}");
     items.finish();
     assert_eq!(end.next().await, Ok(None));

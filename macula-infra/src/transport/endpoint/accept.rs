@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
-use super::binding::{Binding, Network};
+use super::binding::{Binding, BoundNetwork};
 use crate::transport::admission::{ConnectionCounters, ConnectionPermit, HelloGuard};
 use crate::transport::close::CloseCode;
 use crate::transport::handshake;
@@ -99,7 +99,7 @@ pub(super) fn close_with_tunnel(
     quic: &Quic,
     path: &mut ConnectionPath,
 ) {
-    if let Network::Tcp(_, tunnels) = &binding.network {
+    if let BoundNetwork::Tcp(_, tunnels) = &binding.network {
         let (tunnels, handle, dropped) = (tunnels.clone(), quic.handle(), CancellationToken::new());
         path.guards.push(dropped.clone().drop_guard());
         binding.spawn(async move {

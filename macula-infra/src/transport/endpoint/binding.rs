@@ -28,14 +28,14 @@ pub(super) struct Binding {
     pub(super) shared: Arc<Shared>,
     pub(super) id: SocketId,
     pub(super) role: SocketRole,
-    pub(super) network: Network,
+    pub(super) network: BoundNetwork,
     dialler: Mutex<Option<Arc<Dialler>>>,
     acceptor: Mutex<Option<EventLoop>>,
     pub(super) tasks: Mutex<JoinSet<()>>,
 }
 
 /// Network of a binding.
-pub(super) enum Network {
+pub(super) enum BoundNetwork {
     Udp(Arc<SharedSocket>),
     Overlay(Overlay),
     Tcp(Arc<SharedSocket>, Tunnels),
@@ -52,35 +52,35 @@ impl Binding {
         shared: &Arc<Shared>,
         socket: Box<dyn DatagramSocket>,
         role: SocketRole,
-    ) -> Result<Arc<Self>, quic::StartError> {
+    ) -> Result<Arc<Self>, quic::QuicStartError> {
         let socket = SharedSocket::new(socket, shared.id_key.clone(), role.listens);
-        Self::start(shared, Network::Udp(socket), role)
+        Self::start(shared, BoundNetwork::Udp(socket), role)
     }
 
     pub(super) fn overlay(
         shared: &Arc<Shared>,
         overlay: Overlay,
         listens: bool,
-    ) -> Result<Arc<Self>, quic::StartError> {
+    ) -> Result<Arc<Self>, quic::QuicStartError> {
         let role = SocketRole::new(overlay.listener().local()?, listens);
-        Self::start(shared, Network::Overlay(overlay), role)
+        Self::start(shared, BoundNetwork::Overlay(overlay), role)
     }
 
     pub(super) fn tcp(
         shared: &Arc<Shared>,
         tunnels: Tunnels,
         listens: bool,
-    ) -> Result<Arc<Self>, quic::StartError> {
+    ) -> Result<Arc<Self>, quic::QuicStartError> {
         let role = SocketRole::new(tunnels.local()?, listens);
         let socket = SharedSocket::new(Box::new(tunnels.clone()), shared.id_key.clone(), listens);
-        Self::start(shared, Network::Tcp(socket, tunnels), role)
+        Self::start(shared, BoundNetwork::Tcp(socket, tunnels), role)
     }
 
     fn start(
         shared: &Arc<Shared>,
-        network: Network,
+        network: BoundNetwork,
         role: SocketRole,
-    ) -> Result<Arc<Self>, quic::StartError> {
+    ) -> Result<Arc<Self>, quic::QuicStartError> {
         let id = SocketId(shared.last_socket.fetch_add(1, Ordering::Relaxed));
         let (dialler, acceptor, tasks) = Default::default();
         let binding =
@@ -96,9 +96,9 @@ impl Binding {
     /// Starts the task that receives for both sides.
     fn receive(&self) {
         let (socket, takes_probes) = match &self.network {
-            Network::Udp(socket) => (Arc::clone(socket), true),
-            Network::Tcp(socket, _) => (Arc::clone(socket), false),
-            Network::Overlay(_) => return,
+            BoundNetwork::Udp(socket) => (Arc::clone(socket), true),
+            BoundNetwork::Tcp(socket, _) => (Arc::clone(socket), false),
+            BoundNetwork::Overlay(_) => return,
         };
         let (id, sockets) = (self.id, Arc::clone(&self.shared.sockets));
         self.spawn_essential(async move {
@@ -130,7 +130,7 @@ impl Binding {
     }
 
     /// Starts to accept connections, unless that has happened.
-    pub(super) fn accept(self: &Arc<Self>) -> Result<(), quic::StartError> {
+    pub(super) fn accept(self: &Arc<Self>) -> Result<(), quic::QuicStartError> {
         let mut acceptor = self.acceptor.lock();
         if acceptor.is_some() {
             return Ok(());
@@ -149,7 +149,7 @@ impl Binding {
     }
 
     /// Returns the client, which is started again after its event loop has ended.
-    pub(super) fn dialler(&self) -> Result<Arc<Dialler>, quic::StartError> {
+    pub(super) fn dialler(&self) -> Result<Arc<Dialler>, quic::QuicStartError> {
         let mut slot = self.dialler.lock();
         let is_alive = |dialler: &&Arc<Dialler>| !dialler.event_loop.ended().is_cancelled();
         if let Some(dialler) = slot.as_ref().filter(is_alive) {
@@ -162,14 +162,14 @@ impl Binding {
     /// Returns the IO provider of one side.
     pub(super) fn io(&self, side: Side) -> std::io::Result<DatagramIo> {
         match (&self.network, side) {
-            (Network::Udp(socket), _) => {
+            (BoundNetwork::Udp(socket), _) => {
                 DatagramIo::new(socket.side(side), self.shared.config.mtu_max)
             }
-            (Network::Tcp(socket, _), _) => DatagramIo::new(socket.side(side), STREAM_MTU),
-            (Network::Overlay(overlay), Side::Dialler) => {
+            (BoundNetwork::Tcp(socket, _), _) => DatagramIo::new(socket.side(side), STREAM_MTU),
+            (BoundNetwork::Overlay(overlay), Side::Dialler) => {
                 DatagramIo::new(Arc::new(overlay.dialler()), STREAM_MTU)
             }
-            (Network::Overlay(overlay), Side::Acceptor) => {
+            (BoundNetwork::Overlay(overlay), Side::Acceptor) => {
                 DatagramIo::new(Arc::new(overlay.listener()), STREAM_MTU)
             }
         }
@@ -177,17 +177,17 @@ impl Binding {
 
     pub(super) const fn carrier(&self) -> Carrier {
         match self.network {
-            Network::Udp(_) => Carrier::Udp,
-            Network::Overlay(_) => Carrier::Overlay,
-            Network::Tcp(..) => Carrier::Tcp,
+            BoundNetwork::Udp(_) => Carrier::Udp,
+            BoundNetwork::Overlay(_) => Carrier::Overlay,
+            BoundNetwork::Tcp(..) => Carrier::Tcp,
         }
     }
 
     /// Returns the socket if it is one of UDP.
     pub(super) const fn udp_socket(&self) -> Option<&Arc<SharedSocket>> {
         match &self.network {
-            Network::Udp(socket) => Some(socket),
-            Network::Overlay(_) | Network::Tcp(..) => None,
+            BoundNetwork::Udp(socket) => Some(socket),
+            BoundNetwork::Overlay(_) | BoundNetwork::Tcp(..) => None,
         }
     }
 

@@ -1,4 +1,4 @@
-//! One attempt to dial an address from a socket.
+//! Attempt to dial an address from a socket.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::accept::close_with_tunnel;
-use super::binding::{Binding, Network};
+use super::binding::{Binding, BoundNetwork};
 use crate::transport::close::{CloseCode, Closed};
 use crate::transport::connection::Connection;
 use crate::transport::error::DialError;
@@ -25,7 +25,7 @@ use crate::transport::wire::TWIN_HINT;
 const CONNECTION_REFUSED: u64 = 0x2;
 
 /// Attempt to dial.
-pub(super) struct Dial<'a> {
+pub(super) struct OutgoingDial<'a> {
     pub(super) binding: &'a Binding,
     /// Address to which the QUIC library sends.
     pub(super) to: SocketAddr,
@@ -35,7 +35,7 @@ pub(super) struct Dial<'a> {
     pub(super) aborted: &'a CancellationToken,
 }
 
-impl Dial<'_> {
+impl OutgoingDial<'_> {
     /// Makes a connection within the handshake timeout.
     pub(super) async fn run(self, path: ConnectionPath) -> Result<Connection, DialError> {
         let (address, within) = (path.remote, self.binding.shared.config.handshake_timeout);
@@ -45,7 +45,7 @@ impl Dial<'_> {
 
     async fn connect(&self, mut path: ConnectionPath) -> Result<Connection, DialError> {
         let (shared, address, expected) = (&self.binding.shared, path.remote, self.expected);
-        if let (Network::Overlay(overlay), Some(node)) = (&self.binding.network, expected) {
+        if let (BoundNetwork::Overlay(overlay), Some(node)) = (&self.binding.network, expected) {
             overlay.know(node);
         }
         let number = shared.me.credentials.next_dial();

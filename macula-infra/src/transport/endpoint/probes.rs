@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::Endpoint;
 use super::binding::Binding;
-use super::dial::Dial;
+use super::dial::OutgoingDial;
 use crate::transport::connection::Connection;
-use crate::transport::datagrams::Envelope;
+use crate::transport::datagrams::DatagramAddresses;
 use crate::transport::error::DialError;
 use crate::transport::path::{ConnectionPath, SocketId};
 use crate::transport::sockets::{self, SocketRole};
@@ -47,7 +47,7 @@ impl ProbeSockets<'_> {
     ) {
         let binding = self.binding(socket);
         let Some(socket) = binding.as_deref().and_then(Binding::udp_socket) else { return };
-        let envelope = Envelope { local, ..Envelope::of(remote) };
+        let envelope = DatagramAddresses { local, ..DatagramAddresses::of(remote) };
         match hops {
             Some(hops) => socket.inner().send_near(envelope, payload, hops),
             None => socket.inner().send_one(envelope, payload),
@@ -105,7 +105,7 @@ impl ProbeSockets<'_> {
                 guards: Vec::from_iter(lease),
                 ..binding.path_to(to)
             };
-            Dial { binding, to, expected: Some(node), aborted: &CancellationToken::new() }
+            OutgoingDial { binding, to, expected: Some(node), aborted: &CancellationToken::new() }
                 .run(path)
                 .await
         }

@@ -24,7 +24,7 @@ use crate::transport::tls::{client_config, server_config};
 const STREAM_BATCH: u8 = 16;
 
 /// Error of the QUIC or TLS library.
-pub(super) type StartError = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type QuicStartError = Box<dyn std::error::Error + Send + Sync>;
 
 pub(in crate::transport) fn quic_limits(config: &Config) -> Result<QuicLimits, ValidationError> {
     QuicLimits::new()
@@ -80,7 +80,7 @@ fn random(binding: &Binding, side: Side) -> crate::transport::simulated::QuicRan
 pub(super) fn server(
     binding: &Binding,
     counters: &ConnectionCounters,
-) -> Result<(Server, EventLoop), StartError> {
+) -> Result<(Server, EventLoop), QuicStartError> {
     let admission = ListenerAdmission::new(counters.clone());
     let builder = Server::builder()
         .with_tls(quic_tls::Server::from(server_config(&binding.shared.me.credentials)?))?
@@ -89,7 +89,7 @@ pub(super) fn server(
     start!(builder, binding, Side::Acceptor, Some(admission))
 }
 
-pub(super) fn client(binding: &Binding) -> Result<(Client, EventLoop), StartError> {
+pub(super) fn client(binding: &Binding) -> Result<(Client, EventLoop), QuicStartError> {
     let tls = quic_tls::Client::from(client_config(&binding.shared.me.credentials)?);
     start!(Client::builder().with_tls(tls)?, binding, Side::Dialler, None)
 }

@@ -14,7 +14,7 @@ use tokio_rustls::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 use super::binding::Binding;
-use super::dial::Dial;
+use super::dial::OutgoingDial;
 use super::probes::LINGER;
 use super::{Endpoint, Shared, quic};
 use crate::transport::admission::ConnectionCounters;
@@ -59,7 +59,7 @@ pub(crate) enum TcpFallback {
 pub(super) fn start(
     shared: &Arc<Shared>,
     config: &TunnelConfig,
-) -> Result<(Tunnels, Arc<Binding>), quic::StartError> {
+) -> Result<(Tunnels, Arc<Binding>), quic::QuicStartError> {
     let tunnels = Tunnels::default();
     let binding = Binding::tcp(shared, tunnels.clone(), config.accepts)?;
     let limits = &shared.config.admission;
@@ -176,7 +176,7 @@ pub(super) async fn race(
             () = lingering => {}
         }
     });
-    Dial { binding, to: alias, expected, aborted }.run(path).await
+    OutgoingDial { binding, to: alias, expected, aborted }.run(path).await
 }
 
 /// Returns the first TLS connection to the node at an address: at its own port, or at one of the further ones.

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::{DIAL, Datagram, LISTEN, Overlay, is_overlay};
 use crate::stack::tests::{authority, credentials};
-use crate::transport::datagrams::{DatagramSocket as _, Envelope};
+use crate::transport::datagrams::{DatagramAddresses, DatagramSocket as _};
 use crate::transport::{Config, Endpoint, IncomingConnection, LocalNode, Side, Sockets};
 
 fn node(number: u8) -> NodeId {
@@ -31,7 +31,7 @@ fn overlay_carries_datagrams_to_known_nodes_in_order() {
     let carried = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&carried);
     one.carry(Box::new(move |datagram| log.lock().unwrap().push(datagram)));
-    let to = Envelope::of(Overlay::address_of(node(2)));
+    let to = DatagramAddresses::of(Overlay::address_of(node(2)));
     one.dialler().send_one(to, b"nobody");
     one.know(node(2));
     one.dialler().send_one(to, b"first");

@@ -1,6 +1,6 @@
 //! Certificate and trust of a node, replaced as a whole without a restart.
 
-mod standing;
+mod trust_status;
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -27,7 +27,7 @@ use crate::audit::{Audit, DenialRecord};
 use crate::transport::close::Side;
 use crate::transport::metrics;
 
-pub(crate) use standing::{CertificateChain, Standing};
+pub(crate) use trust_status::{CertificateChain, TrustStatus};
 
 /// Maximum number of refused dials whose reason is stored until the dialler reads it.
 const REFUSED_DIALS_MAX: usize = 4_096;
@@ -204,16 +204,6 @@ impl Credentials {
         self.set_state(State { certified_key, roles, reserves_operations, trust, enforcement })
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `set_trust`")]
-    pub fn believe(
-        &self,
-        trust: Trust,
-        enforcement: Enforcement,
-    ) -> Result<(), IncompleteCredentials> {
-        self.set_trust(trust, enforcement)
-    }
-
     fn set_state(&self, state: State) -> Result<(), IncompleteCredentials> {
         if let (Some(old), Some(new)) = (self.0.state.load().trust.realm(), state.trust.realm()) {
             lists::check_replacement(old, new)?;
@@ -234,12 +224,6 @@ impl Credentials {
     pub fn check_own_certificate(&self) -> Option<PeerVerifyError> {
         let state = self.0.state.load();
         verify_own(&state.trust, &state.certified_key.cert, self.now()).err()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `check_own_certificate`")]
-    pub fn own_fault(&self) -> Option<PeerVerifyError> {
-        self.check_own_certificate()
     }
 
     /// Returns the earliest end of the certificates that this node presents, as the time since the Unix epoch.

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use macula_core::identity::NodeId;
 
 use super::super::plan::VoterPlan;
-use crate::kv::report::VoterReport;
+use crate::kv::wire::report::VoterReport;
 use crate::raft::types::MemberId;
 
 /// Reports of this node and of those that may be in a cluster.

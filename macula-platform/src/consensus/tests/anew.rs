@@ -66,7 +66,7 @@ async fn recovery_succeeds_only_on_surviving_voter_without_majority() {
     let status = || second.consensus.voter.as_ref().unwrap().service.status().unwrap();
     soon(|| !status().is_in_touch).await;
     let kv = &second.consensus.kv;
-    assert!(kv.with_timeout(Duration::from_secs(2)).put("a", "2").await.is_err());
+    assert!(kv.timeout(Duration::from_secs(2)).put("a", "2").await.is_err());
     let found = second.consensus.recovery().await.unwrap();
     assert_eq!(found.voters.values().filter(|answers| **answers).count(), 1);
     assert!(found.heard_ago.is_some() && found.last_index >= before, "{found:?}");

@@ -69,7 +69,7 @@ pub(super) async fn stop(nodes: BTreeMap<u8, Node>) {
 }
 
 async fn is_written(node: &Node, key: &'static str) -> bool {
-    node.consensus.kv.with_timeout(SETTLED).put(key, "x").await.is_ok()
+    node.consensus.kv.timeout(SETTLED).put(key, "x").await.is_ok()
 }
 
 #[tokio::test(start_paused = true)]

@@ -237,7 +237,7 @@ impl Replica {
             return;
         };
         let CrdtHeader { epoch, start, .. } = header;
-        self.hearsay.confirm(from);
+        self.reports.confirm(from);
         if self.has_missed_too_much(epoch, &ancestry) {
             return self.send_epoch(from, epoch, &ancestry);
         }
@@ -317,7 +317,7 @@ impl Replica {
         let is_news = version(table) >= version(&self.group.members);
         if is_news && table.known_of(self.node).is_some() && !self.is_out() {
             // While this node was no member, the others may have dropped the entries of further ones.
-            self.doubt_members(|node| table.entry(node).is_none());
+            self.unconfirm_members(|node| table.entry(node).is_none());
         }
         self.review_remembered(table);
         let holders: Vec<u64> = self.group.members.holders().collect();

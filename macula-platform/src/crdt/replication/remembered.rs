@@ -45,9 +45,9 @@ impl Replica {
     }
 
     /// Moves unreachable members from the table to the remembered ones, because this node has been away.
-    pub(super) fn doubt_members(&mut self, is_doubted: impl Fn(u64) -> bool) {
+    pub(super) fn unconfirm_members(&mut self, is_unconfirmed: impl Fn(u64) -> bool) {
         let doubted =
-            self.members_where(|node| !self.reachable.contains(&node) && is_doubted(node));
+            self.members_where(|node| !self.reachable.contains(&node) && is_unconfirmed(node));
         doubted.members.iter().for_each(|node| self.group.members.remove(*node));
         self.remember(doubted);
         self.journal.group_changed();

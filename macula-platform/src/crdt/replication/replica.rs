@@ -22,8 +22,8 @@ use super::consistency::{
 use super::fragments::{self, InvalidCrdtFrame};
 use super::gc::epoch::{GcGeneration, GroupAncestry};
 use super::gc::stability::{Stability, SurveyReport};
-use super::hearsay::reports::MemberReports;
 use super::journal::{Journal, ReplicaMetadata, restore};
+use super::member_reports::reports::MemberReports;
 use super::message::{CrdtHeader, KeyStates, Message};
 use super::peer::CrdtPeerState;
 use crate::crdt::bucket::{Bucket, KeyDelta};
@@ -131,7 +131,7 @@ pub struct Replica {
     /// Local changes that members have not acknowledged.
     pub(super) buffer: Buffer,
     pub(super) peers: BTreeMap<u64, CrdtPeerState>,
-    pub(super) hearsay: MemberReports,
+    pub(super) reports: MemberReports,
     /// Members from before a restart that are not in the member table.
     pub(super) remembered: RememberedMembers,
     /// True if the members may have changed since [`Self::take_members_change`].
@@ -203,7 +203,7 @@ impl Replica {
             group,
             buffer: Buffer::default(),
             peers: BTreeMap::new(),
-            hearsay: MemberReports::default(),
+            reports: MemberReports::default(),
             remembered: RememberedMembers::default(),
             has_other_members: true,
             loading: if has_data { LoadState::Loaded } else { LoadState::Waiting(None) },
@@ -231,7 +231,7 @@ impl Replica {
             bug: None,
         };
         if has_left {
-            replica.doubt_members(|_| true);
+            replica.unconfirm_members(|_| true);
         }
         replica.group.members.join_self(node, replica.group.incarnation);
         replica.journal.group_changed();

@@ -14,7 +14,7 @@ async fn log_records_are_in_checkpoints_of_later_incarnations() {
     for life in 1..=3 {
         let node = mesh.start(1, settings()).await;
         assert_eq!(node.crdts.counter("disk/score").value().await.unwrap(), life - 1);
-        node.crdts.counter("disk/score").count(1).await.unwrap();
+        node.crdts.counter("disk/score").increment(1).await.unwrap();
         end(node).await;
         // Enough data for a checkpoint, in a run that does not touch the key.
         let node = mesh.start(1, settings()).await;
@@ -40,10 +40,10 @@ async fn release_unused_leaves_only_unused_buckets() {
     for bucket in ["kept", "written", "heard", "emptied", "typo", "theirs"] {
         crdts.open(bucket).await.unwrap();
     }
-    crdts.counter("written/score").count(1).await.unwrap();
-    crdts.counter("emptied/score").count(1).await.unwrap();
+    crdts.counter("written/score").increment(1).await.unwrap();
+    crdts.counter("emptied/score").increment(1).await.unwrap();
     crdts.counter("emptied/score").remove().await.unwrap();
-    other.crdts.counter("theirs/score").count(1).await.unwrap();
+    other.crdts.counter("theirs/score").increment(1).await.unwrap();
     until(async || crdts.counter("theirs/score").value().await.unwrap() == 1).await;
     let _heard = crdts.subscribe("heard", "").await.unwrap();
     for bucket in ["kept", "written", "heard", "emptied", "theirs", "never"] {
@@ -55,7 +55,7 @@ async fn release_unused_leaves_only_unused_buckets() {
     assert_eq!(held, ["emptied", "heard", "kept", "theirs", "written"]);
     // An invalid key opens no bucket either.
     let long = format!("new/{}", "k".repeat(600));
-    let refused = crdts.counter(&long).count(1).await.unwrap_err();
+    let refused = crdts.counter(&long).increment(1).await.unwrap_err();
     assert!(matches!(
         refused,
         Error::Failed(UpdateFailure::Refused(UpdateRefused::KeyTooLong { .. }))
@@ -84,9 +84,9 @@ async fn replicas_report_metrics() {
     mesh.cut(2);
     mesh.cut(3);
     for n in 0..5_u32 {
-        node.crdts.or_set("lobby/set").add(&n).await.unwrap();
+        node.crdts.or_set("lobby/set").insert(&n).await.unwrap();
     }
-    node.crdts.counter("lobby/score").count(1).await.unwrap();
+    node.crdts.counter("lobby/score").increment(1).await.unwrap();
     until(async || node.crdts.stats("lobby").await.unwrap().in_touch == 0).await;
     // The metrics are updated once a second.
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -116,7 +116,7 @@ async fn slow_subscriber_is_told_of_gap_when_only_other_keys_follow() {
     let node = mesh.start(1, ReplicationConfig { changes_len_max: 4, ..settings() }).await;
     let mut changes = node.crdts.subscribe("game", "game/rare").await.unwrap();
     for key in ["rare", "a", "b", "c", "d", "e"] {
-        node.crdts.counter(&format!("game/{key}")).count(1).await.unwrap();
+        node.crdts.counter(&format!("game/{key}")).increment(1).await.unwrap();
     }
     let update = tokio::time::timeout(SOON, changes.next_update()).await;
     assert!(matches!(update, Ok(Some(KeySubscriptionUpdate::Gap(1..)))), "{update:?}");

@@ -89,7 +89,7 @@ impl Fleet {
         for number in numbers {
             self.start(number).await;
             let sum = self.sum(number, bucket).with_level(ConsistencyLevel::All);
-            sum.count(1).await.unwrap();
+            sum.increment(1).await.unwrap();
         }
     }
 
@@ -151,15 +151,15 @@ async fn restarted_node_counts_members_that_it_does_not_reach() {
         }
         fleet.hide(&[2, 3]);
         fleet.start(1).await;
-        let sum = fleet.sum(1, bucket).with_level(ConsistencyLevel::Majority).within(WITHIN);
+        let sum = fleet.sum(1, bucket).with_level(ConsistencyLevel::Majority).timeout(WITHIN);
         let alone = UpdateFailure::NotReached { reached: 1, wanted: 2, members: 3 };
-        assert_eq!(sum.count(1).await, Err(alone.clone().into()), "{bucket}");
+        assert_eq!(sum.increment(1).await, Err(alone.clone().into()), "{bucket}");
         assert_eq!(sum.value().await, Err(alone.into()), "{bucket}");
         // An operator declares the two lost.
         for lost in [2, 3] {
             fleet.nodes[&1].crdts.evict_member(bucket, number_of(id(lost))).await.unwrap();
         }
-        assert_eq!(sum.count(1).await.unwrap().members, 1);
+        assert_eq!(sum.increment(1).await.unwrap().members, 1);
     }
 }
 
@@ -170,9 +170,9 @@ async fn deploy_in_place_keeps_counter_exact_and_levels_working() {
         fleet.start_counting(1..=3, bucket).await;
         for (turn, number) in (1..=3).cycle().take(9).enumerate() {
             let other = fleet.sum(number % 3 + 1, bucket).with_level(ConsistencyLevel::All);
-            fleet.sum(number, bucket).count(1).await.unwrap();
+            fleet.sum(number, bucket).increment(1).await.unwrap();
             fleet.stop(&[number]).await;
-            assert_eq!(other.count(1).await.unwrap().members, 2, "{bucket}, turn {turn}");
+            assert_eq!(other.increment(1).await.unwrap().members, 2, "{bucket}, turn {turn}");
             fleet.start(number).await;
             // The node holds the bucket again without a use.
             fleet.until_members(number % 3 + 1, bucket).await;
@@ -190,9 +190,9 @@ async fn sole_member_hands_bucket_to_node_that_never_used_it() {
     let sum = fleet.sum(1, "cart");
     assert!(fleet.nodes[&1].crdts.0.hand_over(Duration::MAX).await.is_empty());
     assert_eq!(fleet.nodes[&2].crdts.buckets(), ["cart".into()]);
-    sum.count(1).await.unwrap();
+    sum.increment(1).await.unwrap();
     fleet.stop(&[1]).await;
-    assert_eq!(sum.count(1).await, Err(UpdateFailure::Leaving.into()));
+    assert_eq!(sum.increment(1).await, Err(UpdateFailure::Leaving.into()));
     assert_eq!(fleet.sum(2, "cart").with_level(ConsistencyLevel::All).value().await, Ok(2));
 }
 
@@ -214,7 +214,7 @@ async fn stop_reports_bucket_that_reaches_no_other_node() {
     let mut fleet = Fleet::default();
     fleet.start_counting(10..12, "cart").await;
     fleet.wires.cut.lock().insert(id(11));
-    fleet.sum(10, "cart").count(1).await.unwrap();
+    fleet.sum(10, "cart").increment(1).await.unwrap();
     assert_eq!(fleet.nodes[&10].crdts.0.leave_all(WITHIN).await, ["cart".into()]);
 }
 
@@ -227,14 +227,14 @@ async fn first_read_waits_for_data_of_other_nodes_or_fails() {
     fleet.start(11).await;
     fleet.start(12).await;
     for number in [11, 12] {
-        let sum = fleet.sum(number, "cart").within(SOON);
+        let sum = fleet.sum(number, "cart").timeout(SOON);
         assert_eq!(sum.value().await, Err(Error::Failed(UpdateFailure::NotLoaded)));
         assert_eq!(sum.remove().await, Err(Error::Failed(UpdateFailure::NotLoaded)));
-        let set = fleet.nodes[&number].crdts.lww_set("cart/set").within(SOON);
-        assert_eq!(set.take(&1).await, Err(Error::Failed(UpdateFailure::NotLoaded)));
+        let set = fleet.nodes[&number].crdts.lww_set("cart/set").timeout(SOON);
+        assert_eq!(set.remove_element(&1).await, Err(Error::Failed(UpdateFailure::NotLoaded)));
     }
     fleet.wires.cut.lock().clear();
-    assert_eq!(fleet.sum(12, "cart").within(Duration::MAX).value().await, Ok(1));
+    assert_eq!(fleet.sum(12, "cart").timeout(Duration::MAX).value().await, Ok(1));
     fleet.start(13).await;
     assert_eq!(fleet.sum(13, "cart").value().await, Ok(1));
 }
@@ -245,8 +245,8 @@ async fn member_that_restarts_without_bucket_is_evicted() {
     fleet.start_counting(10..13, "cart").await;
     fleet.crash(12).await;
     fleet.start(12).await;
-    let sum = fleet.sum(10, "cart").with_level(ConsistencyLevel::All).within(Duration::MAX);
-    assert_eq!(sum.count(1).await.unwrap().members, 2);
+    let sum = fleet.sum(10, "cart").with_level(ConsistencyLevel::All).timeout(Duration::MAX);
+    assert_eq!(sum.increment(1).await.unwrap().members, 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -262,7 +262,7 @@ async fn node_that_returns_after_many_departures_counts_nothing_twice() {
         running = [running[1], number];
     }
     fleet.start(1).await;
-    fleet.sum(1, "disk").count(1).await.unwrap();
+    fleet.sum(1, "disk").increment(1).await.unwrap();
     for number in [1, running[0], running[1]] {
         fleet.until_members(number, "disk").await;
         let sum = fleet.sum(number, "disk").with_level(ConsistencyLevel::All);
@@ -282,7 +282,7 @@ async fn tables_stay_flat_while_nodes_come_and_go() {
         if number % 2 == 0 {
             assert_eq!(sum.value().await, Ok((number - 10).into()));
         }
-        sum.with_level(ConsistencyLevel::All).count(1).await.unwrap();
+        sum.with_level(ConsistencyLevel::All).increment(1).await.unwrap();
         tokio::time::sleep(COLLECT * 3).await;
         fleet.stop(&[number - 5]).await;
         let bucket = fleet.nodes[&number].crdts.0.get("cart").unwrap();

@@ -31,20 +31,20 @@ async fn element_of_earlier_release_is_found_and_removed_in_small_and_large_sets
     for number in 0..60 {
         let item = NewItem { number, is_gift: false };
         assert!(!new_set.contains(&item).await.unwrap());
-        old_set.add(&Item { number }).await.unwrap();
+        old_set.insert(&Item { number }).await.unwrap();
         assert!(new_set.contains(&item).await.unwrap(), "{item:?}");
         assert!(!new_set.contains(&NewItem { number, is_gift: true }).await.unwrap());
-        new_set.add(&item).await.unwrap();
+        new_set.insert(&item).await.unwrap();
     }
     assert_eq!(new_set.read(OrSet::len).await, Ok(60));
     for item in new_set.elements().await.unwrap() {
-        new_set.take(&item).await.unwrap();
+        new_set.remove_element(&item).await.unwrap();
     }
     assert_eq!(new_set.read(OrSet::len).await, Ok(0));
     let item = NewItem { number: 1, is_gift: false };
-    new.crdts.lww_set("lobby/latest").add(&Item { number: 1 }).await.unwrap();
+    new.crdts.lww_set("lobby/latest").insert(&Item { number: 1 }).await.unwrap();
     let latest = new.crdts.lww_set("lobby/latest");
-    latest.take(&item).await.unwrap();
+    latest.remove_element(&item).await.unwrap();
     assert_eq!(latest.elements().await, Ok(Vec::new()));
 }
 
@@ -58,13 +58,13 @@ async fn element_with_hash_tables_is_there_once_in_any_stored_order() {
         // As an earlier release writes it.
         let bytes = encode(&labels()).unwrap().to_vec();
         set.update(move |set, write| set.add(bytes, write)).await.unwrap();
-        set.add(&labels()).await.unwrap();
+        set.insert(&labels()).await.unwrap();
     }
     assert_eq!(set.elements().await, Ok(vec![labels()]));
-    node.crdts.or_set("lobby/set").add(&7_u8).await.unwrap();
+    node.crdts.or_set("lobby/set").insert(&7_u8).await.unwrap();
     assert!(matches!(set.elements().await, Err(Error::Decode { .. })));
     assert_eq!(set.valid_elements().await, Ok(vec![labels()]));
-    set.take(&labels()).await.unwrap();
+    set.remove_element(&labels()).await.unwrap();
     assert_eq!(set.read(OrSet::len).await, Ok(1));
 }
 

@@ -105,16 +105,16 @@ fn fold<T: ReplicaTotal>(of: &DotFun<T>, tidy: &Tidy<'_>) -> Option<Delta<DotFun
     let mut by_node: BTreeMap<Option<u64>, Vec<(Vec<Dot>, T)>> = BTreeMap::new();
     for (dot, tally) in tallies(of).filter(|(dot, _)| tidy.departed.contains(&dot.replica)) {
         // All dots of the replica, of which the last includes the others.
-        let of_life = of.iter().map(|(dot, _)| dot).filter(|one| one.replica == dot.replica);
+        let of_replica = of.iter().map(|(dot, _)| dot).filter(|one| one.replica == dot.replica);
         let node = Some(dot.replica.node).filter(|_| !tidy.has_left(dot.replica));
         let groups = by_node.entry(node).or_default();
         // Totals whose sum would overflow stay separate.
         match groups.last_mut().and_then(|group| Some((group.1.plus(tally)?, group))) {
             Some((sum, group)) => {
                 group.1 = sum;
-                group.0.extend(of_life);
+                group.0.extend(of_replica);
             }
-            None => groups.push((of_life.collect(), tally)),
+            None => groups.push((of_replica.collect(), tally)),
         }
     }
     let groups = by_node.into_values().flatten().filter(|(dots, _)| dots.len() > 1);

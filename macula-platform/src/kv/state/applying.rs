@@ -11,13 +11,17 @@ use super::super::command::{
     LeaseCheckpoint, LeaseId, Txn, TxnCondition, TxnOp,
 };
 use super::super::limits::{
-    ALL_LEN_MAX, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX,
+    ALL_LEN_MAX, CLAIMS, DEPARTED, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX,
+    LEASES_MAX, PRESENCE, TXN_LEN_MAX,
 };
-use super::super::raw_node_id::RawNodeId;
 use super::super::validate::{self, event_len, item_len, size};
 use super::sessions::DuplicateCheck;
 use super::{Lease, Noted, State};
+use crate::kv::wire::RawNodeId;
 use crate::raft::wire;
+
+/// Space beyond the quota for elections, presence and departures, in bytes.
+const RESERVE_LEN: u64 = 4 << 20;
 
 fn len_of(key: &Bytes, item: Option<&KeyValue>) -> u64 {
     size(item_len(key, item))
@@ -108,8 +112,32 @@ impl State {
             validate::claim(op, self.items.get(op.key()).and_then(|item| item.lease))?;
         }
         self.check_leases(done)?;
+        self.check_growth(done, ALL_LEN_MAX, "bytes of keys and values")
+    }
+
+    /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. The keys by which nodes
+    /// coordinate have a reserve.
+    pub(in crate::kv) fn check_quota(&self, txn: &Txn, quota: u64) -> Result<(), KvRejection> {
+        let held = txn.conditions.iter().all(|condition| self.holds(condition));
+        let ops = if held { &txn.then } else { &txn.otherwise };
+        let coordinates = |op: &TxnOp| {
+            [CLAIMS, PRESENCE, DEPARTED]
+                .iter()
+                .any(|prefix| op.key().starts_with(prefix.as_bytes()))
+        };
+        let reserve = if ops.iter().all(coordinates) { RESERVE_LEN } else { 0 };
+        let max = quota.min(ALL_LEN_MAX - RESERVE_LEN) + reserve;
+        self.check_growth(ops, max, "bytes of keys and values (consensus.quota_kib; delete keys)")
+    }
+
+    /// Checks that operations do not add to a store that is beyond `max` bytes then.
+    fn check_growth(&self, ops: &[TxnOp], max: u64, what: &str) -> Result<(), KvRejection> {
+        // No transaction is longer.
+        if self.len + size(TXN_LEN_MAX) <= max {
+            return Ok(());
+        }
         // The last operation on a key counts.
-        let after = done.iter().filter_map(|op| match op {
+        let after = ops.iter().filter_map(|op| match op {
             TxnOp::Get(_) => None,
             TxnOp::Put { key, value, .. } => Some((key, size(key.len() + value.len()))),
             TxnOp::Delete(key) => Some((key, 0)),
@@ -118,9 +146,8 @@ impl State {
         let before: u64 = after.keys().map(|key| len_of(key, self.items.get(*key))).sum();
         let added: u64 = after.values().sum();
         let len = self.len.saturating_sub(before).saturating_add(added);
-        if added > before && len > ALL_LEN_MAX {
-            let what = "bytes of keys and values".to_owned();
-            return Err(KvRejection::Full { what, len, max: ALL_LEN_MAX });
+        if added > before && len > max {
+            return Err(KvRejection::Full { what: what.to_owned(), len, max });
         }
         Ok(())
     }

@@ -114,6 +114,11 @@ impl KvSessionTable {
         self.by_id.insert(id, session);
     }
 
+    /// Returns the size of all results, in bytes.
+    pub(super) const fn len(&self) -> u64 {
+        self.len
+    }
+
     /// Returns all sessions.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u128, ReplicatedSession)> + Send + '_ {
         self.by_id.iter().map(|(id, session)| (*id, session.clone()))

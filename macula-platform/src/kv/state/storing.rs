@@ -2,23 +2,24 @@
 
 use bytes::Bytes;
 use imbl::{OrdSet, Vector};
-use macula_core::wire::decode;
+use macula_core::wire::{body_len, decode};
 use serde::{Deserialize, Serialize};
 
 use super::super::command::{Event, KeyValue, KvCommandResult, KvRejection, LeaseId, Revision};
-use super::super::log_entry::LoggedCommand;
 use super::super::validate::{event_len, item_len, size};
 use super::applying::encode;
+use super::log_entry::LoggedCommand;
 use super::sessions::ReplicatedSession;
 use super::{Lease, State};
 use crate::raft::ReplicatedState;
 use crate::raft::bootstrap::Beginning;
+use crate::raft::snapshots::CHUNK_LEN_MAX;
 
-/// Approximate size of a chunk, in bytes of keys and values. The last element may exceed it.
-const CHUNK_LEN: usize = 64 << 10;
+/// Size of the page that a chunk fills, in bytes, unless its elements are large.
+const PAGE_LEN_MIN: usize = 64 << 10;
 
-/// Approximate overhead of a session or a lease, in bytes, beside its results or keys.
-const BESIDE_LEN: usize = 64;
+/// Part of a page that the file needs beside the elements of a chunk, in bytes.
+const PAGE_OVERHEAD_LEN: usize = 256;
 
 /// Maximum number of skipped ranges. The events before an older one are deleted.
 const SKIPPED_MAX: usize = 1_024;
@@ -62,17 +63,20 @@ impl KvSnapshotHead {
     }
 }
 
-/// Groups elements into chunks of about `CHUNK_LEN` bytes.
-fn grouped<T>(
-    mut things: impl Iterator<Item = T>,
-    len: impl Fn(&T) -> usize,
-) -> impl Iterator<Item = Vec<T>> {
+/// Groups elements into chunks. The file of snapshots gives each chunk a page whose size is a power of two. So a chunk
+/// ends where it fills most of such a page.
+fn grouped<T: Serialize>(elements: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
+    let mut elements =
+        elements.map(|element| (body_len(&element).unwrap_or(0), element)).peekable();
     std::iter::from_fn(move || {
-        let (mut group, mut group_len) = (Vec::new(), 0);
-        while group_len < CHUNK_LEN {
-            let Some(thing) = things.next() else { break };
-            group_len += len(&thing);
-            group.push(thing);
+        let (mut group, mut len) = (Vec::new(), PAGE_OVERHEAD_LEN);
+        while let Some((next_len, element)) = elements.next_if(|(next_len, _)| {
+            let page_len = len.next_power_of_two().max(PAGE_LEN_MIN);
+            let may_grow = len < page_len - page_len / 8 && len + next_len <= CHUNK_LEN_MAX;
+            group.is_empty() || len + next_len <= page_len || may_grow
+        }) {
+            len += next_len;
+            group.push(element);
         }
         (!group.is_empty()).then_some(group)
     })
@@ -137,18 +141,16 @@ impl ReplicatedState for State {
         self.add_unknown_lease(at);
     }
 
+    fn len_hint(&self) -> u64 {
+        self.len + self.events_len + self.sessions.len()
+    }
+
     fn chunks(&self) -> Box<dyn Iterator<Item = Bytes> + Send + '_> {
         let head = KvSnapshotChunk::Head(KvSnapshotHead::of(self));
-        let sessions = grouped(self.sessions.iter(), |(_, session)| {
-            usize::try_from(session.len()).unwrap_or(usize::MAX).saturating_add(BESIDE_LEN)
-        });
-        let leases = self.leases.iter().map(|(id, lease)| (*id, lease.clone()));
-        let leases = grouped(leases, |(_, lease)| {
-            lease.keys.iter().map(Bytes::len).sum::<usize>() + BESIDE_LEN
-        });
-        let items = self.items.iter().map(|(key, item)| (key.clone(), item.clone()));
-        let items = grouped(items, |(key, item)| item_len(key, Some(item)));
-        let events = grouped(self.events.iter().cloned(), event_len);
+        let sessions = grouped(self.sessions.iter());
+        let leases = grouped(self.leases.iter().map(|(id, lease)| (*id, lease.clone())));
+        let items = grouped(self.items.iter().map(|(key, item)| (key.clone(), item.clone())));
+        let events = grouped(self.events.iter().cloned());
         let rest = sessions
             .map(KvSnapshotChunk::Sessions)
             .chain(leases.map(KvSnapshotChunk::Leases))

@@ -131,7 +131,7 @@ async fn restore_needs_force_for_store_with_keys_and_after_interruption() {
         other.put(RESTORING, "another").await.unwrap();
     };
     let (stopped, ()) = tokio::join!(other.restore(&backup).force().into_future(), disturbing);
-    assert!(stopped.unwrap_err().may_be_done());
+    assert!(stopped.unwrap_err().may_have_run());
     assert_eq!(other.restore(&backup).await, Err(Error::Restoring));
     assert_eq!(other.backup().await.unwrap_err(), Error::Restoring);
 

@@ -207,7 +207,7 @@ async fn status_shows_unreachable_voters_and_errors_report_missing_majority() {
     kv.put("a", "y").await.unwrap();
     world.kill(3).await;
     assert_eq!(silent().await, [node(2), node(3)]);
-    let told = kv.with_timeout(Duration::from_secs(3)).get("a").await.unwrap_err();
+    let told = kv.timeout(Duration::from_secs(3)).get("a").await.unwrap_err();
     let why = "there is no majority: 1 of 3 voters respond, and 2 are needed";
     assert_eq!(told, Error::NotDone(why.to_owned()));
     // The remaining voter reports its status, and no change begins.

@@ -85,7 +85,7 @@ async fn client_rejects_oversized_requests_before_sending() {
         kv.grant(Duration::from_millis(1)).await.unwrap_err(),
         kv.watch(long_key, None).await.unwrap_err(),
     ];
-    assert!(told.iter().all(|error| matches!(error, Error::Refused(_)) && !error.may_be_done()));
+    assert!(told.iter().all(|error| matches!(error, Error::Refused(_)) && !error.may_have_run()));
     assert_eq!(world.group.wires.asked(node(1), Lane::Kv), asked);
     // Only the cluster can reject an unknown lease.
     let refused = kv.put_with_lease("k", "v", Some(77)).await.unwrap_err();
@@ -191,10 +191,10 @@ async fn error_reports_if_request_may_have_been_applied() {
     };
     let (unknown, ()) = tokio::join!(kv.put("a", "2"), isolated);
     let unknown = unknown.unwrap_err();
-    assert!(matches!(unknown, Error::Unknown(_)) && unknown.may_be_done(), "{unknown:?}");
+    assert!(matches!(unknown, Error::Unknown(_)) && unknown.may_have_run(), "{unknown:?}");
     // No voter is reachable.
     let not_done = stranger.put("b", "1").await.unwrap_err();
-    assert!(matches!(not_done, Error::NotDone(_)) && !not_done.may_be_done(), "{not_done:?}");
+    assert!(matches!(not_done, Error::NotDone(_)) && !not_done.may_have_run(), "{not_done:?}");
     world.mend();
     assert_eq!(kv.get("b").await.unwrap(), None);
     assert!(world.group.members.contains_key(&leader));
@@ -275,7 +275,7 @@ async fn lease_read_confirms_leadership_after_process_suspension() {
         }
         looks
     };
-    let seen = crate::kv::service::read(&member, Consistency::Lease, look).await;
+    let seen = crate::kv::server::read(&member, Consistency::Lease, look).await;
     // Either the leader was confirmed and the read repeated, or the member no longer leads.
     assert_ne!(seen.ok(), Some(0));
     assert!(member.read_rounds() > before);
@@ -289,6 +289,9 @@ async fn overload_is_rejected_with_specific_errors_and_clients_recover() {
     let mut world = world.grown(1).await;
     let service = world.services[&1].clone();
     let get = || KvRequest::Get { key: "a".into(), level: Consistency::Linearizable, group: None };
+    let batch =
+        KvRequest::Reads { keys: vec!["a".into(); 11], level: Consistency::Stale, group: None };
+    assert!(matches!(answered(&service, 9, batch).await, KvResponse::Deferred));
     let (first, second) = tokio::join!(answered(&service, 1, get()), answered(&service, 1, get()));
     assert!(matches!(first, KvResponse::Got { .. }), "{first:?}");
     assert!(matches!(second, KvResponse::Declined(KvErrorResponse::Busy(_))), "{second:?}");

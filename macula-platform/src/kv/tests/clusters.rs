@@ -313,7 +313,7 @@ async fn clients_find_new_voters_while_replaced_ones_are_still_announced() {
     assert_eq!(world.client().get("a").await.unwrap().unwrap().value, "1");
     let took = raft::timer::now() - began;
     assert!(took < Duration::from_millis(500), "{took:?}");
-    assert_eq!(idle.with_timeout(LONG).get("a").await.unwrap().unwrap().value, "1");
+    assert_eq!(idle.timeout(LONG).get("a").await.unwrap().unwrap().value, "1");
 }
 
 /// Voter whose access rules deny all requests of a client.

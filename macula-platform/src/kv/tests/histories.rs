@@ -34,7 +34,10 @@ pub(super) const STORM: Duration = Duration::from_secs(20);
 /// Distance between seeds whose cluster has a single voter.
 const ALONE: u64 = 7;
 
-const CLIENTS: u64 = 4;
+/// Nodes of the clients. The clients of one node share batches.
+pub(super) const CLIENT_NODES: [u8; 2] = [90, 91];
+
+const CLIENTS: u64 = 6;
 const KEYS: u64 = 6;
 
 /// Injected bug.
@@ -105,7 +108,7 @@ impl Client {
             let op = &mut history.ops.get_mut(&key).unwrap()[at];
             match answer {
                 Ok(answered) => (op.call, op.ended) = (answered, Some(now)),
-                Err(error) if error.may_be_done() => {}
+                Err(error) if error.may_have_run() => {}
                 // The command is never applied, so it counts as a read without a result.
                 Err(_) => op.call = Call::Read(None),
             }
@@ -207,8 +210,9 @@ async fn run_faults(seed: u64, bug: Option<Bug>, faults: Faults) -> Result<usize
     let history: Arc<Mutex<History>> = Arc::default();
     let until = TokioClock.now() + STORM;
     let mut clients = tokio::task::JoinSet::new();
-    for id in 1..=CLIENTS {
-        let (kv, history) = (world.client(), Arc::clone(&history));
+    let nodes = CLIENT_NODES.map(|number| world.client_at(number, false));
+    for (id, kv) in (1..=CLIENTS).zip(nodes.iter().cycle().cloned()) {
+        let history = Arc::clone(&history);
         let client = Client { id, serial: 0, dice: dice.split(), kv, history, bug };
         clients.spawn(client.run(until));
     }
@@ -308,7 +312,7 @@ fn histories_detect_entry_applied_before_sync() {
 /// Five voters are needed: the old leader and one more are disconnected from the other three.
 #[test]
 fn histories_detect_deposed_leader_that_sends_newer_entries() {
-    let five = (9..).filter(|seed| voters(*seed) == 5).take(40);
+    let five = (89..).filter(|seed| voters(*seed) == 5).take(80);
     finds_hasty(harness::RaftDefect::SendsUnderOldVote, five);
 }
 

@@ -119,7 +119,7 @@ async fn changes_keep_fields_that_their_type_does_not_know() {
         seats: u32,
     }
     let mut world = World::of(1, raft::Config::default()).await;
-    let (kv, rooms) = (world.client().with_timeout(Duration::MAX), rooms(&mut world));
+    let (kv, rooms) = (world.client().timeout(Duration::MAX), rooms(&mut world));
     let stored = async || rooms.get("blue").await.unwrap().unwrap().into_value();
     rooms.insert("blue", &room("ada", 4)).await.unwrap();
     let old = kv.map::<OldRoom>("rooms/");

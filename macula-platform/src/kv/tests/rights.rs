@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use imbl::{OrdMap, OrdSet};
 use macula_core::network::{CallerRights, OPERATOR, ReservedOperation, VOTER};
 use parking_lot::Mutex;
@@ -173,6 +174,32 @@ async fn keys_outside_of_allowed_names_are_neither_read_nor_written_nor_watched(
     all.put("secret/a", "3").await.unwrap();
     all.put("app/a", "3").await.unwrap();
     assert_eq!(watch.next().await.unwrap().key, "app/a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rights_apply_to_each_request_of_a_batch_and_to_forwarded_requests() {
+    let world = World::of(3, raft::Config::default()).await;
+    let (kv, _) = client(&world, 50, Rights { allowed: Some("app."), ..Rights::default() });
+    let (operator, _) = client(&world, 51, with_roles(&[OPERATOR]));
+    let foreign = client(&world, 52, Rights::default()).0.grant(TTL).await.unwrap().lease;
+    let leader = world.leader().await;
+    for is_forwarded in [false, true] {
+        let keys = ["app/a", "secret/a", "app/b"];
+        for _ in 0..2 {
+            let written = join_all(keys.map(|key| kv.put(key, "1"))).await;
+            let found = join_all(keys.map(|key| kv.get(key))).await;
+            let errors =
+                written.into_iter().map(Result::err).chain(found.into_iter().map(Result::err));
+            let denied: Vec<_> = errors
+                .map(|error| error.map(|error| error.to_string().contains("forbidden")))
+                .collect();
+            assert_eq!(denied, [None, Some(true), None].repeat(2), "forwarded: {is_forwarded}");
+        }
+        is_forbidden(kv.keep_alive(foreign).await);
+        operator.keep_alive(foreign).await.unwrap();
+        [50, 51].into_iter().for_each(|number| world.group.wires.cut_pair(number, leader, true));
+    }
+    assert_eq!(world.group.members[&leader].state().get(b"secret/a"), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
 use tokio::task::JoinSet;
 
-use super::histories::{Bug, STORM};
+use super::histories::{Bug, CLIENT_NODES, STORM};
 use super::world::{Skewed, World};
 use crate::kv::state::State;
 use crate::raft::media::CopyDetector;
@@ -82,7 +82,7 @@ impl Storm<'_> {
     /// Injects one fault.
     async fn strike(&mut self, changes: &mut JoinSet<()>) -> Result<(), ConsensusStartError> {
         let (count, victim, other) = (self.count, self.drawn_member(), self.drawn_member());
-        let kind = self.dice.gen_range(13);
+        let kind = self.dice.gen_range(15);
         let world = &mut *self.world;
         let down = usize::from(count) - world.group.members.len();
         match kind {
@@ -123,6 +123,16 @@ impl Storm<'_> {
                 self.clocks[&victim].correct(rate);
             }
             12 if count == 5 => self.depose().await?,
+            13 => drop(world.group.wires.one_way_cuts.lock().insert((node(victim), node(other)))),
+            // The clients are cut off from one voter, which leads if any does.
+            14 => {
+                let leader = self.leader().unwrap_or(victim);
+                for client in CLIENT_NODES {
+                    let link = (node(client), node(leader));
+                    let link = if self.dice.gen_bool(0.5) { link } else { (link.1, link.0) };
+                    self.world.group.wires.one_way_cuts.lock().insert(link);
+                }
+            }
             _ => world.start_all(count).await?,
         }
         Ok(())
@@ -199,12 +209,12 @@ impl Storm<'_> {
         wires.slow_pair(old, behind, millis(self.dice, 150, 200), 10_000_000);
         // Entries that are never committed.
         let _lost = self.fill(old, 600);
-        tokio::time::sleep(millis(self.dice, 900, 1_400)).await;
+        tokio::time::sleep(millis(self.dice, 900, 1_000)).await;
         let members = &self.world.group.members;
         let leads = |number: &&u8| members[number].leader() == Some(members[number].id());
         let Some(next) = others.iter().find(leads).copied() else { return Ok(()) };
-        // The other voter does not receive the writes of this time.
-        tokio::time::sleep(millis(self.dice, 300, 800)).await;
+        // The other voter does not receive the writes of this time. The old leader must not step down meanwhile.
+        tokio::time::sleep(millis(self.dice, 300, 400)).await;
         let agreed = self.fill(next, 500);
         tokio::time::sleep(Duration::from_millis(50)).await;
         wires.cut_pair(old, next, false);

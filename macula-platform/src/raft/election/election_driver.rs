@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use macula_core::machine::Machine as _;
-use openraft::{Raft, ServerState};
+use openraft::metrics::RaftServerMetrics;
+use openraft::{EmptyNode, Raft, ServerState};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -16,19 +17,19 @@ use crate::raft::metrics;
 use crate::raft::network::RaftPeerClientFactory;
 use crate::raft::restored::RestoredVoter;
 use crate::raft::timer::Timer;
-use crate::raft::types::Types;
+use crate::raft::types::{MemberId, Types};
 use crate::raft::wire::{RaftRequestBody, RaftResponse};
 
 /// Elector that any task can notify and query.
 pub(crate) struct ElectionDriver {
     elector: Mutex<ElectionTimer>,
-    told: Notify,
+    wake: Notify,
     timer: Arc<dyn Timer>,
 }
 
 impl ElectionDriver {
     pub(crate) fn new(elector: ElectionTimer, timer: Arc<dyn Timer>) -> Arc<Self> {
-        Arc::new(Self { elector: Mutex::new(elector), told: Notify::new(), timer })
+        Arc::new(Self { elector: Mutex::new(elector), wake: Notify::new(), timer })
     }
 
     pub(crate) fn elector(&self) -> MutexGuard<'_, ElectionTimer> {
@@ -40,8 +41,12 @@ impl ElectionDriver {
     }
 
     pub(crate) fn tell(&self, input: Input) {
+        // A message of a leader only postpones the timeout.
+        let wakes = input != Input::Heard;
         self.elector.lock().handle(self.now(), input);
-        self.told.notify_one();
+        if wakes {
+            self.wake.notify_one();
+        }
     }
 
     /// Returns the next output of the elector, and whether openraft has ended.
@@ -54,9 +59,9 @@ impl ElectionDriver {
         let mut elector = self.elector.lock();
         let output = elector.poll_output()?;
         let Output::Elect { is_hurried } = output else { return Some((output, false)) };
-        let is_told = elect(is_hurried);
+        let is_delivered = elect(is_hurried);
         drop(elector);
-        Some((output, !is_told))
+        Some((output, !is_delivered))
     }
 
     /// Requests the vote of openraft through `ask`, if `would` allows it now. The elector is locked
@@ -83,6 +88,20 @@ fn elect(raft: &Raft<Types>, network: &RaftPeerClientFactory, is_hurried: bool) 
     matches!(raft.trigger().elect().now_or_never(), Some(Ok(())))
 }
 
+/// Returns the role of a member, with the voters that it knows.
+fn role_and_config(
+    now: &RaftServerMetrics<MemberId, EmptyNode>,
+    restored: &RestoredVoter,
+) -> RoleAndConfig {
+    let membership = now.membership_config.membership();
+    RoleAndConfig {
+        voters: membership.voter_ids().collect(),
+        groups: membership.get_joint_config().clone(),
+        // A leader whose files turn out to be a copy sends no heartbeats, so that another one is elected.
+        leads: now.state == ServerState::Leader && restored.may_stand(),
+    }
+}
+
 /// Drives until openraft has ended.
 pub(crate) async fn drive(
     driving: Arc<ElectionDriver>,
@@ -93,21 +112,13 @@ pub(crate) async fn drive(
     ask_within: Duration,
 ) {
     let mut changes = raft.server_metrics();
-    let mut asking = JoinSet::new();
+    let mut pre_votes = JoinSet::new();
     // Each ends within a lease.
     let mut heartbeats = JoinSet::new();
     loop {
-        let standing = {
-            let now = changes.borrow_and_update();
-            let membership = now.membership_config.membership();
-            let (voters, groups) =
-                (membership.voter_ids().collect(), membership.get_joint_config().clone());
-            // A leader whose files turn out to be a copy sends no heartbeats, so that another one is elected.
-            let leads = now.state == ServerState::Leader && restored.may_stand();
-            RoleAndConfig { voters, groups, leads }
-        };
+        let role = role_and_config(&changes.borrow_and_update(), &restored);
         // A notification would wake this loop again and again.
-        driving.elector().handle(driving.now(), Input::Stands(standing));
+        driving.elector().handle(driving.now(), Input::Stands(role));
         let elect = |is_hurried| elect(&raft, &network, is_hurried);
         while let Some((output, has_ended)) = driving.next(elect) {
             // If it has ended, so does this.
@@ -131,7 +142,7 @@ pub(crate) async fn drive(
                 }
                 Output::Ask { round, member } => {
                     let (way, last) = (network.to(member), log.last());
-                    asking.spawn(async move {
+                    pre_votes.spawn(async move {
                         let answer = way.ask(RaftRequestBody::WouldVote(last), ask_within).await;
                         let would = matches!(answer, Ok(RaftResponse::WouldVote(true)));
                         Input::Answered { round, member, would }
@@ -148,15 +159,19 @@ pub(crate) async fn drive(
         };
         tokio::select! {
             biased;
-            Some(answered) = asking.join_next() => {
+            Some(answered) = pre_votes.join_next() => {
                 if let Ok(answered) = answered {
                     driving.elector().handle(driving.now(), answered);
                 }
             }
             changed = changes.changed() => if changed.is_err() { return },
-            () = driving.told.notified() => {}
+            () = driving.wake.notified() => {}
             () = due => if restored.may_stand() {
-                driving.elector().handle_timeout(driving.now());
+                let voters = changes.borrow().membership_config.membership().voter_ids();
+                let round_trips = network.round_trips(voters);
+                let mut elector = driving.elector();
+                elector.set_round_trips(round_trips);
+                elector.handle_timeout(driving.now());
             } else {
                 // Another member has to lead.
                 driving.elector().handle(driving.now(), Input::Voted);

@@ -25,7 +25,7 @@ pub struct Config {
     /// Range of the random part of the first voter's timeout. The range of the second one begins at
     /// its end, and so forth. 10 ms to 10 s.
     pub band: Duration,
-    /// Timeout of a pre-vote. 10 ms to 10 s.
+    /// Timeout of a pre-vote, in addition to two round trips. 10 ms to 10 s.
     pub ask_within: Duration,
     /// Interval of a leader's heartbeats. At most a third of the lease.
     pub heartbeat: Duration,
@@ -101,7 +101,7 @@ pub struct ElectionTimer {
     config: Config,
     own: MemberId,
     entropy: SeededRng,
-    standing: RoleAndConfig,
+    role: RoleAndConfig,
     /// Time of the last message from a leader. The start counts as one, because messages before the
     /// last restart are unknown.
     heard_at: Instant,
@@ -110,7 +110,9 @@ pub struct ElectionTimer {
     /// Time of the next heartbeat.
     beats_at: Instant,
     is_quiet: bool,
-    asking: Option<PreVoteRound>,
+    /// Time that an election needs for the distance of the voters.
+    round_trips: Duration,
+    pre_vote: Option<PreVoteRound>,
     round: u64,
     out: VecDeque<Output>,
 }
@@ -129,13 +131,14 @@ impl ElectionTimer {
             config,
             own,
             entropy,
-            standing: RoleAndConfig::default(),
+            role: RoleAndConfig::default(),
             heard_at: now,
             began_at: now,
             stands_at: now,
             beats_at: now,
             is_quiet: false,
-            asking: None,
+            round_trips: Duration::ZERO,
+            pre_vote: None,
             round: 0,
             out: VecDeque::new(),
         };
@@ -152,7 +155,7 @@ impl ElectionTimer {
         last: Option<LogId>,
         own: Option<LogId>,
     ) -> bool {
-        !self.standing.leads && !self.has_leader_contact(now) && last >= own
+        !self.role.leads && !self.has_leader_contact(now) && last >= own
     }
 
     /// Returns the time of the last message from a leader; none if there was none since the start.
@@ -167,6 +170,11 @@ impl ElectionTimer {
         now < self.heard_at + self.config.lease
     }
 
+    /// Sets the time that a pre-vote and an election need for the distance of the voters.
+    pub(crate) const fn set_round_trips(&mut self, round_trips: Duration) {
+        self.round_trips = round_trips;
+    }
+
     /// Resets the election timeout: the lease, the ranges of the voters before this one, and a
     /// random part of its own range.
     fn wait(&mut self, now: Instant) {
@@ -175,8 +183,8 @@ impl ElectionTimer {
 
     /// Resets the election timeout, with `first` instead of the lease.
     fn wait_for(&mut self, now: Instant, first: Duration) {
-        self.asking = None;
-        let others_before = self.standing.voters.range(..self.own).count();
+        self.pre_vote = None;
+        let others_before = self.role.voters.range(..self.own).count();
         let before = self.config.band * u32::try_from(others_before).unwrap_or(u32::MAX);
         let band = u64::try_from(self.config.band.as_micros()).unwrap_or(u64::MAX);
         let drawn = Duration::from_micros(self.entropy.gen_range(band));
@@ -190,28 +198,29 @@ impl ElectionTimer {
     }
 
     fn may_stand(&self) -> bool {
-        !self.standing.leads && self.standing.voters.contains(&self.own)
+        !self.role.leads && self.role.voters.contains(&self.own)
     }
 
     /// Sends pre-vote requests to all others, or starts an election at once if there are none.
     fn ask(&mut self, now: Instant) {
         self.round += 1;
         let round = self.round;
-        let others = self.standing.voters.iter().filter(|voter| **voter != self.own);
+        let others = self.role.voters.iter().filter(|voter| **voter != self.own);
         self.out.extend(others.map(|member| Output::Ask { round, member: *member }));
         let would = BTreeSet::from([self.own]);
-        self.asking = Some(PreVoteRound { would, until: now + self.config.ask_within });
+        self.pre_vote =
+            Some(PreVoteRound { would, until: now + self.config.ask_within + self.round_trips });
         self.check_pre_vote_quorum(now);
     }
 
     /// Starts an election if a majority of each group would vote for this member. Otherwise an
     /// election would only raise the term, again and again, of members that could win.
     fn check_pre_vote_quorum(&mut self, now: Instant) {
-        let Some(PreVoteRound { would, .. }) = &self.asking else { return };
+        let Some(PreVoteRound { would, .. }) = &self.pre_vote else { return };
         let is_won = |group: &BTreeSet<_>| group.intersection(would).count() * 2 > group.len();
-        if self.standing.groups.iter().all(is_won) {
+        if self.role.groups.iter().all(is_won) {
             self.out.push_back(Output::Elect { is_hurried: false });
-            self.wait(now);
+            self.wait_for(now, self.config.lease + self.round_trips);
         }
     }
 }
@@ -222,13 +231,13 @@ impl Machine for ElectionTimer {
 
     fn handle(&mut self, now: Instant, input: Input) {
         match input {
-            Input::Stands(standing) => {
-                if self.standing != standing {
+            Input::Stands(role) => {
+                if self.role != role {
                     // The first heartbeat comes with the election itself.
                     self.beats_at = now + self.config.heartbeat;
-                    self.standing = standing;
+                    self.role = role;
                     // A single voter has promised nothing to another member.
-                    let is_alone = self.standing.voters.iter().eq([&self.own]);
+                    let is_alone = self.role.voters.iter().eq([&self.own]);
                     self.wait_for(now, if is_alone { Duration::ZERO } else { self.config.lease });
                 }
             }
@@ -240,10 +249,10 @@ impl Machine for ElectionTimer {
             Input::Answered { round, member, would } => {
                 if would
                     && round == self.round
-                    && self.standing.voters.contains(&member)
-                    && let Some(asking) = &mut self.asking
+                    && self.role.voters.contains(&member)
+                    && let Some(pre_vote) = &mut self.pre_vote
                 {
-                    asking.would.insert(member);
+                    pre_vote.would.insert(member);
                     self.check_pre_vote_quorum(now);
                 }
             }
@@ -258,18 +267,18 @@ impl Machine for ElectionTimer {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        if self.standing.leads {
+        if self.role.leads {
             if now >= self.beats_at {
                 self.beats_at = now + self.config.heartbeat;
                 if !self.is_quiet {
                     self.out.push_back(Output::Beat);
                 }
             }
-        } else if self.asking.as_ref().is_some_and(|asking| now >= asking.until) {
+        } else if self.pre_vote.as_ref().is_some_and(|pre_vote| now >= pre_vote.until) {
             // A pre-vote disturbs no member, so the next one can follow soon. The others may have
             // received the last message of a failed leader a moment later than this member.
             self.wait_for(now, Duration::ZERO);
-        } else if self.asking.is_none() && self.may_stand() && now >= self.stands_at {
+        } else if self.pre_vote.is_none() && self.may_stand() && now >= self.stands_at {
             self.ask(now);
         }
     }
@@ -279,11 +288,11 @@ impl Machine for ElectionTimer {
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        if self.standing.leads {
+        if self.role.leads {
             return Some((self.beats_at, "heartbeat"));
         }
-        if let Some(asking) = &self.asking {
-            return Some((asking.until, "pre-vote"));
+        if let Some(pre_vote) = &self.pre_vote {
+            return Some((pre_vote.until, "pre-vote"));
         }
         self.may_stand().then_some((self.stands_at, "election timeout"))
     }
@@ -304,7 +313,7 @@ mod tests {
         MemberId::from(number)
     }
 
-    fn standing(voters: u64) -> RoleAndConfig {
+    fn role(voters: u64) -> RoleAndConfig {
         standing_of([(1..=voters).map(member).collect()])
     }
 
@@ -325,16 +334,16 @@ mod tests {
             let entropy = SeededRng::from_seed(number);
             let elector = ElectionTimer::new(Config::default(), member(number), entropy, now);
             let mut one = Self { elector, now };
-            one.handle(Input::Stands(standing(voters)));
+            one.handle(Input::Stands(role(voters)));
             one
         }
 
         fn handle(&mut self, input: Input) -> Vec<Output> {
             self.elector.handle(self.now, input);
-            self.told()
+            self.outputs()
         }
 
-        fn told(&mut self) -> Vec<Output> {
+        fn outputs(&mut self) -> Vec<Output> {
             std::iter::from_fn(|| self.elector.poll_output()).collect()
         }
 
@@ -344,7 +353,7 @@ mod tests {
             let took = at - self.now;
             self.now = at;
             self.elector.handle_timeout(at);
-            (took, self.told())
+            (took, self.outputs())
         }
 
         fn answer(&mut self, round: u64, from: u64, would: bool) -> Vec<Output> {
@@ -372,11 +381,11 @@ mod tests {
     fn single_voter_starts_election_without_pre_vote() {
         let (mut one, config) = (One::new(1, 1), Config::default());
         // A single voter waits for no lease.
-        let (took, told) = one.next();
-        assert_eq!(told, [ELECT]);
+        let (took, outputs) = one.next();
+        assert_eq!(outputs, [ELECT]);
         assert!(took < config.band, "{took:?}");
-        let (took, told) = one.next();
-        assert_eq!(told, [ELECT]);
+        let (took, outputs) = one.next();
+        assert_eq!(outputs, [ELECT]);
         assert!(took >= config.lease, "{took:?}");
     }
 
@@ -445,7 +454,7 @@ mod tests {
         let later = one.now + Config::default().lease;
         assert!(one.elector.would_grant_pre_vote(later, last, last));
         assert!(!one.elector.would_grant_pre_vote(later, None, last));
-        one.handle(Input::Stands(RoleAndConfig { leads: true, ..standing(3) }));
+        one.handle(Input::Stands(RoleAndConfig { leads: true, ..role(3) }));
         assert!(!one.elector.would_grant_pre_vote(later, last, last));
         assert_eq!(one.elector.poll_timeout().unwrap().1, "heartbeat");
     }
@@ -453,7 +462,7 @@ mod tests {
     #[test]
     fn leader_sends_heartbeats_unless_paused() {
         let mut one = One::new(1, 3);
-        one.handle(Input::Stands(RoleAndConfig { leads: true, ..standing(3) }));
+        one.handle(Input::Stands(RoleAndConfig { leads: true, ..role(3) }));
         let beat = Config::default().heartbeat;
         for _ in 0..10 {
             assert_eq!(one.next(), (beat, vec![Output::Beat]));
@@ -462,7 +471,7 @@ mod tests {
         assert_eq!(one.next(), (beat, vec![]));
         one.handle(Input::Quiet(false));
         assert_eq!(one.next(), (beat, vec![Output::Beat]));
-        one.handle(Input::Stands(standing(3)));
+        one.handle(Input::Stands(role(3)));
         assert_eq!(one.elector.poll_timeout().unwrap().1, "election timeout");
     }
 

@@ -37,6 +37,10 @@ pub(crate) struct LeaderLease {
     /// True once the member has offered leadership to another voter, which need not wait for the
     /// lease.
     has_given_up: bool,
+    /// For each member, an index that it had on disk before the leader, and since when.
+    ahead_of_disk: BTreeMap<MemberId, (u64, Instant)>,
+    /// True once the member sends no more requests with this vote.
+    has_stepped_down: bool,
 }
 
 impl LeaderLease {
@@ -70,6 +74,54 @@ impl LeaderLease {
         if self.counts(vote) {
             self.has_given_up = true;
         }
+    }
+
+    /// Records that the leader with this vote sends no more requests.
+    pub(crate) fn step_down(&mut self, vote: Vote) {
+        if self.counts(vote) {
+            self.has_stepped_down = true;
+        }
+    }
+
+    /// Returns true if the leader with this vote sends no more requests.
+    pub(crate) fn has_stepped_down(&self, vote: Vote) -> bool {
+        vote == self.vote && self.has_stepped_down
+    }
+
+    /// Records that a member has the entry with an index on disk. `flushed_before` is the first index that the
+    /// leader's disk lacks.
+    pub(crate) fn stored(
+        &mut self,
+        vote: Vote,
+        member: MemberId,
+        (index, now): (u64, Instant),
+        flushed_before: u64,
+    ) {
+        if self.counts(vote) && index >= flushed_before {
+            // The oldest entry that the leader still lacks shows how long its disk has hung.
+            let ahead = self.ahead_of_disk.entry(member).or_insert((index, now));
+            if ahead.0 < flushed_before {
+                *ahead = (index, now);
+            }
+        }
+    }
+
+    /// Returns the time since which a majority of each group has entries that the leader's disk lacks.
+    pub(crate) fn quorum_ahead_of_disk_at(
+        &self,
+        vote: Vote,
+        groups: &[BTreeSet<MemberId>],
+        flushed_before: u64,
+    ) -> Option<Instant> {
+        let majority_at = |group: &BTreeSet<MemberId>| {
+            let ahead = group.iter().filter_map(|member| self.ahead_of_disk.get(member));
+            let ahead = ahead.filter(|(index, _)| *index >= flushed_before);
+            let mut times: Vec<Instant> = ahead.map(|(_, since)| *since).collect();
+            times.sort_unstable();
+            times.get(group.len() / 2).copied()
+        };
+        let times: Option<Vec<Instant>> = groups.iter().map(majority_at).collect();
+        times?.into_iter().max().filter(|_| vote == self.vote)
     }
 
     /// Returns true if reads may rely on a lease with this vote.

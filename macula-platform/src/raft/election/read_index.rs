@@ -48,17 +48,19 @@ impl ReadIndexBatch {
 
     /// Waits for a round that begins after this was called.
     pub(crate) async fn pass(&self) -> ReadIndexResult {
-        let (tell, told) = oneshot::channel();
+        let (respond, outcome) = oneshot::channel();
         let begins = {
             let mut waiting = self.waiting.lock();
-            waiting.next.push(tell);
+            waiting.next.push(respond);
             !std::mem::replace(&mut waiting.is_under_way, true)
         };
         if begins {
             // A separate task ensures that a cancelled caller does not abandon the others.
             self.runtime.spawn(self.clone().run());
         }
-        told.await.unwrap_or_else(|_ended| Err(ProposeError::Failed("Raft has stopped".to_owned())))
+        outcome
+            .await
+            .unwrap_or_else(|_ended| Err(ProposeError::Failed("Raft has stopped".to_owned())))
     }
 
     async fn run(self) {
@@ -72,10 +74,10 @@ impl ReadIndexBatch {
                 waiting.rounds += 1;
                 std::mem::take(&mut waiting.next)
             };
-            let told = self.round().await;
-            for tell in waiting {
+            let outcome = self.round().await;
+            for respond in waiting {
                 // The caller may have been cancelled.
-                drop(tell.send(told.clone()));
+                drop(respond.send(outcome.clone()));
             }
         }
     }

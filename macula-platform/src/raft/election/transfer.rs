@@ -43,7 +43,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// Transfers leadership to another voter, once that one responds and has nearly all entries.
     ///
     /// Proposals and reads are then refused while the voter receives the rest, and until it leads.
-    /// Each phase takes at most two leases, or a second if that is longer. The other voter need not
+    /// Each phase takes at most two leases, or a second if that is longer, and four round trips. The other voter need not
     /// wait for the lease. So this member has no lease any more, even if the transfer fails and it
     /// continues to lead.
     ///
@@ -107,11 +107,13 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// Waits until another voter has all entries, pauses the heartbeats, and requests the voter to
     /// start an election. The others should vote for it before their own election timeouts end.
     async fn make_way(&self, to: MemberId, vote: Vote) -> Result<(), ProposeError> {
-        let within = LEADS_WITHIN.max(self.network.lease * 2);
+        let round_trips = self.network.round_trips(self.members().voters);
+        let within = LEADS_WITHIN.max(self.network.lease * 2) + round_trips * 2;
         let (mut until, mut is_quiet) = (timer::now() + within, false);
         let mut metrics = self.raft.server_metrics();
         // Before that, openraft votes for no candidate.
         let deaf = openraft_lease(self.network.lease);
+        let elected_within = ELECTED_WITHIN.max(deaf) + round_trips;
         let mut stands_at = until;
         while timer::now() < until {
             let (vote_now, leader) = {
@@ -132,8 +134,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
                 _ if timer::now() >= stands_at => {
                     let stands =
                         self.network.to(to).ask(RaftRequestBody::Stand(vote), STAND_WITHIN).await;
-                    let is_standing = matches!(stands, Ok(RaftResponse::Stands(true)));
-                    let next = if is_standing { ELECTED_WITHIN.max(deaf) } else { STAND_WITHIN };
+                    let is_candidate = matches!(stands, Ok(RaftResponse::Stands(true)));
+                    let next = if is_candidate { elected_within } else { STAND_WITHIN };
                     stands_at = timer::now() + next;
                 }
                 _ => {}

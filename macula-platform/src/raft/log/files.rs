@@ -19,7 +19,7 @@ use crate::raft::types::RaftEntry;
 /// Length of a file in bytes: that of the first, and the maximum, which a long batch may exceed. Each file is
 /// twice as long as the one before.
 const LEN_FIRST: u64 = 64 << 10;
-const LEN_MAX: u64 = 16 << 20;
+const LEN_MAX: u64 = 8 << 20;
 
 /// Maximum size of the last record of a file, in bytes.
 const END_LEN: usize = 16;

@@ -95,6 +95,12 @@ impl SharedLog {
         self.tail.lock().appended_len
     }
 
+    /// Returns the index of the last entry that the cache has no room for, or 0.
+    pub(crate) fn last_uncached(&self) -> u64 {
+        let tail = self.tail.lock();
+        tail.cached_from().filter(|first| *first > tail.range().0).map_or(0, |first| first - 1)
+    }
+
     /// Closes the files. A pending write is on disk then, and later ones fail.
     pub(crate) fn close(&self) {
         self.files.close();

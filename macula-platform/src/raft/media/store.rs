@@ -253,6 +253,21 @@ impl DatabaseFile {
         done
     }
 
+    /// Moves all pages to the beginning of the file, and shortens it. Reads and writes wait meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`]. No data is lost.
+    pub(crate) fn shrink(&self) -> Result<(), StoreError> {
+        let mut opened = self.opened.write();
+        let times = opened.times;
+        let done = opened.database.as_mut().map_or(Ok(false), Database::compact);
+        drop(opened);
+        done.map(drop)
+            .map_err(|error| self.failed(error))
+            .or_else(|error| self.reopen(times).and(Err(error)))
+    }
+
     /// Reads something, as it is at one moment.
     ///
     /// # Errors

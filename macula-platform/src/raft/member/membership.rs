@@ -62,7 +62,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             return None;
         }
         let (vote, now, voters) = (self.vote(), self.now(), self.members().voters);
-        let silent_max = self.network.lease * LOST_LEASES;
+        let silent_max =
+            self.network.lease * LOST_LEASES + self.network.round_trips(voters.iter().copied());
         let acks = self.network.acks.lock();
         let silence = |voter: MemberId| {
             let silent = now.saturating_duration_since(acks.silent_since(vote, voter)?);

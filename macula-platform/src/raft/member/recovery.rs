@@ -68,15 +68,15 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let reader = tokio::task::spawn_blocking(move || written(&state, &snapshots)).await;
         let reader = reader.map_err(ProposeError::failed)?.map_err(ProposeError::failed)?;
         // The default id belongs to no member, so no leader has this vote.
-        let nobody = MemberId::default();
-        let last = Some(LogId::new(CommittedLeaderId::new(term, nobody), at.index));
+        let no_member = MemberId::default();
+        let last = Some(LogId::new(CommittedLeaderId::new(term, no_member), at.index));
         let alone = Membership::new(vec![BTreeSet::from([self.id()])], ());
         let meta = SnapshotMeta {
             last_log_id: last,
             last_membership: StoredMembership::new(last, alone),
             snapshot_id: reader.id(),
         };
-        let (vote, snapshot) = (Vote::new_committed(term, nobody), Box::new(reader));
+        let (vote, snapshot) = (Vote::new_committed(term, no_member), Box::new(reader));
         let taken = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         if taken.map_err(ProposeError::failed)?.vote != vote {
             return Err(ProposeError::failed("another leader was elected meanwhile; try again"));

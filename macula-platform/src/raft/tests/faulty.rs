@@ -189,6 +189,11 @@ impl Faulty {
         self.0.lock().is_full = is_full;
     }
 
+    /// Returns the length of all files.
+    pub(crate) fn files_len(&self) -> usize {
+        self.0.lock().files.values().map(|file| file.seen.len()).sum()
+    }
+
     /// Returns the number of syncs so far.
     pub(crate) fn syncs(&self) -> u64 {
         self.0.lock().syncs

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::features::FeatureSet;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::network::{
     BoxedFuture, Caller, CallerRights, RequestClient, RequestClientError, RequestHandler,
@@ -64,6 +65,10 @@ pub(crate) struct Wires {
     pub(crate) parted: Mutex<BTreeSet<NodeId>>,
     /// Pairs of nodes that exchange no messages.
     pub(crate) cut_pairs: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    /// Links that lose all messages in one direction, by sender and receiver.
+    pub(crate) one_way_cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    /// Features of the nodes that do not announce all.
+    pub(crate) features: Mutex<BTreeMap<NodeId, FeatureSet>>,
     /// Links that have a latency and a rate of their own, by sender and receiver.
     pub(crate) links: Mutex<BTreeMap<(NodeId, NodeId), Arc<Link>>>,
     /// Processes that do not run, and until when. Their clocks go on.
@@ -101,10 +106,14 @@ impl Wires {
         self.parted.lock().clear();
         self.isolated.lock().clear();
         self.cut_pairs.lock().clear();
+        self.one_way_cuts.lock().clear();
         self.links.lock().clear();
     }
 
     async fn carry(&self, from: NodeId, to: NodeId, len: usize) {
+        if self.one_way_cuts.lock().contains(&(from, to)) {
+            std::future::pending::<()>().await;
+        }
         let link = self.links.lock().get(&(from, to)).cloned();
         if let Some(link) = link {
             link.carry(len).await;
@@ -170,6 +179,14 @@ impl RequestClient for From {
     fn time_left(&self) -> Option<Duration> {
         let ends = *self.0.call_ends.lock();
         ends.map(|ends| ends.saturating_duration_since(timer::now().into()))
+    }
+
+    fn round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.0.links.lock().get(&(self.1, node)).map(|link| link.latency * 2)
+    }
+
+    fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
+        Some(self.0.features.lock().get(&node).copied().unwrap_or(FeatureSet::ALL))
     }
 
     fn call<'a>(

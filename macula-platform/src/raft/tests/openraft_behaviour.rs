@@ -286,6 +286,9 @@ async fn openraft_leader_continues_to_lead_after_removal() {
     let member = &group.members[&group.leader().await];
     let others = member.members().voters.into_iter().filter(|voter| *voter != member.id());
     member.set_voters(others.collect::<Vec<_>>()).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::sleep(Config::default().elections.lease * 2).await;
     assert_eq!(member.leader(), Some(member.id()));
+    // The voters no longer respond to it, so it steps down at last.
+    tokio::time::sleep(Config::default().elections.lease * 2).await;
+    assert_eq!(member.leader(), None);
 }

@@ -55,7 +55,7 @@ async fn measure(
 ) -> anyhow::Result<(KeyValueSamples, Vec<f64>)> {
     let mut plain = PlainFile::new(place)?;
     let mut cluster = KvTestbed::start(place).await?;
-    let load = Load::new(cluster.kv().with_timeout(WITHIN), VALUE_LEN);
+    let load = Load::new(cluster.kv().timeout(WITHIN), VALUE_LEN);
     let part = |whole: usize, callers: usize| (whole / scale / ROUNDS / callers).max(1);
     let mut samples = KeyValueSamples::default();
     load.run(KvOperation::Put, 64, 1).await?;

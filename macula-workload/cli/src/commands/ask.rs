@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use macula_workload::admin::{self, Request, WITHIN_MAX};
-use serde_json::Value;
+use macula_workload::ErrorCode;
+use macula_workload::admin::{self, AdminRequest, WITHIN_MAX, op};
+use serde_json::{Value, json};
 
 use super::report::{as_u64, count, details, number, report, table};
 use super::typed::{self, add_json};
@@ -40,13 +41,13 @@ impl TargetArgs {
 #[derive(Debug, clap::Args)]
 pub(super) struct PeersArgs {
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct AuditArgs {
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 /// A name in a key space.
@@ -68,7 +69,7 @@ pub(super) enum DhtCommand {
         #[command(flatten)]
         place: DhtNameArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Store a record, signed by the node. Fails if too few nodes store it.
     #[command(after_help = "Example:\n  macula dht put greeting hello --ttl 1h")]
@@ -89,7 +90,7 @@ pub(super) enum DhtCommand {
         #[arg(long, default_value = "majority")]
         quorum: String,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// List the nodes that announce themselves as providers of a name.
     #[command(after_help = "Example:\n  macula dht providers chat")]
@@ -100,7 +101,7 @@ pub(super) enum DhtCommand {
         #[arg(long, default_value_t = 20)]
         max: usize,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// List the nodes that store the record of a name.
     #[command(after_help = "Example:\n  macula dht lookup greeting")]
@@ -108,13 +109,13 @@ pub(super) enum DhtCommand {
         #[command(flatten)]
         place: DhtNameArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Show the routing table of the node.
     #[command(after_help = "Example:\n  macula dht table")]
     Table {
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
 }
 
@@ -150,8 +151,8 @@ pub(super) fn len(answer: &Value, name: &str) -> u64 {
 }
 
 pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {
-    let found = ask(&args.whom, &Request::Peers {})?;
-    tell(&args.whom, &found, |found| {
+    let found = ask(&args.target, op::Peers {})?;
+    tell(&args.target, &found, |found| {
         let peers = list(found, "peers");
         let is_connected = |peer: &&Value| peer.get("connected") == Some(&Value::Bool(true));
         let connected = peers.iter().filter(is_connected).count();
@@ -183,8 +184,8 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {
 }
 
 pub(super) fn audit(args: &AuditArgs) -> Result<(), CommandFailure> {
-    let found = ask(&args.whom, &Request::Audit {})?;
-    tell(&args.whom, &found, |found| {
+    let found = ask(&args.target, op::NodeAudit {})?;
+    tell(&args.target, &found, |found| {
         let refused = count(len(found, "refused"), "refused request", "refused requests");
         let changes = count(len(found, "changes"), "requested change", "requested changes");
         let columns = ["at_s", "node", "action", "name", "why"];
@@ -197,14 +198,14 @@ pub(super) fn audit(args: &AuditArgs) -> Result<(), CommandFailure> {
 
 pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
     match command {
-        DhtCommand::Get { place, whom } => dht_get(place, whom),
-        DhtCommand::Put { place, value, ttl, expected, quorum, whom } => {
+        DhtCommand::Get { place, target } => dht_get(place, target),
+        DhtCommand::Put { place, value, ttl, expected, quorum, target } => {
             let DhtNameArgs { name, space } = place.clone();
             let (value, quorum, ttl_s) = (value.clone(), quorum.clone(), ttl.as_secs());
             let expected = *expected;
-            let put = Request::DhtPut { space, name, value, ttl_s, expected, quorum };
-            let stored = ask(whom, &put)?;
-            tell(whom, &stored, |stored| {
+            let put = op::DhtPut { space, name, value, ttl_s, expected, quorum };
+            let stored = ask(target, put)?;
+            tell(target, &stored, |stored| {
                 let kept = count(number(stored, "kept"), "node", "nodes");
                 let verdict =
                     format!("{kept} stored the value, required: {}", number(stored, "wanted"));
@@ -218,10 +219,10 @@ pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
                 ))),
             }
         }
-        DhtCommand::Providers { place: DhtNameArgs { name, space }, max, whom } => {
+        DhtCommand::Providers { place: DhtNameArgs { name, space }, max, target } => {
             let (space, name, max) = (space.clone(), name.clone(), *max);
-            let found = ask(whom, &Request::DhtProviders { space, name, max })?;
-            tell(whom, &found, |found| {
+            let found = ask(target, op::DhtProviders { space, name, max })?;
+            tell(target, &found, |found| {
                 let mut verdict = count(len(found, "providers"), "provider", "providers");
                 if found.get("complete") == Some(&Value::Bool(false)) {
                     verdict.push_str(", and there may be more");
@@ -230,10 +231,10 @@ pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
                 report(&verdict, "", &rows)
             })
         }
-        DhtCommand::Lookup { place: DhtNameArgs { name, space }, whom } => {
+        DhtCommand::Lookup { place: DhtNameArgs { name, space }, target } => {
             let (space, name) = (space.clone(), name.clone());
-            let found = ask(whom, &Request::DhtLookup { space, name })?;
-            tell(whom, &found, |found| {
+            let found = ask(target, op::DhtLookup { space, name })?;
+            tell(target, &found, |found| {
                 let verdict = count(len(found, "nodes"), "node", "nodes");
                 let rows = table(&["node", "addresses"], list(found, "nodes"));
                 report(&format!("{verdict} responded"), &details(found, &["key", "hops"]), &rows)
@@ -245,9 +246,9 @@ pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
             }
             Ok(())
         }
-        DhtCommand::Table { whom } => {
-            let found = ask(whom, &Request::DhtTable {})?;
-            tell(whom, &found, |found| {
+        DhtCommand::Table { target } => {
+            let found = ask(target, op::DhtTable {})?;
+            tell(target, &found, |found| {
                 let verdict = count(len(found, "entries"), "known node", "known nodes");
                 let totals =
                     ["buckets", "questionable", "cached", "records", "providers", "population"];
@@ -262,14 +263,14 @@ pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
 /// Prints the value of a record. Fails if there is none.
 fn dht_get(
     DhtNameArgs { name, space }: &DhtNameArgs,
-    whom: &TargetArgs,
+    target: &TargetArgs,
 ) -> Result<(), CommandFailure> {
     let (space, asked) = (space.clone(), name.clone());
-    let mut found = ask(whom, &Request::DhtGet { space, name: asked })?;
+    let mut found = ask(target, op::DhtGet { space, name: asked })?;
     add_json(&mut found);
     let is_found = found.get("found").and_then(Value::as_bool) == Some(true);
-    if whom.json || is_found {
-        tell(whom, &found, |found| {
+    if target.json || is_found {
+        tell(target, &found, |found| {
             let fields = ["author", "sequence", "expires_at_s", "agreed", "answered"];
             report(&text(found, "value"), &details(found, &fields), "")
         })?;
@@ -280,24 +281,61 @@ fn dht_get(
     }
 }
 
-pub(super) fn ask(whom: &TargetArgs, request: &Request) -> Result<Value, CommandFailure> {
-    admin::ask(&socket(whom)?, request).map_err(unanswered)
+/// Sends a request to the node, and returns its response.
+pub(super) fn ask(
+    target: &TargetArgs,
+    request: impl Into<AdminRequest>,
+) -> Result<Value, CommandFailure> {
+    request.into().send(&socket(target)?).map_err(|error| unanswered(target, error))
+}
+
+/// Sends a request that nodes of release 0.1.0 do not know, and the bytes that follow it. Returns the response and the
+/// bytes that follow that.
+pub(super) fn exchange(
+    target: &TargetArgs,
+    request: impl Into<AdminRequest>,
+    upload: &[u8],
+) -> Result<(Value, Vec<u8>), CommandFailure> {
+    request.into().exchange(&socket(target)?, upload).map_err(|error| {
+        let message = "the node runs an earlier release, which does not know this command: upgrade the node, or ask another one";
+        let unsupported = || admin::Error::Failed { code: ErrorCode::Unsupported, message: message.to_owned() };
+        unanswered(target, if is_unknown_request(&error) { unsupported() } else { error })
+    })
+}
+
+/// Returns true if the node runs an earlier release, which does not know a request or one of its fields.
+pub(super) fn is_unknown_request(error: &admin::Error) -> bool {
+    matches!(error, admin::Error::Wrong(why) if why.starts_with("invalid request: unknown "))
+}
+
+/// Failure of a request of a command with `--json`.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(super) struct JsonFailure(admin::Error);
+
+impl JsonFailure {
+    /// Returns the object that the admin endpoint has for the same failure.
+    pub(super) fn to_json(&self) -> Value {
+        json!({ "error": self.0.to_string(), "code": self.0.code(), "may_have_run": self.0.may_have_run() })
+    }
 }
 
 /// Converts the error of a request. Invalid requests are wrong usage.
-pub(super) fn unanswered(error: admin::Error) -> CommandFailure {
-    match error {
-        admin::Error::Wrong(_) => CommandFailure::Usage(error.into()),
-        _ => CommandFailure::Ran(error.into()),
-    }
+pub(super) fn unanswered(target: &TargetArgs, error: admin::Error) -> CommandFailure {
+    let failure = if error.code() == ErrorCode::Invalid {
+        CommandFailure::Usage
+    } else {
+        CommandFailure::Ran
+    };
+    failure(if target.json { JsonFailure(error).into() } else { error.into() })
 }
 
 /// Returns the path of the node's admin socket.
-pub(super) fn socket(whom: &TargetArgs) -> Result<PathBuf, CommandFailure> {
-    if let Some(socket) = &whom.socket {
+pub(super) fn socket(target: &TargetArgs) -> Result<PathBuf, CommandFailure> {
+    if let Some(socket) = &target.socket {
         return Ok(socket.clone());
     }
-    let config = load(whom.configuration()?.as_deref(), &[])?;
+    let config = load(target.configuration()?.as_deref(), &[])?;
     let none = "the configuration has no admin socket: set admin.socket";
     config.admin_socket().context(none).map_err(CommandFailure::Usage)
 }
@@ -305,11 +343,11 @@ pub(super) fn socket(whom: &TargetArgs) -> Result<PathBuf, CommandFailure> {
 /// Prints a response: as JSON, or as the text that `text` makes of it. `text` gets the response with all
 /// hidden characters escaped, so that no string in it begins a line of its own.
 pub(super) fn tell(
-    whom: &TargetArgs,
+    target: &TargetArgs,
     answer: &Value,
     text: impl FnOnce(&Value) -> String,
 ) -> Result<(), CommandFailure> {
-    if whom.json {
+    if target.json {
         return Ok(print_json(answer)?);
     }
     Ok(print(text(&escaped(answer)).trim_end())?)

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, anyhow};
-use macula_workload::admin::ExtendedRequest;
+use macula_workload::admin::op;
 use macula_workload::kv::Backup;
 use serde_json::{Value, json};
 
-use super::ask::{TargetArgs, tell};
-use super::kv::exchange;
+use super::ask::{TargetArgs, exchange, tell};
 use super::report::{as_u64, count, details, field, number, report};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, say};
 use crate::output::is_terminal;
@@ -32,7 +31,7 @@ pub(super) enum BackupCommand {
         #[arg(value_name = "FILE")]
         file: PathBuf,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Check the checksum and the content of a backup. Needs no node, and exits with 1 if the file is damaged.
     #[command(
@@ -60,27 +59,27 @@ pub(super) enum BackupCommand {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
 }
 
 pub(super) fn run(command: &BackupCommand) -> Result<(), CommandFailure> {
     match command {
-        BackupCommand::Save { file, whom } => save(file, whom),
+        BackupCommand::Save { file, target } => save(file, target),
         BackupCommand::Verify { file, json } => {
             show("the backup is intact, with", &read(file)?, *json)
         }
-        BackupCommand::Restore { file, force, whom } => restore(&read(file)?, *force, whom),
+        BackupCommand::Restore { file, force, target } => restore(&read(file)?, *force, target),
     }
 }
 
-fn save(file: &Path, whom: &TargetArgs) -> Result<(), CommandFailure> {
+fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
     let is_piped = file == Path::new(STANDARD);
-    if is_piped && (whom.json || is_terminal()) {
+    if is_piped && (target.json || is_terminal()) {
         let why = "with - the backup goes to standard output, which must be a file or a pipe, without --json";
         return Err(CommandFailure::Usage(anyhow!(why)));
     }
-    let (_response, bytes) = exchange(whom, &ExtendedRequest::KvBackup {}, &[])?;
+    let (_response, bytes) = exchange(target, op::KvBackup {}, &[])?;
     let backup = Backup::from_bytes(bytes).context("the node has sent an invalid backup")?;
     if is_piped {
         // A closed output is a failure here: the reader has only a part of the backup.
@@ -90,7 +89,7 @@ fn save(file: &Path, whom: &TargetArgs) -> Result<(), CommandFailure> {
         return Ok(());
     }
     write(file, backup.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
-    show("saved", &backup, whom.json)
+    show("saved", &backup, target.json)
 }
 
 /// Replaces a file in one step, once the bytes are on the disk.
@@ -123,10 +122,10 @@ fn read(file: &Path) -> Result<Backup, CommandFailure> {
     Ok(Backup::from_bytes(bytes).with_context(|| file.display().to_string())?)
 }
 
-fn restore(backup: &Backup, force: bool, whom: &TargetArgs) -> Result<(), CommandFailure> {
-    let request = ExtendedRequest::KvRestore { len: as_u64(backup.as_bytes().len()), force };
-    let (done, _none) = exchange(whom, &request, backup.as_bytes())?;
-    tell(whom, &done, |done| {
+fn restore(backup: &Backup, force: bool, target: &TargetArgs) -> Result<(), CommandFailure> {
+    let request = op::KvRestore { len: as_u64(backup.as_bytes().len()), force };
+    let (done, _none) = exchange(target, request, backup.as_bytes())?;
+    tell(target, &done, |done| {
         let keys = count(number(done, "keys"), "key", "keys");
         let verdict = format!("restored {keys} of revision {}", field(done, "backup_revision"));
         report(&verdict, &details(done, &["revision", "leases", "deleted"]), "")

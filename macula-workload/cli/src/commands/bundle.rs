@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use macula_core::escape;
-use macula_workload::admin::{self, Request};
+use macula_workload::admin::{AdminRequest, op};
 use serde_json::{Map, Value, json};
 
 use super::ask::{TargetArgs, ask, socket};
@@ -17,38 +17,38 @@ pub(super) struct BundleArgs {
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 /// Returns the requests to the node, by their names in the file. No response contains keys, values
 /// or messages of users.
-fn questions() -> [(&'static str, Request); 11] {
+fn questions() -> [(&'static str, AdminRequest); 11] {
     [
-        ("tree", Request::Tree {}),
-        ("events", Request::RecentEvents {}),
-        ("peers", Request::Peers {}),
-        ("connections", Request::Connections {}),
-        ("dht", Request::DhtTable {}),
-        ("topics", Request::Topics {}),
-        ("procedures", Request::RpcList {}),
-        ("raft", Request::RaftStatus { node: None }),
-        ("elections", Request::ElectionList { after: None }),
-        ("refused", Request::Audit {}),
-        ("metrics", Request::Metrics {}),
+        ("tree", op::Tree {}.into()),
+        ("events", op::RecentEvents {}.into()),
+        ("peers", op::Peers {}.into()),
+        ("connections", op::Connections {}.into()),
+        ("dht", op::DhtTable {}.into()),
+        ("topics", op::Topics {}.into()),
+        ("procedures", op::RpcList {}.into()),
+        ("raft", op::RaftStatus { node: None }.into()),
+        ("elections", op::ElectionList { after: None }.into()),
+        ("refused", op::NodeAudit {}.into()),
+        ("metrics", op::Metrics {}.into()),
     ]
 }
 
 pub(super) fn run(args: &BundleArgs) -> Result<(), CommandFailure> {
-    let status = ask(&args.whom, &Request::Status {})?;
-    let socket = socket(&args.whom)?;
+    let status = ask(&args.target, op::Status {})?;
+    let socket = socket(&args.target)?;
     let mut bundle = Map::new();
     bundle.insert("version".to_owned(), env!("CARGO_PKG_VERSION").into());
     bundle.insert("system".to_owned(), system());
-    bundle.insert("configuration".to_owned(), configuration(&args.whom));
+    bundle.insert("configuration".to_owned(), configuration(&args.target));
     for (name, request) in questions() {
         // A request that fails may be the very bug.
-        let answer = admin::ask(&socket, &request)
-            .unwrap_or_else(|error| json!({ "error": error.to_string() }));
+        let answer =
+            request.send(&socket).unwrap_or_else(|error| json!({ "error": error.to_string() }));
         bundle.insert(name.to_owned(), answer);
     }
     let id: String =
@@ -76,7 +76,7 @@ fn system() -> Value {
 }
 
 /// The configuration as it was written. Keys and tokens are in files of their own.
-fn configuration(whom: &TargetArgs) -> Value {
-    let path = whom.configuration().ok().flatten();
+fn configuration(target: &TargetArgs) -> Value {
+    let path = target.configuration().ok().flatten();
     path.and_then(|path| std::fs::read_to_string(path).ok()).map_or(Value::Null, Value::String)
 }

@@ -30,7 +30,7 @@ pub(super) struct CallArgs {
     name: String,
     /// Argument of the call, as JSON.
     #[arg(value_name = "JSON")]
-    question: String,
+    input: String,
     /// Configuration with the identity of the caller. No other process may run as that node.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -55,7 +55,7 @@ fn name(text: &str) -> Result<String, InvalidId> {
 }
 
 pub(super) fn run(args: &CallArgs) -> Result<(), CommandFailure> {
-    let question = argument(&args.question)?;
+    let input = argument(&args.input)?;
     let mut config = load(Some(&args.config), &args.sets)?;
     config.transport.listen = Vec::new();
     // The node exists only for the call, and is no use as a voter.
@@ -67,17 +67,17 @@ pub(super) fn run(args: &CallArgs) -> Result<(), CommandFailure> {
         config.mesh.bootstrap.seeds.extend(seeds.map_err(anyhow::Error::from)?);
     }
     let _log = log("warn").map_err(CommandFailure::Usage)?;
-    runtime()?.block_on(call(args, config, &AnyValue(question)))
+    runtime()?.block_on(call(args, config, &AnyValue(input)))
 }
 
-async fn call(args: &CallArgs, config: Config, question: &AnyValue) -> Result<(), CommandFailure> {
+async fn call(args: &CallArgs, config: Config, input: &AnyValue) -> Result<(), CommandFailure> {
     let is_reached = args.addresses.is_empty() || args.node.parse::<NodeId>().is_err();
     let joins = is_reached && !config.mesh.bootstrap.seeds.is_empty();
     let node = match Node::builder().config(config).start().await {
         Ok(node) => node,
         Err(error) => return Err(super::unstarted(error)),
     };
-    let answer = ask(&node, args, question, joins).await;
+    let answer = ask(&node, args, input, joins).await;
     // A response counts, whether the node stops cleanly or not.
     let stopped = node.stop().await;
     print_json(&answer?)?;
@@ -88,7 +88,7 @@ async fn call(args: &CallArgs, config: Config, question: &AnyValue) -> Result<()
 async fn ask(
     node: &Node,
     args: &CallArgs,
-    question: &AnyValue,
+    input: &AnyValue,
     joins: bool,
 ) -> Result<Value, CommandFailure> {
     let deadline = TokioClock.now() + args.within;
@@ -101,14 +101,14 @@ async fn ask(
     node.mesh().add_address(asked, args.addresses.iter().copied());
     let actor = node.remote(asked).handle::<AnyValue, AnyValue>(&args.name);
     if !joins {
-        let answer = actor.call_timeout(args.within, question).await;
+        let answer = actor.timeout(args.within).call(input).await;
         return Ok(answer.map_err(anyhow::Error::from)?.0);
     }
     // The node learns the address from the mesh within moments.
     let actor = actor.wait_for_ready();
     loop {
         let left = deadline.saturating_duration_since(TokioClock.now());
-        match actor.call_timeout(left, question).await {
+        match actor.timeout(left).call(input).await {
             Err(CallError::Unavailable(Unavailability::NoAddress)) if left > LOOK_EVERY => {
                 tokio::time::sleep(LOOK_EVERY).await;
             }

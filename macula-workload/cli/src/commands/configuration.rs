@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use macula_core::escape;
-use macula_workload::admin::Request;
+use macula_workload::admin::op;
 use macula_workload::{Config, config};
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ pub(super) struct ConfigArgs {
     #[command(subcommand)]
     command: Option<ConfigCommand>,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -28,7 +28,7 @@ enum ConfigCommand {
     #[command(after_help = "Example:\n  macula config show --config mesh/one")]
     Show {
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Check a configuration and the identity that it names, without starting a node.
     ///
@@ -60,8 +60,8 @@ struct CheckArgs {
 
 pub(super) fn run(args: &ConfigArgs) -> Result<(), CommandFailure> {
     match &args.command {
-        None => show(&args.whom),
-        Some(ConfigCommand::Show { whom }) => show(whom),
+        None => show(&args.target),
+        Some(ConfigCommand::Show { target }) => show(target),
         Some(ConfigCommand::Check(args)) => check(args),
         Some(ConfigCommand::Defaults) => Ok(print(Config::reference().trim_end())?),
         Some(ConfigCommand::Schema) => Ok(print(&format!("{:#}", Config::schema()))?),
@@ -69,9 +69,9 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), CommandFailure> {
 }
 
 /// Prints the keys that are set on a running node.
-fn show(whom: &TargetArgs) -> Result<(), CommandFailure> {
-    let config = ask(whom, &Request::Config {})?;
-    tell(whom, &config, |config| {
+fn show(target: &TargetArgs) -> Result<(), CommandFailure> {
+    let config = ask(target, op::Config {})?;
+    tell(target, &config, |config| {
         let settings = config.get("settings").and_then(Value::as_object).into_iter().flatten();
         let line = |(key, setting): (&String, &Value)| {
             let value = setting.get("value").unwrap_or(&Value::Null);
@@ -116,6 +116,6 @@ fn problems(failure: &CommandFailure) -> Vec<String> {
     let (CommandFailure::Ran(error) | CommandFailure::Usage(error)) = failure;
     match error.downcast_ref::<config::Error>() {
         Some(errors) => errors.faults().iter().map(ToString::to_string).collect(),
-        None => vec![super::told(error)],
+        None => vec![super::error_text(error)],
     }
 }

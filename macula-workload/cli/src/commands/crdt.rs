@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use macula_workload::admin::{CrdtUpdate, Request};
+use macula_workload::admin::{AdminRequest, CrdtUpdate, op};
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, len, list, millis, tell, within};
-use super::follow::{EventDisposition, follow};
+use super::follow::{EventDisposition, StreamRequest, follow};
 use super::report::{count, field, number, report, table};
 use super::typed::argument;
 use super::{CommandFailure, print, print_json};
@@ -53,7 +53,7 @@ pub(super) enum CrdtCommand {
         #[command(flatten)]
         terms: LevelArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// List the keys of a bucket with their types, or the buckets of which the node has a replica.
     #[command(after_help = "Examples:\n  macula crdt keys\n  macula crdt keys lobby")]
@@ -65,7 +65,7 @@ pub(super) enum CrdtCommand {
         #[arg(long, default_value = "", requires = "bucket")]
         prefix: String,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Print each changed key of a bucket with its current value.
     ///
@@ -82,7 +82,7 @@ pub(super) enum CrdtCommand {
         #[arg(long, value_name = "CHANGES", value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Change a counter.
     #[command(
@@ -102,7 +102,7 @@ pub(super) enum CrdtCommand {
         #[command(flatten)]
         terms: LevelArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Add an element to a set.
     #[command(after_help = "Example:\n  macula crdt add lobby/players ada")]
@@ -119,7 +119,7 @@ pub(super) enum CrdtCommand {
         #[command(flatten)]
         terms: LevelArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Set the value of a register or a flag.
     #[command(
@@ -138,7 +138,7 @@ pub(super) enum CrdtCommand {
         #[command(flatten)]
         terms: LevelArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Remove an element from a set, or a whole key. Fails if there is nothing to remove.
     #[command(
@@ -157,7 +157,7 @@ pub(super) enum CrdtCommand {
         #[command(flatten)]
         terms: LevelArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Remove this node's replica of a bucket, once enough other nodes have all of its data.
     ///
@@ -175,7 +175,7 @@ pub(super) enum CrdtCommand {
         #[arg(long, value_name = "DURATION", value_parser = within)]
         within: Option<Duration>,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Remove a lost node from the nodes that replicate a bucket, so that no node waits for it.
     ///
@@ -193,7 +193,7 @@ pub(super) enum CrdtCommand {
         #[arg(long)]
         alive: bool,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
 }
 
@@ -240,11 +240,11 @@ impl ValueArgs {
 
 pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
     match command {
-        CrdtCommand::Get { key, raw, terms, whom } => get(key, *raw, terms, whom),
-        CrdtCommand::Keys { bucket, prefix, whom } => {
+        CrdtCommand::Get { key, raw, terms, target } => get(key, *raw, terms, target),
+        CrdtCommand::Keys { bucket, prefix, target } => {
             let (bucket, prefix) = (bucket.clone(), prefix.clone());
-            let found = ask(whom, &Request::CrdtKeys { bucket, prefix })?;
-            tell(whom, &found, |found| match found.get("buckets") {
+            let found = ask(target, op::CrdtKeys { bucket, prefix })?;
+            tell(target, &found, |found| match found.get("buckets") {
                 Some(_) => {
                     let columns = ["bucket", "keys", "members", "in_touch"];
                     let verdict = count(len(found, "buckets"), "bucket", "buckets");
@@ -256,74 +256,82 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
                 }
             })
         }
-        CrdtCommand::Watch { bucket, prefix, count, whom } => {
+        CrdtCommand::Watch { bucket, prefix, count, target } => {
             let (bucket, prefix) = (bucket.clone(), prefix.clone());
-            let asked = Request::CrdtWatch { bucket, prefix };
-            follow(whom, &asked, *count, |change| EventDisposition::Counts(line(change)))
+            let asked = StreamRequest::Replicas(op::CrdtWatch { bucket, prefix });
+            follow(target, asked, *count, |change| EventDisposition::Counts(line(change)))
         }
-        CrdtCommand::Inc { key, by, kind, terms, whom } => {
-            update((key, kind.as_ref()), CrdtUpdate::Count { by: *by }, terms, whom)
+        CrdtCommand::Inc { key, by, kind, terms, target } => {
+            send_update((key, kind.as_ref()), CrdtUpdate::Count { by: *by }, terms, target)
         }
-        CrdtCommand::Add { key, said, kind, terms, whom } => {
-            update((key, kind.as_ref()), CrdtUpdate::Add { value: said.value()? }, terms, whom)
-        }
-        CrdtCommand::Set { key, said, kind, terms, whom } => {
-            update((key, kind.as_ref()), CrdtUpdate::Set { value: said.value()? }, terms, whom)
-        }
-        CrdtCommand::Remove { key, value: element, parse, terms, whom } => {
-            let deed = match element {
+        CrdtCommand::Add { key, said, kind, terms, target } => send_update(
+            (key, kind.as_ref()),
+            CrdtUpdate::Add { value: said.value()? },
+            terms,
+            target,
+        ),
+        CrdtCommand::Set { key, said, kind, terms, target } => send_update(
+            (key, kind.as_ref()),
+            CrdtUpdate::Set { value: said.value()? },
+            terms,
+            target,
+        ),
+        CrdtCommand::Remove { key, value: element, parse, terms, target } => {
+            let update = match element {
                 Some(text) => CrdtUpdate::Take { value: value(text, *parse)? },
                 None => CrdtUpdate::Remove {},
             };
-            update((key, None), deed, terms, whom)
+            send_update((key, None), update, terms, target)
         }
-        CrdtCommand::Release { bucket, level, within, whom } => {
+        CrdtCommand::Release { bucket, level, within, target } => {
             let (bucket, level) = (bucket.clone(), level.clone());
-            let asked = Request::CrdtRelease { bucket, level, within_ms: within.map(millis) };
+            let asked = op::CrdtRelease { bucket, level, within_ms: within.map(millis) };
             let was = (
                 "was_held",
                 "the node does not hold the bucket: `macula crdt keys` lists its buckets",
             );
-            expect(&asked, was, "removed the replica of this node", whom)
+            expect(asked, was, "removed the replica of this node", target)
         }
-        CrdtCommand::Retire { bucket, node, alive, whom } => {
+        CrdtCommand::Retire { bucket, node, alive, target } => {
             let (bucket, node, even_if_alive) = (bucket.clone(), node.clone(), *alive);
-            let asked = Request::CrdtRetire { bucket, node, even_if_alive };
+            let asked = op::CrdtRetire { bucket, node, even_if_alive };
             let was = ("was_member", "the node is not a member of the bucket");
-            expect(&asked, was, "removed the node", whom)
+            expect(asked, was, "removed the node", target)
         }
     }
 }
 
 /// Sends a request about a bucket, and prints the result. Fails with the text in `was` if the field in `was` is false.
 fn expect(
-    asked: &Request,
+    asked: impl Into<AdminRequest>,
     (was, otherwise): (&str, &'static str),
     done: &str,
-    whom: &TargetArgs,
+    target: &TargetArgs,
 ) -> Result<(), CommandFailure> {
-    let told = ask(whom, asked)?;
-    if whom.json || told.get(was).and_then(Value::as_bool) != Some(false) {
-        tell(whom, &told, |told| format!("{done} from bucket {}", field(told, "bucket")))?;
+    let response = ask(target, asked)?;
+    if target.json || response.get(was).and_then(Value::as_bool) != Some(false) {
+        tell(target, &response, |response| {
+            format!("{done} from bucket {}", field(response, "bucket"))
+        })?;
     }
-    there_was(&told, was, otherwise)
+    there_was(&response, was, otherwise)
 }
 
 /// Fails if something was not so before.
-fn there_was(told: &Value, was: &str, otherwise: &'static str) -> Result<(), CommandFailure> {
-    match told.get(was).and_then(Value::as_bool) {
+fn there_was(response: &Value, was: &str, otherwise: &'static str) -> Result<(), CommandFailure> {
+    match response.get(was).and_then(Value::as_bool) {
         Some(false) => Err(CommandFailure::Ran(anyhow!(otherwise))),
         _ => Ok(()),
     }
 }
 
-fn get(key: &str, raw: bool, terms: &LevelArgs, whom: &TargetArgs) -> Result<(), CommandFailure> {
+fn get(key: &str, raw: bool, terms: &LevelArgs, target: &TargetArgs) -> Result<(), CommandFailure> {
     let (level, within_ms) = (terms.level.clone(), terms.within_ms());
-    let found = ask(whom, &Request::CrdtGet { key: key.to_owned(), level, within_ms })?;
+    let found = ask(target, op::CrdtGet { key: key.to_owned(), level, within_ms })?;
     if list(&found, "found").is_empty() {
         return Err(CommandFailure::Ran(anyhow!("there is no key {key:?}")));
     }
-    if whom.json {
+    if target.json {
         return Ok(print_json(&found)?);
     }
     let lines = list(&found, "found").iter().map(|one| text(one.get("value")));
@@ -347,29 +355,29 @@ fn text(value: Option<&Value>) -> String {
     }
 }
 
-fn update(
+fn send_update(
     (key, kind): (&str, Option<&String>),
-    deed: CrdtUpdate,
+    update: CrdtUpdate,
     terms: &LevelArgs,
-    whom: &TargetArgs,
+    target: &TargetArgs,
 ) -> Result<(), CommandFailure> {
     let (level, within_ms) = (terms.level.clone(), terms.within_ms());
     let (name, key, kind) = (key, key.to_owned(), kind.cloned());
-    let asked = Request::CrdtUpdate { key, kind, deed, level, within_ms };
-    let told = ask(whom, &asked)?;
-    let (reached, members) = (number(&told, "reached"), number(&told, "members"));
-    let has_changed = told.get("was_there").and_then(Value::as_bool) != Some(false);
-    if whom.json || has_changed {
-        tell(whom, &told, |_told| {
+    let asked = op::CrdtChange { key, kind, update, level, within_ms };
+    let response = ask(target, asked)?;
+    let (reached, members) = (number(&response, "reached"), number(&response, "members"));
+    let has_changed = response.get("was_there").and_then(Value::as_bool) != Some(false);
+    if target.json || has_changed {
+        tell(target, &response, |_response| {
             format!("changed {name:?}: {reached} of {members} nodes have the change")
         })?;
     }
-    if let Some(wanted) = told.get("wanted").and_then(Value::as_u64) {
+    if let Some(wanted) = response.get("wanted").and_then(Value::as_u64) {
         return Err(CommandFailure::Ran(anyhow!(
             "{reached} of {members} members were reached in time, and {wanted} were requested. The change is stored on this node and will reach the others: do not repeat the command"
         )));
     }
-    there_was(&told, "was_there", "nothing to remove")
+    there_was(&response, "was_there", "nothing to remove")
 }
 
 fn line(change: &Value) -> String {
@@ -390,10 +398,10 @@ mod tests {
 
     #[test]
     fn watch_line_shows_key_type_value_and_lost_changes() {
-        let told = json!({ "key": "a/b", "type": "or-set", "value": ["x"], "lost": 0 });
-        assert_eq!(line(&told), "a/b or-set [\"x\"]");
-        let told = json!({ "key": "a/b", "type": "or-set", "value": null, "lost": 2 });
-        assert_eq!(line(&told), "a/b or-set - (lost changes: 2)");
+        let response = json!({ "key": "a/b", "type": "or-set", "value": ["x"], "lost": 0 });
+        assert_eq!(line(&response), "a/b or-set [\"x\"]");
+        let response = json!({ "key": "a/b", "type": "or-set", "value": null, "lost": 2 });
+        assert_eq!(line(&response), "a/b or-set - (lost changes: 2)");
         assert_eq!(text(Some(&json!(["x", 7]))), "x\n7");
     }
 

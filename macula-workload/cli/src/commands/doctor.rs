@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use macula_core::escape;
 use macula_workload::Config;
-use macula_workload::admin::{self, Request};
+use macula_workload::admin::{AdminRequest, op};
 use macula_workload::identity::{NODE_CERTIFICATE, REALM_CERTIFICATES};
 use serde::Serialize;
 use serde_json::Value;
@@ -111,9 +111,11 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
     // A wrong configuration is reported with all its errors, as in other commands.
     let config = load(Some(&path), &args.sets)?;
     let socket = config.admin_socket();
-    let status = socket.as_ref().and_then(|socket| admin::ask(socket, &Request::Status {}).ok());
+    let status =
+        socket.as_ref().and_then(|socket| AdminRequest::from(op::Status {}).send(socket).ok());
     let events = socket.filter(|_| status.is_some());
-    let events = events.and_then(|socket| admin::ask(&socket, &Request::RecentEvents {}).ok());
+    let events =
+        events.and_then(|socket| AdminRequest::from(op::RecentEvents {}).send(&socket).ok());
     let events = events.map(|events| list(&events, "events").to_vec()).unwrap_or_default();
     let (folder, within) = (config.tls.directory.clone(), args.within);
     let facts = CheckContext { config, folder, status, events, within };

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use macula_workload::admin::Request;
+use macula_workload::admin::op;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, len, list, millis, tell, within};
-use super::follow::{EventDisposition, Resume, follow, follow_from};
+use super::follow::{EventDisposition, Resume, StreamRequest, follow, follow_from};
 use super::report::{count, field, number, report, table};
 use super::{CommandFailure, say};
 
@@ -20,7 +20,7 @@ pub(super) enum ElectionCommand {
         #[arg(long, value_name = "NAME")]
         after: Option<String>,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Print the leader of an election, and each change of leadership.
     ///
@@ -42,7 +42,7 @@ pub(super) enum ElectionCommand {
         #[arg(long, value_name = "LINES", value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Request the resignation of an election's leader, on whichever node it runs. Fails if there
     /// is no leader.
@@ -58,7 +58,7 @@ pub(super) enum ElectionCommand {
         #[arg(long, value_name = "DURATION", value_parser = within)]
         wait: Option<Duration>,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Campaign in an election while this command runs, and print each election and loss.
     ///
@@ -78,15 +78,15 @@ pub(super) enum ElectionCommand {
         #[arg(long, value_name = "LINES", value_parser = clap::value_parser!(u64).range(1..))]
         count: Option<u64>,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
 }
 
 pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
     match command {
-        ElectionCommand::List { after, whom } => {
-            let found = ask(whom, &Request::ElectionList { after: after.clone() })?;
-            tell(whom, &found, |found| {
+        ElectionCommand::List { after, target } => {
+            let found = ask(target, op::ElectionList { after: after.clone() })?;
+            tell(target, &found, |found| {
                 let columns = ["election", "node", "token", "asked_to_resign"];
                 let elections = count(len(found, "elections"), "election has", "elections have");
                 let rows = table(&columns, list(found, "elections"));
@@ -96,43 +96,47 @@ pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
             })?;
             let last = list(&found, "elections").last().and_then(|last| last.get("election"));
             let has_more = found.get("has_more").and_then(Value::as_bool) == Some(true);
-            if let Some(last) = last.and_then(Value::as_str).filter(|_last| has_more && !whom.json)
+            if let Some(last) =
+                last.and_then(Value::as_str).filter(|_last| has_more && !target.json)
             {
                 let last = macula_core::escape::line(last);
                 say(&format!("there are more elections: continue with --after '{last}'"));
             }
             Ok(())
         }
-        ElectionCommand::Observe { name, after, progress, count, whom } => {
-            let asked = Request::ElectionObserve { name: name.clone() };
+        ElectionCommand::Observe { name, after, progress, count, target } => {
+            let asked = StreamRequest::Leader(op::ElectionObserve { name: name.clone() });
             let resume = Resume::new(asked).after(*after).showing_progress(*progress);
-            follow_from(whom, resume, *count, |told| match replaced(told) {
+            follow_from(target, resume, *count, |response| match replaced(response) {
                 Some(replaced) => EventDisposition::Aside(format!(
                     "{replaced}: other leaders may have been missed"
                 )),
-                None => EventDisposition::Counts(observed(told)),
+                None => EventDisposition::Counts(observed(response)),
             })
         }
-        ElectionCommand::Resign { name, wait, whom } => resign(whom, name, *wait),
-        ElectionCommand::Campaign { name, ttl, count, whom } => {
-            let asked = Request::ElectionCampaign { name: name.clone(), ttl_ms: millis(*ttl) };
-            follow(whom, &asked, *count, |told| EventDisposition::Counts(happened(told)))
+        ElectionCommand::Resign { name, wait, target } => resign(target, name, *wait),
+        ElectionCommand::Campaign { name, ttl, count, target } => {
+            let asked = StreamRequest::Campaign(op::ElectionCampaign {
+                name: name.clone(),
+                ttl_ms: millis(*ttl),
+            });
+            follow(target, asked, *count, |response| EventDisposition::Counts(happened(response)))
         }
     }
 }
 
-fn resign(whom: &TargetArgs, name: &str, wait: Option<Duration>) -> Result<(), CommandFailure> {
+fn resign(target: &TargetArgs, name: &str, wait: Option<Duration>) -> Result<(), CommandFailure> {
     let within_ms = wait.map(millis);
-    let told = ask(whom, &Request::ElectionResign { name: name.to_owned(), within_ms })?;
-    if told.get("token").is_none_or(Value::is_null) {
+    let response = ask(target, op::ElectionResign { name: name.to_owned(), within_ms })?;
+    if response.get("token").is_none_or(Value::is_null) {
         return Err(CommandFailure::Ran(anyhow!("election {name:?} has no leader")));
     }
-    tell(whom, &told, |told| {
-        let has_resigned = told.get("resigned").and_then(Value::as_bool) == Some(true);
+    tell(target, &response, |response| {
+        let has_resigned = response.get("resigned").and_then(Value::as_bool) == Some(true);
         let done = if has_resigned { "has resigned" } else { "was asked to resign" };
-        format!("the leader of {name:?} {done}, token {}", field(told, "token"))
+        format!("the leader of {name:?} {done}, token {}", field(response, "token"))
     })?;
-    match (wait, told.get("resigned").and_then(Value::as_bool)) {
+    match (wait, response.get("resigned").and_then(Value::as_bool)) {
         (Some(_), Some(false)) => Err(CommandFailure::Ran(anyhow!(
             "the leader has not resigned yet; the request stays in effect"
         ))),
@@ -140,29 +144,29 @@ fn resign(whom: &TargetArgs, name: &str, wait: Option<Duration>) -> Result<(), C
     }
 }
 
-fn observed(told: &Value) -> String {
-    let gap = told.get("gap").and_then(Value::as_bool).unwrap_or(false);
+fn observed(response: &Value) -> String {
+    let gap = response.get("gap").and_then(Value::as_bool).unwrap_or(false);
     let gap = if gap { " (other leaders may have been missed)" } else { "" };
-    let Some(leader) = told.get("leader").filter(|leader| !leader.is_null()) else {
-        return format!("{} no leader{gap}", number(told, "revision"));
+    let Some(leader) = response.get("leader").filter(|leader| !leader.is_null()) else {
+        return format!("{} no leader{gap}", number(response, "revision"));
     };
     let asked = leader.get("asked_to_resign").and_then(Value::as_bool).unwrap_or(false);
     let asked = if asked { " is asked to resign" } else { "" };
     let node = leader.get("node").and_then(Value::as_str).unwrap_or_default();
-    format!("{} token {} {node}{asked}{gap}", number(told, "revision"), number(leader, "token"))
+    format!("{} token {} {node}{asked}{gap}", number(response, "revision"), number(leader, "token"))
 }
 
-fn happened(told: &Value) -> String {
-    let text = |name| told.get(name).and_then(Value::as_str);
-    let (event, token) = (text("event").unwrap_or_default(), number(told, "token"));
+fn happened(response: &Value) -> String {
+    let text = |name| response.get(name).and_then(Value::as_str);
+    let (event, token) = (text("event").unwrap_or_default(), number(response, "token"));
     let why = text("why").map(|why| format!(" {why}")).unwrap_or_default();
-    let replaced = replaced(told).map(|replaced| format!(" ({replaced})")).unwrap_or_default();
+    let replaced = replaced(response).map(|replaced| format!(" ({replaced})")).unwrap_or_default();
     format!("{event} {token}{why}{replaced}")
 }
 
 /// Returns the message that another cluster has replaced the used one, if that is the event.
-fn replaced(told: &Value) -> Option<String> {
-    let text = |name| told.get(name).and_then(Value::as_str);
+fn replaced(response: &Value) -> Option<String> {
+    let text = |name| response.get(name).and_then(Value::as_str);
     let (used, found) = (text("used_cluster")?, text("found_cluster")?);
     Some(format!("cluster {found} has replaced cluster {used}"))
 }
@@ -176,19 +180,19 @@ mod tests {
     #[test]
     fn election_lines_show_leader_and_fencing_token() {
         let leader = json!({ "node": "ada", "token": 7, "asked_to_resign": true });
-        let told = json!({ "revision": 9, "leader": leader, "gap": false });
-        assert_eq!(observed(&told), "9 token 7 ada is asked to resign");
-        let told = json!({ "revision": 11, "leader": null, "gap": true });
-        assert_eq!(observed(&told), "11 no leader (other leaders may have been missed)");
+        let response = json!({ "revision": 9, "leader": leader, "gap": false });
+        assert_eq!(observed(&response), "9 token 7 ada is asked to resign");
+        let response = json!({ "revision": 11, "leader": null, "gap": true });
+        assert_eq!(observed(&response), "11 no leader (other leaders may have been missed)");
         assert_eq!(happened(&json!({ "event": "elected", "token": 7 })), "elected 7");
-        let told = json!({ "event": "deposed", "token": 7, "why": "asked" });
-        assert_eq!(happened(&told), "deposed 7 asked");
-        let told = json!({
+        let response = json!({ "event": "deposed", "token": 7, "why": "asked" });
+        assert_eq!(happened(&response), "deposed 7 asked");
+        let response = json!({
             "event": "deposed", "token": 7, "why": "cluster_replaced",
             "used_cluster": "a/1", "found_cluster": "a/2",
         });
         let line = "deposed 7 cluster_replaced (cluster a/2 has replaced cluster a/1)";
-        assert_eq!(happened(&told), line);
+        assert_eq!(happened(&response), line);
     }
 
     #[test]

@@ -3,21 +3,22 @@
 use std::time::Duration;
 
 use macula_core::escape;
-use macula_workload::admin::Request;
+use macula_workload::admin::op;
+use macula_workload::path::Path;
 use macula_workload::supervision::ExitReason;
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, list};
-use super::follow::{EventDisposition, follow};
-use super::operate::{name, text};
+use super::follow::{EventDisposition, StreamRequest, follow};
+use super::operate::{actor_path, name, text};
 use super::report::{number, span};
 use super::{CommandFailure, print, print_json};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct EventsArgs {
     /// Path of an actor: show only events of this actor and of those below it.
-    #[arg(value_name = "PATH")]
-    path: Option<String>,
+    #[arg(value_name = "PATH", value_parser = actor_path)]
+    path: Option<Path>,
     /// Show only failures: crashes, failed starts, lost messages and nodes, refused actions.
     #[arg(long)]
     failures: bool,
@@ -25,15 +26,16 @@ pub(super) struct EventsArgs {
     #[arg(long, short)]
     follow: bool,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 impl EventsArgs {
     /// Returns true if the arguments select an event. Missed events may be any.
     fn selects(&self, event: &Value) -> bool {
-        let is_below = |path: &String| {
-            let rest = text(event, "path").strip_prefix(path.trim_end_matches('/'));
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        let is_below = |path: &Path| {
+            let of_event =
+                event.get("path").and_then(Value::as_str).and_then(|of| Path::parse(of).ok());
+            of_event.is_some_and(|of_event| path.contains(&of_event))
         };
         text(event, "kind") == "missed"
             || (self.path.as_ref().is_none_or(is_below) && (!self.failures || is_failure(event)))
@@ -41,10 +43,10 @@ impl EventsArgs {
 }
 
 pub(super) fn run(args: &EventsArgs) -> Result<(), CommandFailure> {
-    let recent = ask(&args.whom, &Request::RecentEvents {})?;
+    let recent = ask(&args.target, op::RecentEvents {})?;
     let recent = list(&recent, "events");
     for event in recent.iter().filter(|event| args.selects(event)) {
-        if args.whom.json {
+        if args.target.json {
             print_json(event)?;
         } else if let Some(line) = line(event) {
             print(&escape::line(&line))?;
@@ -54,27 +56,32 @@ pub(super) fn run(args: &EventsArgs) -> Result<(), CommandFailure> {
         return Ok(());
     }
     let after = recent.last().map_or(0, |event| number(event, "sequence"));
-    follow(&args.whom, &Request::Events { after: Some(after) }, None, |event| {
-        if !args.selects(event) {
-            return EventDisposition::Silent;
-        }
-        match line(event) {
-            Some(line) => EventDisposition::Counts(line),
-            // As JSON, each event is printed.
-            None if args.whom.json => EventDisposition::Counts(String::new()),
-            None => EventDisposition::Silent,
-        }
-    })
+    follow(
+        &args.target,
+        StreamRequest::Node(op::NodeEvents { after: Some(after) }),
+        None,
+        |event| {
+            if !args.selects(event) {
+                return EventDisposition::Silent;
+            }
+            match line(event) {
+                Some(line) => EventDisposition::Counts(line),
+                // As JSON, each event is printed.
+                None if args.target.json => EventDisposition::Counts(String::new()),
+                None => EventDisposition::Silent,
+            }
+        },
+    )
 }
 
 /// Returns true if an event tells that something has failed.
 pub(super) fn is_failure(event: &Value) -> bool {
-    let Some(life) = event.pointer("/what/life") else {
+    let Some(lifecycle) = event.pointer("/what/life") else {
         let is_lost = ["suspected", "gone"].contains(&text(event, "change"));
         return is_lost || event.get("error").is_some() || event.get("what").is_some();
     };
-    let reason = life.pointer("/reason/kind").and_then(Value::as_str).unwrap_or_default();
-    match text(life, "change") {
+    let reason = lifecycle.pointer("/reason/kind").and_then(Value::as_str).unwrap_or_default();
+    match text(lifecycle, "change") {
         "exited" | "stopped" => !["normal", "shutdown", "shutdown_with"].contains(&reason),
         change => ["start_failed", "hung", "stuck", "meltdown"].contains(&change),
     }
@@ -118,10 +125,10 @@ fn of_actor(event: &Value) -> Option<String> {
     if event.pointer("/what/report").is_some() {
         return None;
     }
-    let Some(life) = event.pointer("/what/life") else { return Some(event.to_string()) };
-    let change = text(life, "change").replace('_', " ");
-    let delay_ms = life.get("delay_ms").and_then(Value::as_u64);
-    match (life.get("reason"), delay_ms) {
+    let Some(lifecycle) = event.pointer("/what/life") else { return Some(event.to_string()) };
+    let change = text(lifecycle, "change").replace('_', " ");
+    let delay_ms = lifecycle.get("delay_ms").and_then(Value::as_u64);
+    match (lifecycle.get("reason"), delay_ms) {
         (Some(reason), _) => Some(format!("{path} {change}: {}", reason_of(reason))),
         // The start follows at once.
         (None, Some(0)) => None,

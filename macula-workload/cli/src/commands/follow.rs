@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use macula_core::escape;
-use macula_workload::admin::{self, Error, ExtendedRequest, Request};
+use macula_workload::admin::{AdminRequest, Error};
 use serde_json::{Value, json};
 
-use super::ask::{TargetArgs, socket, unanswered};
+use super::ask::{TargetArgs, is_unknown_request, socket, unanswered};
 use super::typed::add_json;
 use super::{CommandFailure, print, print_json, say};
-pub(super) use resume::Resume;
+pub(super) use resume::{Resume, StreamRequest};
 
 /// Interval at which a node that has ended is tried again.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -27,27 +27,28 @@ pub(super) enum EventDisposition {
     Silent,
 }
 
-/// Prints events, one a line, until `count` of them are printed. `told` formats an event for
+/// Prints events, one a line, until `count` of them are printed. `format_event` formats an event for
 /// people. After a restart of the node the stream continues, and the command reports what may be
 /// missed. A candidacy ends instead.
 pub(super) fn follow(
-    whom: &TargetArgs,
-    asked: &Request,
+    target: &TargetArgs,
+    asked: StreamRequest,
     count: Option<u64>,
-    told: impl Fn(&Value) -> EventDisposition,
+    format_event: impl Fn(&Value) -> EventDisposition,
 ) -> Result<(), CommandFailure> {
-    follow_from(whom, Resume::new(asked.clone()), count, told)
+    follow_from(target, Resume::new(asked), count, format_event)
 }
 
 /// As [`follow`], from a position.
 pub(super) fn follow_from(
-    whom: &TargetArgs,
+    target: &TargetArgs,
     mut resume: Resume,
     count: Option<u64>,
-    told: impl Fn(&Value) -> EventDisposition,
+    format_event: impl Fn(&Value) -> EventDisposition,
 ) -> Result<(), CommandFailure> {
-    let socket = socket(whom)?;
-    let mut printer = EventPrinter { is_json: whom.json, left: count.unwrap_or(u64::MAX), told };
+    let socket = socket(target)?;
+    let mut printer =
+        EventPrinter { is_json: target.json, left: count.unwrap_or(u64::MAX), format_event };
     let (mut is_lost, mut is_refused, mut printed) = (false, false, Ok(()));
     loop {
         let (request, last_id, mut has_begun) = (resume.request(), resume.last_id(), false);
@@ -63,11 +64,14 @@ pub(super) fn follow_from(
             printed = printer.print(&mut resume, value);
             printer.left > 0 && printed.is_ok()
         };
-        let Err(error) = open(&socket, request, last_id, each) else {
+        let Err(error) = open(&socket, &request, last_id, each) else {
             return Ok(printed?);
         };
         // Without a majority the start revision of a watch is unknown.
-        if resume.waits_for_voters() && !has_begun && matches!(error, Error::Refused(_)) {
+        if resume.waits_for_voters()
+            && !has_begun
+            && matches!(error, Error::Failed { .. } | Error::Refused(_))
+        {
             if !std::mem::replace(&mut is_refused, true) {
                 let error = escape::line(&error.to_string()).into_owned();
                 say(&format!(
@@ -81,7 +85,7 @@ pub(super) fn follow_from(
         // A node that is being started refuses what it answers a moment later.
         let is_away = is_lost && !has_begun && !matches!(error, Error::Wrong(_));
         if !resume.is_possible() || !(is_away || has_begun && has_ended) {
-            return Err(unanswered(error));
+            return Err(unanswered(target, error));
         }
         if has_begun {
             say("macula: the node has stopped; waiting for its restart (Ctrl-C to stop)");
@@ -91,21 +95,15 @@ pub(super) fn follow_from(
     }
 }
 
-/// Returns true if the node runs an earlier release, which does not know an extended request.
-pub(super) fn is_unknown_request(error: &Error) -> bool {
-    matches!(error, Error::Wrong(why) if why.starts_with("invalid request: unknown "))
-}
-
 /// Follows a stream with ids and notices, or without them at a node of an earlier release.
 fn open(
     socket: &Path,
-    request: Request,
+    request: &AdminRequest,
     last_event_id: Option<String>,
     mut each: impl FnMut(Value) -> bool,
 ) -> Result<(), Error> {
-    let extended = ExtendedRequest::Follow { request: request.clone(), last_event_id };
-    match extended.follow(socket, &mut each) {
-        Err(error) if is_unknown_request(&error) => admin::follow(socket, &request, each),
+    match request.clone().with_notices(last_event_id).follow(socket, &mut each) {
+        Err(error) if is_unknown_request(&error) => request.follow(socket, each),
         followed => followed,
     }
 }
@@ -115,7 +113,7 @@ struct EventPrinter<F> {
     is_json: bool,
     /// Number of events that are still to be printed.
     left: u64,
-    told: F,
+    format_event: F,
 }
 
 impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
@@ -130,7 +128,7 @@ impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
             // A watch of keys ends with the same words.
             Some("gap") if !resume.waits_for_voters() => say(&format!("macula: {why}")),
             Some(_) => {}
-            None if resume.was_told(&value) => {}
+            None if resume.was_printed(&value) => {}
             None => {
                 if resume.has_payloads() {
                     add_json(&mut value);
@@ -147,7 +145,7 @@ impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
     }
 
     fn event(&mut self, value: &Value) -> anyhow::Result<()> {
-        match (self.told)(value) {
+        match (self.format_event)(value) {
             EventDisposition::Counts(line) => {
                 self.left = self.left.saturating_sub(1);
                 self.line(value, &line)

@@ -1,30 +1,27 @@
 //! The option `--force` of commands that a node checks against the state that they lead to.
 
-use macula_workload::admin::{ExtendedRequest, Request};
+use macula_workload::admin::AdminRequest;
 use serde_json::Value;
 
 use super::CommandFailure;
-use super::ask::{TargetArgs, ask, socket, unanswered};
-use super::follow::is_unknown_request;
+use super::ask::{TargetArgs, ask, is_unknown_request, socket, unanswered};
 
 /// Option of the commands that may cost the quorum.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct ForceArgs {
     /// Continue even if the key-value store loses its quorum, or a drained node gets a vote or the leadership.
     #[arg(long)]
-    force: bool,
+    pub(super) force: bool,
 }
 
-impl ForceArgs {
-    /// Sends a request, which the node does not check if it is forced.
-    pub(super) fn ask(self, whom: &TargetArgs, request: &Request) -> Result<Value, CommandFailure> {
-        if !self.force {
-            return ask(whom, request);
-        }
-        match (ExtendedRequest::Forced { request: request.clone() }).exchange(&socket(whom)?, &[]) {
-            // A node of release 0.1.0 checks nothing itself.
-            Err(error) if is_unknown_request(&error) => ask(whom, request),
-            response => Ok(response.map_err(unanswered)?.0),
-        }
+/// Sends a request that may have the field `force`.
+pub(super) fn ask_forced(
+    target: &TargetArgs,
+    request: AdminRequest,
+) -> Result<Value, CommandFailure> {
+    match request.send(&socket(target)?) {
+        // A node of release 0.1.0 checks nothing itself.
+        Err(error) if is_unknown_request(&error) => ask(target, request.without("force")),
+        response => response.map_err(|error| unanswered(target, error)),
     }
 }

@@ -123,7 +123,7 @@ fn tell(folder: &Path, json: bool) -> anyhow::Result<()> {
     let realm = folder.join(REALM_CERTIFICATES);
     let there = realm.symlink_metadata().is_ok();
     let realm = there.then(|| realm::certificate_in(&realm)).transpose()?;
-    let told = CertificateReport {
+    let summary = CertificateReport {
         node: facts.node_id.to_string(),
         pin: certificate.spki_sha256()?.to_string(),
         serial: issued::hex(&facts.serial),
@@ -134,21 +134,21 @@ fn tell(folder: &Path, json: bool) -> anyhow::Result<()> {
         realm: realm.map(|(_, facts)| facts.common_name),
     };
     if json {
-        return print_json(&told);
+        return print_json(&summary);
     }
     // The name of a realm may come from another machine.
-    let told = escaped(&serde_json::to_value(&told)?);
+    let summary = escaped(&serde_json::to_value(&summary)?);
     let validity = match facts.validity.not_after < realm::now() {
         true => "EXPIRED at",
         false => "valid until",
     };
-    let of_realm = match told.get("realm") {
+    let of_realm = match summary.get("realm") {
         Some(Value::String(realm)) => format!(" of the realm {realm}"),
         _ => String::new(),
     };
     let short = facts.node_id.short();
-    let verdict = format!("node {short}{of_realm}, {validity} {}", field(&told, "not_after"));
-    print(&report(&verdict, &details(&told, &FACTS), ""))
+    let verdict = format!("node {short}{of_realm}, {validity} {}", field(&summary, "not_after"));
+    print(&report(&verdict, &details(&summary, &FACTS), ""))
 }
 
 fn rotate(args: &RotateArgs) -> anyhow::Result<()> {

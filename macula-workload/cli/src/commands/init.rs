@@ -127,13 +127,13 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
     let files = write(&args.directory, &plan, authority)?;
     let node = plan.key.node_id();
     if args.json {
-        let told = serde_json::json!({
+        let summary = serde_json::json!({
             "node": node.to_string(),
             "realm": plan.authority.realm(),
             "directory": args.directory,
             "files": files,
         });
-        print_json(&told)?;
+        print_json(&summary)?;
     } else {
         let detail = |name: &str, value: &str| (name.to_owned(), escape::line(value).into_owned());
         let mut details =

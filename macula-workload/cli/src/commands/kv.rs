@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use data_encoding::HEXLOWER;
 use macula_core::escape;
-use macula_workload::admin::{ExtendedRequest, Request};
+use macula_workload::admin::{AdminRequest, op};
 use macula_workload::kv::limits::VALUE_LEN_MAX;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, len, list, millis, socket, tell, text, unanswered, within};
-use super::follow::{EventDisposition, Resume, follow_from, is_unknown_request};
+use super::ask::{TargetArgs, ask, exchange, len, list, millis, tell, text, within};
+use super::follow::{EventDisposition, Resume, StreamRequest, follow_from};
 use super::report::{count, field, number, report, table};
 use super::typed::{self, add_json};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, say};
@@ -27,7 +27,7 @@ pub(super) struct TimedTargetArgs {
     #[arg(long, value_name = "DURATION", value_parser = within)]
     within: Option<Duration>,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -173,7 +173,7 @@ pub(super) enum KvCommand {
         #[arg(long, alias = "progress-notify")]
         progress: bool,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
 }
 
@@ -192,7 +192,7 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             expected,
             lease,
             ttl,
-            asked: TimedTargetArgs { within, whom },
+            asked: TimedTargetArgs { within, target },
         } => {
             let given = value.clone().map_or_else(|| piped(key), |value| Ok(value.into()))?;
             if !typed && matches!(given[..], [b'{' | b'[', ..] | [b'0'..=b'9']) {
@@ -207,61 +207,47 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             };
             let (ttl_ms, within_ms) = (ttl.map(millis), within.map(millis));
             let (name, key, expected, lease) = (key, key.clone(), *expected, *lease);
-            let put = Request::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
-            change(whom, ("put", name), expected, &put)
+            let put = op::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
+            change(target, ("put", name), expected, put)
         }
         KvCommand::Delete { key, prefix: true, force, asked, .. } => {
             delete_prefix(key, *force, asked)
         }
-        KvCommand::Delete { key, expected, asked: TimedTargetArgs { within, whom }, .. } => {
+        KvCommand::Delete { key, expected, asked: TimedTargetArgs { within, target }, .. } => {
             let (expected, within_ms) = (*expected, within.map(millis));
-            let delete = Request::KvDelete { key: key.clone(), expected, within_ms };
-            change(whom, ("deleted", key), expected, &delete)
+            let delete = op::KvDelete { key: key.clone(), expected, within_ms };
+            change(target, ("deleted", key), expected, delete)
         }
         KvCommand::Range { prefix, from, after, keys_only, typed, max, level, asked } => {
-            let TimedTargetArgs { within, whom } = asked;
+            let TimedTargetArgs { within, target } = asked;
             let (prefix, from, after) = (prefix.clone(), from.clone(), after.clone());
             let (keys_only, max) = (*keys_only, *max);
             let (level, within_ms) = (level.clone(), within.map(millis));
-            let range = Request::KvRange { prefix, from, after, keys_only, max, level, within_ms };
-            let mut page = ask(whom, &range)?;
+            let range = op::KvRange { prefix, from, after, keys_only, max, level, within_ms };
+            let mut page = ask(target, range)?;
             if *typed {
-                decode_values(&mut page, whom.json);
+                decode_values(&mut page, target.json);
             }
-            found(whom, keys_only, page)
+            found(target, keys_only, page)
         }
         KvCommand::Txn { asked } => txn::run(asked),
         KvCommand::Lease(command) => lease::run(command),
-        KvCommand::Watch { prefix, after, count, progress, whom } => {
-            let asked = Request::KvWatch { prefix: prefix.clone(), after: *after };
+        KvCommand::Watch { prefix, after, count, progress, target } => {
+            let asked = StreamRequest::Keys(op::KvWatch { prefix: prefix.clone(), after: *after });
             let resume = Resume::new(asked).showing_progress(*progress);
-            follow_from(whom, resume, *count, |event| EventDisposition::Counts(line(event)))
+            follow_from(target, resume, *count, |event| EventDisposition::Counts(line(event)))
         }
     }
-}
-
-/// Sends an extended request and the bytes that follow it. Returns the response and the bytes that follow that.
-pub(super) fn exchange(
-    whom: &TargetArgs,
-    request: &ExtendedRequest,
-    upload: &[u8],
-) -> Result<(Value, Vec<u8>), CommandFailure> {
-    request.exchange(&socket(whom)?, upload).map_err(|error| match is_unknown_request(&error) {
-        true => CommandFailure::Ran(anyhow!(
-            "the node runs an earlier release, which does not know this command: upgrade the node, or ask another one"
-        )),
-        false => unanswered(error),
-    })
 }
 
 fn delete_prefix(
     prefix: &str,
     force: bool,
-    TimedTargetArgs { within, whom }: &TimedTargetArgs,
+    TimedTargetArgs { within, target }: &TimedTargetArgs,
 ) -> Result<(), CommandFailure> {
     let within_ms = within.map(millis);
-    let request = ExtendedRequest::KvDeletePrefix { prefix: prefix.to_owned(), force, within_ms };
-    tell(whom, &exchange(whom, &request, &[])?.0, |done| {
+    let request = op::KvDeletePrefix { prefix: prefix.to_owned(), force, within_ms };
+    tell(target, &exchange(target, request, &[])?.0, |done| {
         let keys = count(number(done, "deleted"), "key", "keys");
         format!("deleted {keys} with the prefix {prefix:?}")
     })
@@ -289,16 +275,16 @@ fn get(
     key: &str,
     form: ValueForm,
     level: &str,
-    TimedTargetArgs { within, whom }: &TimedTargetArgs,
+    TimedTargetArgs { within, target }: &TimedTargetArgs,
 ) -> Result<(), CommandFailure> {
     let (level, within_ms) = (level.to_owned(), within.map(millis));
-    let mut found = ask(whom, &Request::KvGet { key: key.to_owned(), level, within_ms })?;
+    let mut found = ask(target, op::KvGet { key: key.to_owned(), level, within_ms })?;
     if found.is_null() {
         return Err(CommandFailure::Ran(anyhow!("there is no key {key:?}")));
     }
     add_json(&mut found);
     match form {
-        _ if whom.json => print_json(&found)?,
+        _ if target.json => print_json(&found)?,
         ValueForm::Raw => print_bytes(&typed::bytes_of(&found))?,
         ValueForm::Readable => print(text(&found, "value").trim_end())?,
         ValueForm::Typed => {
@@ -340,15 +326,15 @@ fn decode_values(page: &mut Value, is_json: bool) {
 }
 
 /// Prints a page of keys, and how to get the next one.
-fn found(whom: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), CommandFailure> {
+fn found(target: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), CommandFailure> {
     add_json(&mut found);
-    match (whom.json, keys_only) {
+    match (target.json, keys_only) {
         (false, true) => {
             for item in list(&found, "items") {
                 print(&escape::line(&text(item, "key")))?;
             }
         }
-        _ => tell(whom, &found, |found| {
+        _ => tell(target, &found, |found| {
             let keys = count(len(found, "items"), "key", "keys");
             // Values may be long.
             let columns = ["key", "modified", "version", "lease", "value"];
@@ -360,7 +346,7 @@ fn found(whom: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), Com
             )
         })?,
     }
-    if let Some(last) = found.get("next_after").and_then(Value::as_str).filter(|_| !whom.json) {
+    if let Some(last) = found.get("next_after").and_then(Value::as_str).filter(|_| !target.json) {
         say(&format!("there are more keys: continue with --after {}", quoted(last)));
     }
     Ok(())
@@ -384,19 +370,19 @@ fn quoted(text: &str) -> String {
 
 /// Changes a key, on a condition that may not hold. `verb` describes the change.
 fn change(
-    whom: &TargetArgs,
+    target: &TargetArgs,
     (verb, key): (&str, &str),
     expected: Option<u64>,
-    asked: &Request,
+    asked: impl Into<AdminRequest>,
 ) -> Result<(), CommandFailure> {
-    let told = ask(whom, asked)?;
-    let is = |name: &str| told.get(name).and_then(Value::as_bool);
+    let response = ask(target, asked)?;
+    let is = |name: &str| response.get(name).and_then(Value::as_bool);
     let (is_done, was_there) = (is("done"), is("was_there"));
-    if whom.json || (is_done == Some(true) && was_there != Some(false)) {
-        tell(whom, &told, |told| {
-            let lease = told.get("lease").filter(|lease| !lease.is_null());
-            let lease = lease.map(|_lease| format!(", lease {}", field(told, "lease")));
-            let revision = field(told, "revision");
+    if target.json || (is_done == Some(true) && was_there != Some(false)) {
+        tell(target, &response, |response| {
+            let lease = response.get("lease").filter(|lease| !lease.is_null());
+            let lease = lease.map(|_lease| format!(", lease {}", field(response, "lease")));
+            let revision = field(response, "revision");
             format!("{verb} {key:?} at revision {revision}{}", lease.unwrap_or_default())
         })?;
     }
@@ -404,7 +390,7 @@ fn change(
         (Some(true), Some(false)) => format!("there is no key {key:?}"),
         (Some(true), _) => return Ok(()),
         _ => {
-            let modified = number(&told, "modified");
+            let modified = number(&response, "modified");
             format!("{}: nothing changed", unexpected(key, expected.unwrap_or(0), modified))
         }
     };

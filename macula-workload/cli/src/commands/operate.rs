@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use macula_core::escape;
-use macula_workload::admin::{ExtendedRequest, Request};
+use macula_workload::admin::op;
+use macula_workload::path::{InvalidId, Path};
 use macula_workload::supervision::TreeNode;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, list, tell};
-use super::force::ForceArgs;
-use super::kv::exchange;
-use super::report::{count, details, number, report, span};
+use super::ask::{TargetArgs, ask, exchange, list, tell};
+use super::force::{ForceArgs, ask_forced};
+use super::report::{count, details, field, number, report, span};
 use super::voters::VoterLoss;
 use super::{AnsiStyle, Color, CommandFailure, load, print, print_json, print_styled, some_time};
 use crate::output::{clear, is_terminal};
@@ -19,11 +19,17 @@ use crate::output::{clear, is_terminal};
 #[derive(Debug, clap::Args)]
 pub(super) struct StatusArgs {
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TreeArgs {
+    /// Path of the actor to show, with those below it [default: root].
+    #[arg(value_name = "PATH", value_parser = actor_path)]
+    path: Option<Path>,
+    /// Show all children of large supervisors, and not only the first and the failing ones.
+    #[arg(long)]
+    all: bool,
     /// Refresh the tree until Ctrl-C.
     #[arg(long, short)]
     watch: bool,
@@ -34,7 +40,7 @@ pub(super) struct TreeArgs {
     #[arg(long, value_enum, default_value_t = Color::Auto)]
     color: Color,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -43,7 +49,7 @@ pub(super) struct RestartArgs {
     #[arg(value_name = "PATH")]
     path: String,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -57,7 +63,7 @@ pub(super) struct DrainArgs {
     #[command(flatten)]
     force: ForceArgs,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -66,13 +72,13 @@ pub(super) struct LogLevelArgs {
     #[arg(value_name = "FILTER")]
     filter: String,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ConsoleArgs {
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 pub(super) fn text<'a>(value: &'a Value, name: &str) -> &'a str {
@@ -111,11 +117,26 @@ fn findings(status: &Value, has_loss: bool) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
+/// Describes the features of a status, each with the reason why it is not active.
+fn features(status: &Value) -> Value {
+    let describe = |row: &Value| {
+        let feature = field(row, "feature");
+        let nodes: Vec<String> = list(row, "waiting_for").iter().map(name).collect();
+        match row.get("state").and_then(Value::as_str) {
+            Some("held") => format!("{feature} (held back)"),
+            Some("waiting") => format!("{feature} (waits for {})", nodes.join(" and ")),
+            _ => feature,
+        }
+    };
+    let features: Vec<_> = list(status, "features").iter().map(describe).collect();
+    (!features.is_empty()).then(|| features.join(", ")).into()
+}
+
 /// Fails if the node is not ready, so that scripts need only the exit code.
 pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
-    let status = ask(&args.whom, &Request::Status {})?;
+    let status = ask(&args.target, op::Status {})?;
     let is_ready = status.get("ready").and_then(Value::as_bool) == Some(true);
-    tell(&args.whom, &status, |status| {
+    tell(&args.target, &status, |status| {
         let up = span(Duration::from_secs(number(status, "up_s")));
         let leader = status.get("leader").filter(|leader| !leader.is_null());
         let leader = leader.map(|leader| format!(", leader {}", name(leader))).unwrap_or_default();
@@ -129,7 +150,12 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
         let others = count(number(status, "members"), "other node", "other nodes");
         let links = count(number(status, "connections"), "connection", "connections");
         let verdict = format!("{} is {state}: {others}, {links}{leader}, up {up}", name(status));
-        let facts = details(status, &["node", "version", "listening", "endpoint", "clocks"]);
+        let mut shown = status.clone();
+        if let Some(fields) = shown.as_object_mut() {
+            fields.insert("features".to_owned(), features(status));
+        }
+        let facts =
+            details(&shown, &["node", "version", "features", "listening", "endpoint", "clocks"]);
         let shown = report(&verdict, &facts, &findings(status, loss.is_some()));
         match loss {
             Some(VoterLoss { headline, details, advice, .. }) => {
@@ -147,18 +173,29 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
     Err(CommandFailure::Ran(anyhow::anyhow!(findings.collect::<Vec<_>>().join("; "))))
 }
 
+/// Parses the path of an actor.
+pub(super) fn actor_path(text: &str) -> Result<Path, InvalidId> {
+    Path::parse(text.trim_end_matches('/'))
+}
+
 pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
     let paint = AnsiStyle::new(args.color);
     loop {
-        let tree = ask(&args.whom, &Request::Tree {})?;
-        let root: TreeNode = serde_json::from_value(tree.clone()).map_err(anyhow::Error::from)?;
-        match args.whom.json {
-            true => print_json(&tree)?,
+        let root: TreeNode =
+            serde_json::from_value(ask(&args.target, op::Tree {})?).map_err(anyhow::Error::from)?;
+        let path = args.path.clone().unwrap_or_default();
+        let tree = root.find(&path).ok_or_else(|| {
+            CommandFailure::Ran(anyhow::anyhow!(
+                "no actor has the path {path}: `macula tree` lists the paths"
+            ))
+        })?;
+        match args.target.json {
+            true => print_json(&serde_json::json!(tree))?,
             false => {
                 if args.watch && is_terminal() {
                     clear()?;
                 }
-                print_styled(&paint.tree(&root))?;
+                print_styled(&paint.tree(tree, args.all))?;
             }
         }
         if !args.watch {
@@ -169,8 +206,8 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
 }
 
 pub(super) fn restart(args: &RestartArgs) -> Result<(), CommandFailure> {
-    let done = ask(&args.whom, &Request::RestartActor { path: args.path.clone() })?;
-    tell(&args.whom, &done, |done| {
+    let done = ask(&args.target, op::RestartActor { path: args.path.clone() })?;
+    tell(&args.target, &done, |done| {
         let path = escape::line(&args.path);
         format!("restarted {path}, incarnation {}", number(done, "incarnation"))
     })
@@ -179,12 +216,12 @@ pub(super) fn restart(args: &RestartArgs) -> Result<(), CommandFailure> {
 /// Fails if work is left.
 pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
     if args.cancel {
-        return cancel_drain(&args.whom);
+        return cancel_drain(&args.target);
     }
     let within_ms = u64::try_from(args.within.as_millis()).unwrap_or(u64::MAX);
-    let done = args.force.ask(&args.whom, &Request::Drain { within_ms })?;
+    let done = ask_forced(&args.target, op::Drain { within_ms, force: args.force.force }.into())?;
     let is_complete = (number(&done, "calls"), number(&done, "messages")) == (0, 0);
-    tell(&args.whom, &done, |done| match is_complete {
+    tell(&args.target, &done, |done| match is_complete {
         true => "the node accepts no new calls, and can be stopped".to_owned(),
         false => format!("the node accepts no new calls; unfinished: {}", unfinished(done)),
     })?;
@@ -207,24 +244,24 @@ fn unfinished(done: &Value) -> String {
     parts.join(", ")
 }
 
-fn cancel_drain(whom: &TargetArgs) -> Result<(), CommandFailure> {
-    let (done, _bytes) = exchange(whom, &ExtendedRequest::CancelDrain {}, &[])?;
-    tell(whom, &done, |done| match done.get("cancelled").and_then(Value::as_bool) {
+fn cancel_drain(target: &TargetArgs) -> Result<(), CommandFailure> {
+    let (done, _bytes) = exchange(target, op::CancelDrain {}, &[])?;
+    tell(target, &done, |done| match done.get("cancelled").and_then(Value::as_bool) {
         Some(true) => "the node takes work again".to_owned(),
         _ => "the node was not drained".to_owned(),
     })
 }
 
 pub(super) fn log_level(args: &LogLevelArgs) -> Result<(), CommandFailure> {
-    let done = ask(&args.whom, &Request::LogLevel { filter: args.filter.clone() })?;
-    tell(&args.whom, &done, |_done| {
+    let done = ask(&args.target, op::LogLevel { filter: args.filter.clone() })?;
+    tell(&args.target, &done, |_done| {
         format!("the log filter is {} until the node restarts", escape::line(&args.filter))
     })
 }
 
 /// Prints the address of the console, with the token that actions need.
 pub(super) fn console(args: &ConsoleArgs) -> Result<(), CommandFailure> {
-    let status = ask(&args.whom, &Request::Status {})?;
+    let status = ask(&args.target, op::Status {})?;
     let Some(endpoint) = status.get("endpoint").and_then(Value::as_str) else {
         let why = "this node has no admin endpoint: set admin.listen, and restart the node";
         return Err(CommandFailure::Ran(anyhow::anyhow!(why)));
@@ -234,7 +271,7 @@ pub(super) fn console(args: &ConsoleArgs) -> Result<(), CommandFailure> {
         let why = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
         return Err(CommandFailure::Ran(anyhow::anyhow!(why)));
     }
-    let home = args.whom.configuration()?;
+    let home = args.target.configuration()?;
     let config = load(home.as_deref(), &[])?;
     let token = config.admin_token_file().and_then(|path| std::fs::read_to_string(path).ok());
     let token = token.map(|token| format!("#token={}", token.trim())).unwrap_or_default();

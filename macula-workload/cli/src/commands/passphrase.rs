@@ -62,11 +62,11 @@ impl PassphraseArgs {
 }
 
 /// Asks at the terminal of the process, whatever standard input and output are.
-fn ask(question: &str) -> anyhow::Result<Zeroizing<String>> {
+fn ask(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let terminal = File::options().read(true).write(true).open("/dev/tty").with_context(|| {
         format!("there is no terminal to ask for a passphrase: use --passphrase-file or {VARIABLE}")
     })?;
-    ask_at(&terminal, question)
+    ask_at(&terminal, prompt)
 }
 
 /// Terminal that does not show what is typed, until this is dropped.
@@ -93,9 +93,9 @@ impl Drop for HiddenInput<'_> {
     }
 }
 
-fn ask_at(mut terminal: &File, question: &str) -> anyhow::Result<Zeroizing<String>> {
+fn ask_at(mut terminal: &File, prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let _hidden = HiddenInput::new(terminal).context("cannot hide the passphrase")?;
-    terminal.write_all(question.as_bytes())?;
+    terminal.write_all(prompt.as_bytes())?;
     // A terminal returns one line for each read.
     let mut line = Zeroizing::new(vec![0; LINE_LEN_MAX]);
     let len = terminal.read(&mut line)?;
@@ -153,8 +153,8 @@ mod tests {
         let mut screen = BufReader::new(File::from(controller));
         let typed = std::thread::scope(|scope| {
             let asked = scope.spawn(|| ask_at(&terminal, "passphrase: ").unwrap());
-            let mut question = [0; 12];
-            screen.read_exact(&mut question).unwrap();
+            let mut prompt = [0; 12];
+            screen.read_exact(&mut prompt).unwrap();
             assert!(!shows());
             screen.get_mut().write_all(b"correct horse battery\n").unwrap();
             asked.join().unwrap()

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use macula_workload::admin::AnyValue;
 use macula_workload::remote::{ReplyTo, ServeError, ServiceRegistration};
-use macula_workload::rpc::{Advertisement, Options};
+use macula_workload::rpc::Advertisement;
 use macula_workload::supervision::{ChildSpec, Handle, Worker};
 use macula_workload::{Node, NodeId};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -20,7 +20,7 @@ const PROCEDURE: &str = "node.ping";
 /// A question from another node, and whom it is to.
 pub(super) struct Ping {
     node: NodeId,
-    question: Value,
+    request: Value,
     reply: ReplyTo<Value>,
 }
 
@@ -31,21 +31,25 @@ impl Actor for Pinged {
     type State = u64;
     type Arguments = u64;
 
-    async fn pre_start(&self, _: ActorRef<Ping>, life: u64) -> Result<u64, ActorProcessingErr> {
-        Ok(life)
+    async fn pre_start(
+        &self,
+        _: ActorRef<Ping>,
+        incarnation: u64,
+    ) -> Result<u64, ActorProcessingErr> {
+        Ok(incarnation)
     }
 
     async fn handle(
         &self,
         _: ActorRef<Ping>,
         ping: Ping,
-        life: &mut u64,
+        incarnation: &mut u64,
     ) -> Result<(), ActorProcessingErr> {
-        let Ping { node, question, reply } = ping;
+        let Ping { node, request, reply } = ping;
         let answer = serde_json::json!({
             "node": node.to_string(),
-            "incarnation": *life,
-            "echo": question,
+            "incarnation": *incarnation,
+            "echo": request,
         });
         // A caller that has disconnected is no failure of this actor.
         drop(reply.send(answer));
@@ -55,17 +59,17 @@ impl Actor for Pinged {
 
 /// The actor as a child of the workload tier, and the handle to it.
 pub(super) fn worker() -> anyhow::Result<(ChildSpec, Handle<Ping>)> {
-    let lives = Arc::new(AtomicU64::new(0));
-    let make = move || (Pinged, lives.fetch_add(1, Ordering::Relaxed) + 1);
+    let incarnations = Arc::new(AtomicU64::new(0));
+    let make = move || (Pinged, incarnations.fetch_add(1, Ordering::Relaxed) + 1);
     Ok(Worker::new("ping", make)?.split())
 }
 
 /// Serves the actor while the node runs. Logs a warning if the access rules do not allow that.
 pub(super) fn serve(node: &Node, handle: &Handle<Ping>) -> anyhow::Result<()> {
     let id = node.id();
-    let ping = move |AnyValue(question), reply| Ping { node: id, question, reply };
-    let options = Options { idempotent: true, ..Options::default() };
-    let advertised = node.rpc().advertise_actor(&PROCEDURE.parse()?, &options, handle, ping);
+    let ping = move |AnyValue(request), reply| Ping { node: id, request, reply };
+
+    let advertised = node.rpc().serve_actor(PROCEDURE, handle, ping).idempotent().scoped();
     let is_refused = [
         kept(node.serve(NAME, handle, ping).map(ServiceRegistration::keep))?,
         kept(advertised.map(Advertisement::keep))?,

@@ -4,11 +4,11 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use macula_workload::admin::Request;
+use macula_workload::admin::{AdminRequest, op};
 use serde_json::Value;
 
 use super::ask::{TargetArgs, ask, len, list, tell};
-use super::force::ForceArgs;
+use super::force::{ForceArgs, ask_forced};
 use super::operate::text;
 use super::report::{as_u64, count, details, number, report, span, table};
 use super::{CommandFailure, escaped, print, say};
@@ -20,7 +20,7 @@ pub(super) struct NodeArgs {
     #[arg(value_name = "NODE")]
     node: String,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 /// A node, in a change that is checked.
@@ -39,7 +39,7 @@ pub(super) struct OptionalNodeArgs {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -79,7 +79,7 @@ pub(super) enum RaftCommand {
         #[command(flatten)]
         force: ForceArgs,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Rebuild the voter of this node from the other voters, after damage to its files.
     ///
@@ -88,7 +88,7 @@ pub(super) enum RaftCommand {
     #[command(after_help = "Example:\n  macula raft rebuild --config mesh/two")]
     Rebuild {
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Continue with this node's voter alone, after a majority of the voters is lost for good.
     ///
@@ -103,7 +103,7 @@ pub(super) enum RaftCommand {
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Transfer the leadership to a voter.
     #[command(after_help = "Example:\n  macula raft transfer two")]
@@ -127,18 +127,12 @@ const FACTS: [&str; 9] = [
 ];
 
 pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
-    if let RaftCommand::Recover { yes, whom } = command {
-        confirm(whom, *yes)?;
+    if let RaftCommand::Recover { yes, target } = command {
+        confirm(target, *yes)?;
     }
-    let (whom, asked) = command.question();
-    let status = match command {
-        RaftCommand::AddVoter(ChangeArgs { force, .. })
-        | RaftCommand::RemoveVoter(ChangeArgs { force, .. })
-        | RaftCommand::Transfer(ChangeArgs { force, .. })
-        | RaftCommand::Replace { force, .. } => force.ask(whom, &asked)?,
-        _ => ask(whom, &asked)?,
-    };
-    tell(whom, &status, |status| {
+    let (target, asked) = command.request();
+    let status = ask_forced(target, asked)?;
+    tell(target, &status, |status| {
         let done = command.done().map(|done| format!("{done}\n")).unwrap_or_default();
         format!("{done}{}", described(status))
     })?;
@@ -208,8 +202,8 @@ fn works(status: &Value) -> Result<(), CommandFailure> {
 }
 
 /// Prints the state of the voter and what may be lost, and asks for confirmation.
-fn confirm(whom: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
-    let found = escaped(&ask(whom, &Request::RaftRecover { confirmed: false })?);
+fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
+    let found = escaped(&ask(target, op::RaftRecover { confirmed: false })?);
     let voters = table(&["node", "life", "answers"], list(&found, "voters"));
     let heard_ms = found.get("heard_leader_ago_ms").and_then(Value::as_u64);
     let heard = heard_ms.map_or_else(
@@ -219,20 +213,20 @@ fn confirm(whom: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
             format!("This voter last had contact with a leader {ago} ago.")
         },
     );
-    let told = format!(
+    let summary = format!(
         "{heard} Acknowledged writes that only the lost voters have WILL BE LOST.\n{}\n\n{voters}\n",
         details(&found, &["group", "last_term", "last_index", "applied"])
     );
     if yes {
         // The output is a single JSON object: the status afterwards.
-        return if whom.json { Ok(()) } else { Ok(print(&told)?) };
+        return if target.json { Ok(()) } else { Ok(print(&summary)?) };
     }
-    if whom.json || !std::io::stdin().is_terminal() {
-        say(&told);
+    if target.json || !std::io::stdin().is_terminal() {
+        say(&summary);
         let why = "nothing was changed: add --yes to continue with this voter alone";
         return Err(CommandFailure::Usage(anyhow::anyhow!(why)));
     }
-    print(&format!("{told}\nType `yes` to continue with this voter alone:"))?;
+    print(&format!("{summary}\nType `yes` to continue with this voter alone:"))?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).context("cannot read the confirmation")?;
     if answer.trim() == "yes" {
@@ -258,31 +252,32 @@ impl RaftCommand {
     }
 
     /// Returns the target node and the request.
-    fn question(&self) -> (&TargetArgs, Request) {
+    fn request(&self) -> (&TargetArgs, AdminRequest) {
         match self {
-            Self::Status(OptionalNodeArgs { node, whom }) => {
-                (whom, Request::RaftStatus { node: node.clone() })
+            Self::Status(OptionalNodeArgs { node, target }) => {
+                (target, op::RaftStatus { node: node.clone() }.into())
             }
-            Self::Snapshot(OptionalNodeArgs { node, whom }) => {
-                (whom, Request::RaftSnapshot { node: node.clone() })
+            Self::Snapshot(OptionalNodeArgs { node, target }) => {
+                (target, op::RaftSnapshot { node: node.clone() }.into())
             }
-            Self::AddVoter(ChangeArgs { of: NodeArgs { node, whom }, .. }) => {
-                (whom, Request::RaftAddVoter { node: node.clone() })
+            Self::AddVoter(ChangeArgs { of: NodeArgs { node, target }, force }) => {
+                (target, op::RaftAddVoter { node: node.clone(), force: force.force }.into())
             }
-            Self::AddLearner(NodeArgs { node, whom }) => {
-                (whom, Request::RaftAddLearner { node: node.clone() })
+            Self::AddLearner(NodeArgs { node, target }) => {
+                (target, op::RaftAddLearner { node: node.clone() }.into())
             }
-            Self::RemoveVoter(ChangeArgs { of: NodeArgs { node, whom }, .. }) => {
-                (whom, Request::RaftRemove { node: node.clone() })
+            Self::RemoveVoter(ChangeArgs { of: NodeArgs { node, target }, force }) => {
+                (target, op::RaftRemove { node: node.clone(), force: force.force }.into())
             }
-            Self::Rebuild { whom } => (whom, Request::RaftRebuild {}),
-            Self::Recover { whom, .. } => (whom, Request::RaftRecover { confirmed: true }),
-            Self::Transfer(ChangeArgs { of: NodeArgs { node, whom }, .. }) => {
-                (whom, Request::RaftTransfer { node: node.clone() })
+            Self::Rebuild { target } => (target, op::RaftRebuild {}.into()),
+            Self::Recover { target, .. } => (target, op::RaftRecover { confirmed: true }.into()),
+            Self::Transfer(ChangeArgs { of: NodeArgs { node, target }, force }) => {
+                (target, op::RaftTransfer { node: node.clone(), force: force.force }.into())
             }
-            Self::Replace { old, new, whom, .. } => {
-                (whom, Request::RaftReplace { old: old.clone(), new: new.clone() })
-            }
+            Self::Replace { old, new, target, force } => (
+                target,
+                op::RaftReplace { old: old.clone(), new: new.clone(), force: force.force }.into(),
+            ),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use macula_workload::admin::Request;
+use macula_workload::admin::op;
 use serde_json::{Value, json};
 
 use super::ask::{TargetArgs, ask, len, list, millis, tell, within};
@@ -22,13 +22,13 @@ pub(super) enum RpcCommand {
         procedure: String,
         /// Argument of the call, as JSON. A procedure that takes `()` needs none.
         #[arg(value_name = "JSON", default_value = "null")]
-        question: String,
+        input: String,
         /// Time limit of the call: at most 50s.
         #[arg(long, value_name = "DURATION", default_value = "5s",
               value_parser = within)]
         within: Duration,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// List the procedures that the node provides, or all providers of one procedure.
     ///
@@ -39,38 +39,39 @@ pub(super) enum RpcCommand {
         #[arg(value_name = "PROCEDURE")]
         procedure: Option<String>,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
 }
 
 pub(super) fn run(command: &RpcCommand) -> Result<(), CommandFailure> {
     match command {
-        RpcCommand::Call { procedure, question, within, whom } => {
-            let question = argument(question)?;
+        RpcCommand::Call { procedure, input, within, target } => {
+            let input = argument(input)?;
             let within_ms = millis(*within);
-            let call = Request::RpcCall { procedure: procedure.clone(), question, within_ms };
-            Ok(print_json(&ask(whom, &call)?)?)
+            let call = op::RpcCall { procedure: procedure.clone(), argument: input, within_ms };
+            Ok(print_json(&ask(target, call)?)?)
         }
-        RpcCommand::List { procedure: None, whom } => {
-            let found = ask(whom, &Request::RpcList {})?;
-            tell(whom, &found, |found| {
+        RpcCommand::List { procedure: None, target } => {
+            let found = ask(target, op::RpcList {})?;
+            tell(target, &found, |found| {
                 let names = list(found, "procedures").iter();
                 let rows: Vec<Value> = names.map(|name| json!({ "procedure": name })).collect();
                 let verdict = count(len(found, "procedures"), "procedure", "procedures");
                 report(&format!("this node provides {verdict}"), "", &table(&["procedure"], &rows))
             })
         }
-        RpcCommand::List { procedure: Some(procedure), whom } => {
-            let found = ask(whom, &Request::RpcProviders { procedure: procedure.clone() })?;
-            tell(whom, &found, |found| {
+        RpcCommand::List { procedure: Some(procedure), target } => {
+            let found = ask(target, op::RpcProviders { procedure: procedure.clone() })?;
+            tell(target, &found, |found| {
                 let verdict = count(len(found, "providers"), "provider", "providers");
                 let rows = table(&["node", "status", "metadata"], list(found, "providers"));
                 report(&verdict, "", &rows)
             })?;
             match found.get("doubt").and_then(Value::as_str) {
                 None => Ok(()),
-                Some(doubt) => {
-                    let why = anyhow::anyhow!("the list of providers may be incomplete: {doubt}");
+                Some(uncertainty) => {
+                    let why =
+                        anyhow::anyhow!("the list of providers may be incomplete: {uncertainty}");
                     Err(CommandFailure::Ran(why))
                 }
             }

@@ -106,17 +106,18 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     }
     let alone = tokio::spawn(alone::warn(node.mesh().clone(), has_seeds));
     let events = node.events();
-    let told = tokio::task::spawn_blocking(move || if json { tell(events) } else { Ok(()) });
+    let printed = tokio::task::spawn_blocking(move || if json { tell(events) } else { Ok(()) });
     let done = node.run_until_signal().await;
     alone.abort();
     drop(node);
     // After the end of the tree no more events come, and the last ones are still printed. A tree
     // that did not stop in time may send more, and its output is cut off.
     if matches!(done, Ok(()) | Err(RunError::Ended(_))) {
-        let told =
-            tokio::time::timeout(PRINT_WITHIN, told).await.context("standard output is not read");
-        let told = told.and_then(|told| told.map_err(anyhow::Error::from).flatten());
-        if let Err(error) = told {
+        let printed = tokio::time::timeout(PRINT_WITHIN, printed)
+            .await
+            .context("standard output is not read");
+        let printed = printed.and_then(|printed| printed.map_err(anyhow::Error::from).flatten());
+        if let Err(error) = printed {
             tracing::warn!(%error, "some events were not written to standard output");
         }
     }

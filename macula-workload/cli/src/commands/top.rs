@@ -2,12 +2,12 @@
 
 mod screen;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_workload::admin::Request;
+use macula_workload::admin::{AdminRequest, op};
 use macula_workload::supervision::{ChildState, TreeNode};
 use serde_json::Value;
 
@@ -28,10 +28,13 @@ const SERIES_LEN: usize = 240;
 /// Height of the small time series, with their frames.
 const SERIES_HEIGHT: usize = 5;
 
+/// Maximum number of siblings in the same state that have a row each.
+const SIBLINGS_SHOWN_MAX: usize = 3;
+
 #[derive(Debug, clap::Args)]
 pub(super) struct TopArgs {
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 /// A rate, made of a metric that only grows.
@@ -118,16 +121,16 @@ impl From<std::io::Error> for CommandFailure {
 }
 
 fn look(args: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
-    let ask = |request| ask(&args.whom, &request).map(|answer| escaped(&answer));
-    let metrics = ask(Request::Metrics {})?;
+    let ask = |request: AdminRequest| ask(&args.target, request).map(|answer| escaped(&answer));
+    let metrics = ask(op::Metrics {}.into())?;
     let now = TokioClock.now();
     rates.iter_mut().for_each(|rate| rate.take(text(&metrics, "text"), now));
     Ok(LastResponses {
-        status: ask(Request::Status {})?,
-        peers: ask(Request::Peers {})?,
-        connections: ask(Request::Connections {})?,
-        events: ask(Request::RecentEvents {})?,
-        tree: serde_json::from_value(ask(Request::Tree {})?).ok(),
+        status: ask(op::Status {}.into())?,
+        peers: ask(op::Peers {}.into())?,
+        connections: ask(op::Connections {}.into())?,
+        events: ask(op::RecentEvents {}.into())?,
+        tree: serde_json::from_value(ask(op::Tree {}.into())?).ok(),
     })
 }
 
@@ -185,17 +188,45 @@ fn draw_actors(tree: Option<&TreeNode>, width: usize, height: usize) -> Vec<Styl
     let count = all.len();
     all.retain(|node| node.state != ChildState::Running || node.restarts > 0);
     all.sort_by_key(|node| (node.state == ChildState::Running, std::cmp::Reverse(node.restarts)));
+    // The two columns without a width share the rest.
+    let path_width = (width.saturating_sub(22) / 2).saturating_sub(1);
     let row = |style, texts: [&str; 4]| {
-        cells(style, texts, [None, Some(10), Some(8), None], width.saturating_sub(2))
+        cells(style, texts, [Some(path_width), Some(10), Some(8), None], width.saturating_sub(2))
     };
     let mut rows = vec![row(Style::DIM, ["actor", "state", "restarts", "last exit"])];
-    rows.extend(all.iter().take(height).map(|node| {
-        let (path, state) = (node.path.to_string(), format!("{:?}", node.state).to_lowercase());
+    rows.extend(fold_siblings(&all).into_iter().take(height).map(|(path, node, restarts)| {
+        let state = format!("{:?}", node.state).to_lowercase();
         let style = if node.state == ChildState::Running { Style::PLAIN } else { Style::RED };
         let last = node.last_exit.as_ref().map(ToString::to_string).unwrap_or_default();
-        row(style, [&path, &state, &node.restarts.to_string(), &last])
+        row(style, [&screen::cut_start(&path, path_width), &state, &restarts.to_string(), &last])
     }));
     panel(&format!(" {count} actors: restarted or not running "), rows, width, height)
+}
+
+/// Returns the rows for some actors: a path, the first actor of the row, and the restarts of all. Many siblings in the same
+/// state share one row, so that they hide no other actor.
+fn fold_siblings<'a>(actors: &[&'a TreeNode]) -> Vec<(String, &'a TreeNode, u64)> {
+    let group_of = |node: &'a TreeNode| {
+        (
+            node.path.as_str().rsplit_once('/').unwrap_or_default().0,
+            node.state == ChildState::Running,
+        )
+    };
+    let mut groups: BTreeMap<_, Vec<&TreeNode>> = BTreeMap::new();
+    actors.iter().for_each(|node| groups.entry(group_of(node)).or_default().push(node));
+    let row = |node: &&'a TreeNode| {
+        let (key @ (parent, _), siblings) = (group_of(node), groups.get(&group_of(node))?);
+        if siblings.len() <= SIBLINGS_SHOWN_MAX {
+            return Some((node.path.to_string(), *node, node.restarts));
+        }
+        let row = (
+            format!("{parent}/* ({})", siblings.len()),
+            *node,
+            siblings.iter().map(|node| node.restarts).sum(),
+        );
+        groups.remove(&key).map(|_folded| row)
+    };
+    actors.iter().filter_map(row).collect()
 }
 
 fn collect<'a>(node: &'a TreeNode, all: &mut Vec<&'a TreeNode>) {
@@ -235,7 +266,27 @@ pub(super) fn drawn(args: &TopArgs) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::sum;
+    use serde_json::json;
+
+    use super::{draw_actors, screen, sum};
+
+    #[test]
+    fn actors_fold_many_siblings_and_keep_the_end_of_long_paths() {
+        let node = |path: &str, restarts: u64| {
+            json!({
+                "path": path, "kind": "worker", "state": "running", "restart": "permanent", "dynamic": false,
+                "incarnation": 1, "restarts": restarts,
+            })
+        };
+        let mut root = node("", 0);
+        let matches = (0..500).map(|number| node(&format!("workload/m/{number}"), 2));
+        root["children"] =
+            matches.chain([node("workload/tournaments/europe/finals/referee-7", 1)]).collect();
+        let shown =
+            screen::plain(&draw_actors(Some(&serde_json::from_value(root).unwrap()), 70, 6));
+        assert!(shown.contains("workload/m/* (500)") && shown.contains(" 1000 "), "{shown}");
+        assert!(shown.contains("│…") && shown.contains("/finals/referee-7 running"), "{shown}");
+    }
 
     #[test]
     fn sum_adds_a_metric_over_its_labels() {

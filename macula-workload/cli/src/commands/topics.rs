@@ -2,14 +2,13 @@
 
 use data_encoding::HEXLOWER;
 use macula_core::escape;
-use macula_workload::admin::{ExtendedRequest, Request};
+use macula_workload::admin::op;
 use macula_workload::pubsub::PAYLOAD_LEN_MAX;
 use macula_workload::topic::pattern_here;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, tell, text};
-use super::follow::{EventDisposition, follow};
-use super::kv::exchange;
+use super::ask::{TargetArgs, ask, exchange, tell, text};
+use super::follow::{EventDisposition, StreamRequest, follow};
 use super::report::{count, details, number, report};
 use super::{CommandFailure, input, say, typed};
 
@@ -41,7 +40,7 @@ pub(super) struct PubArgs {
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -75,11 +74,11 @@ pub(super) struct SubArgs {
     #[arg(long, conflicts_with = "json")]
     typed: bool,
     #[command(flatten)]
-    whom: TargetArgs,
+    target: TargetArgs,
 }
 
 pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
-    let PubArgs { at_least_once, retain, keep, whom, .. } = args;
+    let PubArgs { at_least_once, retain, keep, target, .. } = args;
     // With -t the first positional argument is the message.
     let (topic, value, extra) = match &args.topic_flag {
         Some(topic) => (Some(topic), args.topic.as_ref(), args.value.as_ref()),
@@ -107,16 +106,17 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
     };
     let payload = if args.typed { typed::encode(value.as_bytes())? } else { value.into_bytes() };
     let published = match String::from_utf8(payload) {
-        Ok(value) => ask(whom, &Request::Publish { topic, value, at_least_once, retain, keep })?,
+        Ok(value) => {
+            ask(target, op::Publish { topic, value, value_hex: None, at_least_once, retain, keep })?
+        }
         Err(binary) => {
-            let value_hex = HEXLOWER.encode(binary.as_bytes());
-            let asked =
-                ExtendedRequest::PublishBytes { topic, value_hex, at_least_once, retain, keep };
-            exchange(whom, &asked, &[])?.0
+            let (value, value_hex) = (String::new(), Some(HEXLOWER.encode(binary.as_bytes())));
+            let asked = op::Publish { topic, value, value_hex, at_least_once, retain, keep };
+            exchange(target, asked, &[])?.0
         }
     };
     let subscribers = number(&published, "subscribers");
-    tell(whom, &published, |published| {
+    tell(target, &published, |published| {
         let (done, reached) = match published.get("delivered").and_then(Value::as_u64) {
             Some(delivered) => ("delivered", delivered),
             None => ("sent", subscribers),
@@ -156,23 +156,24 @@ fn piped(retain: bool) -> Result<String, CommandFailure> {
 
 /// Prints messages, one a line, until `--count` of them are printed.
 pub(super) fn subscribe(args: &SubArgs) -> Result<(), CommandFailure> {
-    let SubArgs { pattern, topic_flag, count, group, last, retained, typed, whom } = args;
+    let SubArgs { pattern, topic_flag, count, group, last, retained, typed, target } = args;
     let pattern = pattern.as_ref().or(topic_flag.as_ref()).cloned().unwrap_or_default();
     refuse_foreign(&pattern)?;
     let group = group.clone();
-    let asked = Request::Subscribe { pattern, group, last: *last, retained: *retained };
-    follow(whom, &asked, *count, |told| {
-        if let Some(publisher) = told.get("refused_by").and_then(Value::as_str) {
+    let asked =
+        StreamRequest::Messages(op::Subscribe { pattern, group, last: *last, retained: *retained });
+    follow(target, asked, *count, |response| {
+        if let Some(publisher) = response.get("refused_by").and_then(Value::as_str) {
             let publisher = escape::line(publisher);
             say(&format!(
                 "macula: no messages come from {publisher}: its access rules forbid the subscription"
             ));
         }
-        match (told.get("topic"), told.get("missed")) {
+        match (response.get("topic"), response.get("missed")) {
             (None, _) => EventDisposition::Silent,
-            (Some(_), Some(_)) => EventDisposition::Aside(line(told)),
-            (Some(_), None) if *typed => typed_line(told),
-            (Some(_), None) => EventDisposition::Counts(line(told)),
+            (Some(_), Some(_)) => EventDisposition::Aside(line(response)),
+            (Some(_), None) if *typed => typed_line(response),
+            (Some(_), None) => EventDisposition::Counts(line(response)),
         }
     })
 }
@@ -185,21 +186,21 @@ fn refuse_foreign(pattern: &str) -> Result<(), CommandFailure> {
     )))
 }
 
-fn typed_line(told: &Value) -> EventDisposition {
-    let topic = text(told, "topic");
-    let Some(value) = typed::decode_exactly(&typed::bytes_of(told)) else {
+fn typed_line(response: &Value) -> EventDisposition {
+    let topic = text(response, "topic");
+    let Some(value) = typed::decode_exactly(&typed::bytes_of(response)) else {
         say(&format!("macula: a message of {} is not MessagePack", escape::line(&topic)));
         return EventDisposition::Silent;
     };
     EventDisposition::Counts(format!("{topic} {}", typed::line(&value)))
 }
 
-fn line(told: &Value) -> String {
-    let topic = text(told, "topic");
-    match told.get("missed") {
+fn line(response: &Value) -> String {
+    let topic = text(response, "topic");
+    match response.get("missed") {
         Some(missed) if missed == 0 => format!("{topic} may have missed messages"),
         Some(missed) => format!("{topic} missed {missed}"),
-        None => match text(told, "value") {
+        None => match text(response, "value") {
             digit if matches!(digit.as_bytes(), [b'0'..=b'9', b' ']) => {
                 format!("{topic} {}", digit.trim_end())
             }

@@ -37,6 +37,6 @@ pub(super) async fn fail(trouble: Trouble) -> Result<(), ActorProcessingErr> {
 }
 
 /// Returns a mailbox whose calls wait up to a second for a restart.
-pub(super) fn patient() -> Mailbox {
+pub(super) fn waiting_mailbox() -> Mailbox {
     Mailbox { absence: WhileRestarting::Wait(Duration::from_secs(1)), ..Mailbox::default() }
 }

@@ -26,7 +26,7 @@ use macula_workload::supervision::{Handle, Strategy, Supervisor, Worker};
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use serde::{Deserialize, Serialize};
 
-use super::game::{PLAYERS, ROOMS, Trouble, fail, patient};
+use super::game::{PLAYERS, ROOMS, Trouble, fail, waiting_mailbox};
 use super::matchmaker::{Match, MatchLocator};
 use super::scores::{self, RemoteScoreboard, Score, Win};
 use super::world::{DemoCluster, DemoRole, ask_remote};
@@ -86,7 +86,7 @@ pub(super) struct GameRoom;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Play {
     pub(super) pair: (usize, usize),
-    pub(super) dice: u64,
+    pub(super) rng: u64,
 }
 
 pub(super) struct PlayMsg(Play, ReplyTo<usize>);
@@ -103,11 +103,11 @@ impl Actor for GameRoom {
     async fn handle(
         &self,
         _myself: ActorRef<PlayMsg>,
-        PlayMsg(Play { pair: (one, other), dice }, winner): PlayMsg,
+        PlayMsg(Play { pair: (one, other), rng }, winner): PlayMsg,
         _state: &mut (),
     ) -> Result<(), ActorProcessingErr> {
         // A caller that misses the response repeats its request.
-        drop(winner.send(if dice % 2 == 0 { one } else { other }));
+        drop(winner.send(if rng % 2 == 0 { one } else { other }));
         Ok(())
     }
 }
@@ -191,7 +191,8 @@ async fn open_rooms(node: &Node) -> anyhow::Result<Vec<Handle<PlayMsg>>> {
     let mut rooms = Vec::new();
     let mut house = Supervisor::new("rooms")?.strategy(Strategy::RestForOne).intensity(10, MINUTE);
     for name in ROOMS {
-        let (spec, handle) = Worker::new(name, || (GameRoom, ()))?.mailbox(patient()).split();
+        let (spec, handle) =
+            Worker::new(name, || (GameRoom, ()))?.mailbox(waiting_mailbox()).split();
         node.serve(&format!("workload/rooms/{name}"), &handle, PlayMsg)?.keep();
         house = house.child(spec);
         rooms.push(handle);
@@ -211,7 +212,7 @@ async fn open_players(
         let player = Worker::new(name, move || {
             (Player, PlayerState { name, scoreboards: Arc::clone(&scoreboards) })
         })?;
-        let (spec, handle) = player.mailbox(patient()).split();
+        let (spec, handle) = player.mailbox(waiting_mailbox()).split();
         team = team.child(spec);
         players.push(handle);
     }
@@ -220,7 +221,8 @@ async fn open_players(
 }
 
 async fn open_tournament(node: &Node) -> anyhow::Result<Handle<Trouble>> {
-    let (spec, referee) = Worker::new("referee", || (Referee, ()))?.mailbox(patient()).split();
+    let (spec, referee) =
+        Worker::new("referee", || (Referee, ()))?.mailbox(waiting_mailbox()).split();
     let tournament =
         Supervisor::new("tournament")?.intensity(2, Duration::from_secs(5)).child(spec);
     node.spawn_supervisor(tournament).await.context("cannot start the tournament")?;

@@ -16,7 +16,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::game::{PLAYERS, ROOMS, Trouble, fail, patient};
+use super::game::{PLAYERS, ROOMS, Trouble, fail, waiting_mailbox};
 use super::world::PATIENCE;
 
 /// The name of the election, and that under which the matchmaker is found.
@@ -134,6 +134,6 @@ fn worker(leadership: Leadership) -> Result<(ChildSpec, Handle<MatchMsg>), Inval
         .restart(Restart::Transient)
         .liveness(LIVENESS)
         .backoff(Backoff::exponential(first, longest))
-        .mailbox(patient())
+        .mailbox(waiting_mailbox())
         .split())
 }

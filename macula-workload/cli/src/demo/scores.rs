@@ -19,7 +19,7 @@ use macula_workload::supervision::Worker;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::{Deserialize, Serialize};
 
-use super::game::patient;
+use super::game::waiting_mailbox;
 use super::world::PATIENCE;
 
 /// Name of a scoreboard.
@@ -67,7 +67,7 @@ fn key_of(crdts: &Crdts, player: &str) -> ReplicatedKey<PlayerCounters, ()> {
 
 /// Reads the points of a player from all reachable nodes.
 pub(super) async fn points(node: &Node, player: &str) -> anyhow::Result<i64> {
-    let key = key_of(node.crdt(), player).with_level(ConsistencyLevel::All).within(PATIENCE);
+    let key = key_of(node.crdt(), player).with_level(ConsistencyLevel::All).timeout(PATIENCE);
     Ok(key.read(|counters| count_of(counters, POINTS)).await?)
 }
 
@@ -184,5 +184,5 @@ async fn has_met(node: &Node, count: usize) -> anyhow::Result<bool> {
 fn worker(node: &Node) -> Result<Worker<Scoreboard>, InvalidId> {
     let (crdts, rounds) = (node.crdt().clone(), format!("round/{}", node.id()).into_bytes());
     let make = move || (Scoreboard, Board { crdts: crdts.clone(), rounds: rounds.clone() });
-    Ok(Worker::new("scoreboard", make)?.mailbox(patient()))
+    Ok(Worker::new("scoreboard", make)?.mailbox(waiting_mailbox()))
 }

@@ -16,7 +16,7 @@ use super::game::{PLAYERS, ROOMS, Trouble};
 use super::lobby::{Lobby, Play, PlayerMsg};
 use super::matchmaker::MatchMsg;
 use super::scores::{Score, points};
-use super::tell::{DemoResult, ScoreLine, Teller};
+use super::tell::{DemoResult, Narrator, ScoreLine};
 use super::world::{DemoCluster, DemoRole, PATIENCE, ask_named, ask_remote};
 
 /// Number of rounds.
@@ -80,8 +80,8 @@ impl DemoFault {
 pub(super) struct Story {
     world: DemoCluster,
     lobby: Lobby,
-    teller: Teller,
-    dice: SeededRng,
+    narrator: Narrator,
+    rng: SeededRng,
     /// Rounds that each player has won, as the demo counts them.
     won: Vec<u32>,
     failures: usize,
@@ -97,14 +97,14 @@ pub(super) struct Story {
 
 impl Story {
     /// Plays the whole story.
-    pub(super) async fn play(teller: Teller, seed: u64, nodes: u8) -> anyhow::Result<()> {
+    pub(super) async fn play(narrator: Narrator, seed: u64, nodes: u8) -> anyhow::Result<()> {
         let world = DemoCluster::start(usize::from(nodes)).await?;
         let lobby = Lobby::open(&world).await?;
         let mut story = Self {
             world,
             lobby,
-            teller,
-            dice: SeededRng::from_seed(seed),
+            narrator,
+            rng: SeededRng::from_seed(seed),
             won: vec![0; PLAYERS.len()],
             failures: 0,
             kinds: BTreeSet::new(),
@@ -113,11 +113,11 @@ impl Story {
             fence: Fence::default(),
             tokens: Vec::new(),
         };
-        teller.chapter(&format!("A game lobby on {nodes} nodes of one realm"))?;
+        narrator.chapter(&format!("A game lobby on {nodes} nodes of one realm"))?;
         story.tell_trees().await?;
         story.tell_matchmaker(None).await?;
         let faults = story.faults();
-        teller.chapter(&format!("{ROUNDS} rounds with {} faults", faults.len()))?;
+        narrator.chapter(&format!("{ROUNDS} rounds with {} faults", faults.len()))?;
         for round in 1..=ROUNDS {
             for (_, fault) in faults.iter().filter(|(at, _)| *at == round) {
                 story.fault(round, *fault).await?;
@@ -136,7 +136,7 @@ impl Story {
 
     async fn tell_trees(&mut self) -> anyhow::Result<()> {
         for member in self.world.members() {
-            self.teller.tree(&member.name, &member.node()?.snapshot().await)?;
+            self.narrator.tree(&member.name, &member.node()?.snapshot().await)?;
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl Story {
         let found = ask_named(&self.lobby.matchmaker, &round).await?;
         self.fence.check(found.token)?;
         let room = self.lobby.rooms.get(found.room).context("no such room")?;
-        let play = Play { pair: found.pair, dice: self.dice.next_u64() };
+        let play = Play { pair: found.pair, rng: self.rng.next_u64() };
         let winner = ask_remote(room, &play).await?;
         let player = self.lobby.players.get(winner).context("no such player")?;
         let Score { round: counted, .. } =
@@ -157,7 +157,7 @@ impl Story {
 
     /// Breaks something, and waits until it is whole again.
     async fn fault(&mut self, round: u32, fault: DemoFault) -> anyhow::Result<()> {
-        self.teller.fault(round, &fault.describe())?;
+        self.narrator.fault(round, &fault.describe())?;
         match fault {
             DemoFault::TransportKilled => {
                 let parts = self.world.node(DemoRole::Scores)?.infrastructure();
@@ -194,7 +194,7 @@ impl Story {
     async fn tell_matchmaker(&mut self, after: Option<FencingToken>) -> anyhow::Result<()> {
         let now = self.lobby.office.after(after).await?;
         self.tokens.push(now.token);
-        self.teller.matchmaker(&now.node, now.token)
+        self.narrator.matchmaker(&now.node, now.token)
     }
 
     async fn trouble(&self, player: usize, trouble: Trouble) -> anyhow::Result<()> {
@@ -215,7 +215,7 @@ impl Story {
         }
         let room = self.lobby.rooms.first().context("no room")?.clone();
         let waiting =
-            tokio::spawn(async move { ask_remote(&room, &Play { pair: (0, 1), dice: 0 }).await });
+            tokio::spawn(async move { ask_remote(&room, &Play { pair: (0, 1), rng: 0 }).await });
         self.world.come_back(DemoRole::Rooms).await?;
         self.lobby.reopen_rooms(&self.world).await?;
         ensure!(waiting.await?? == 0, "the restarted room chose another winner");
@@ -255,10 +255,10 @@ impl Story {
             loop {
                 match member.next_event() {
                     Ok(event) => {
-                        self.teller.event(&member.name, &event)?;
+                        self.narrator.event(&member.name, &event)?;
                         heard.push(event);
                     }
-                    Err(TryRecvError::Lagged(lost)) => self.teller.lost(lost)?,
+                    Err(TryRecvError::Lagged(lost)) => self.narrator.lost(lost)?,
                     Err(TryRecvError::Empty | TryRecvError::Closed) => break,
                 }
             }
@@ -281,9 +281,9 @@ impl Story {
     async fn end(mut self) -> anyhow::Result<()> {
         let healed = self.heal().await;
         self.tell_events()?;
-        self.teller.chapter("The supervision trees at the end")?;
+        self.narrator.chapter("The supervision trees at the end")?;
         self.tell_trees().await?;
-        self.teller.chapter("The scores")?;
+        self.narrator.chapter("The scores")?;
         let mut lines = Vec::new();
         for (player, expected) in PLAYERS.into_iter().zip(self.won.iter().copied()) {
             let mut found = Vec::new();
@@ -292,7 +292,7 @@ impl Story {
             }
             lines.push(ScoreLine { player, expected, found });
         }
-        self.teller.scores(&lines)?;
+        self.narrator.scores(&lines)?;
         let total: u32 = lines.iter().map(|line| line.expected).sum();
         let scores_right = total == ROUNDS && lines.iter().all(ScoreLine::is_right);
         let verdict = DemoResult {
@@ -303,7 +303,7 @@ impl Story {
             kinds: self.kinds.iter().cloned().collect(),
             restarts: self.restarts,
         };
-        self.teller.verdict(&verdict)?;
+        self.narrator.verdict(&verdict)?;
         self.world.stop().await?;
         ensure!(verdict.is_good(), "the demo failed: see its result");
         Ok(())
@@ -340,11 +340,11 @@ impl Story {
 /// Repeats a call until there is a response: all requests of the game may be repeated.
 async fn ask<M: Send + 'static, R: Send + 'static>(
     handle: &Handle<M>,
-    question: impl Fn(ractor::RpcReplyPort<R>) -> M,
+    request: impl Fn(ractor::RpcReplyPort<R>) -> M,
 ) -> anyhow::Result<R> {
     let answer = async {
         loop {
-            match handle.call(&question).await {
+            match handle.call(&request).await {
                 Ok(answer) => return Ok(answer),
                 // The mailbox has waited for as long as it may, or the actor ended with the question.
                 Err(

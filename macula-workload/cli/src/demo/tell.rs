@@ -42,12 +42,12 @@ impl DemoResult {
 
 /// Printer of the demo's events.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Teller {
+pub(super) struct Narrator {
     json: bool,
     paint: AnsiStyle,
 }
 
-impl Teller {
+impl Narrator {
     pub(super) const fn new(json: bool, paint: AnsiStyle) -> Self {
         Self { json, paint }
     }
@@ -75,7 +75,7 @@ impl Teller {
 
     pub(super) fn tree(self, node: &str, tree: &TreeNode) -> anyhow::Result<()> {
         self.emit("tree", json!({ "node": node, "tree": tree }), |paint| {
-            format!("{}\n{}", paint.yellow(&format!("node {node}")), paint.tree(tree))
+            format!("{}\n{}", paint.yellow(&format!("node {node}")), paint.tree(tree, false))
         })
     }
 

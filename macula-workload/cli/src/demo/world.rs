@@ -230,11 +230,11 @@ impl DemoCluster {
 /// may be repeated.
 pub(super) async fn ask_remote<Q: Serialize, R: DeserializeOwned>(
     handle: &RemoteHandle<Q, R>,
-    question: &Q,
+    request: &Q,
 ) -> anyhow::Result<R> {
     let answer = async {
         loop {
-            match handle.call(question).await {
+            match handle.call(request).await {
                 Err(CallError::Unavailable(Unavailability::NoAddress)) => {
                     anyhow::bail!("no address of the node is known")
                 }
@@ -251,11 +251,11 @@ pub(super) async fn ask_remote<Q: Serialize, R: DeserializeOwned>(
 /// Repeats a call to a named actor until there is a response, from any node that serves it by then.
 pub(super) async fn ask_named<Q: Serialize, R: DeserializeOwned>(
     handle: &NamedHandle<Q, R>,
-    question: &Q,
+    request: &Q,
 ) -> anyhow::Result<R> {
     let answer = async {
         loop {
-            match handle.call(question).await {
+            match handle.call(request).await {
                 // The matchmaker is no longer the leader.
                 Err(CallError::Failed(_)) => tokio::time::sleep(PAUSE).await,
                 answer => match again(answer)? {

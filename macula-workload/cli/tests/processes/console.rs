@@ -199,6 +199,8 @@ fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
 
     // A click on the actor, and one on the button that restarts it.
     let before = fragile.incarnation();
+    // The supervisors of Macula itself are closed.
+    browser.until("[...document.querySelectorAll('.row')].every((row) => !/^(infrastructure|platform)[/]/.test(row.dataset.path))");
     browser.run("document.querySelector('.row[data-path=\"workload/fragile\"]').click()");
     browser.until("document.querySelector('#actor h3')?.textContent === 'workload/fragile'");
     browser.run("document.querySelector('#actor button.primary').click()");

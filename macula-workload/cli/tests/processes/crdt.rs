@@ -8,6 +8,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
 use super::agreement::{run, until_done, until_failed};
+use super::child::KillOnDrop;
 use super::endpoint::Endpoint;
 use super::{Folders, Running, macula, text, told};
 
@@ -97,10 +98,9 @@ fn what_cannot_be_is_told(folders: &Folders, other: &str) {
     until_done(folders, "a", &["crdt", "keys", "loby"]);
     assert!(fails(folders, &["crdt", "retire", "loby", other], 1).contains("does not hold"));
     let mut mistyped = macula(&["crdt", "watch", "loby", "--config", &folders.configuration("a")]);
-    let mut mistyped = mistyped.spawn().unwrap();
+    let mistyped = KillOnDrop(mistyped.spawn().unwrap());
     until_held(folders, &["disk", "lobby", "loby"]);
-    mistyped.kill().unwrap();
-    mistyped.wait().unwrap();
+    drop(mistyped);
     until_held(folders, &["disk", "lobby"]);
     let many = ["crdt", "inc", "lobby/score", "--level", "3", "--within", "100ms"];
     // On a busy machine, the other member can miss that time.

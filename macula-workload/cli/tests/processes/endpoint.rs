@@ -296,7 +296,8 @@ fn rpc_callers_lose_no_call_when_provider_is_drained() {
             let mut failed = Vec::new();
             while !is_over.load(Ordering::Relaxed) {
                 let number = made.fetch_add(1, Ordering::Relaxed);
-                let answer = runtime.block_on(caller.rpc().call::<_, Value>(&ping, &number));
+                let answer = runtime
+                    .block_on(caller.rpc().request::<_, Value>(&ping, &number).into_future());
                 failed.extend(answer.err().map(|error| error.to_string()));
             }
             failed
@@ -373,6 +374,7 @@ fn remote_endpoint_uses_tls_and_requires_token_except_for_probes() {
     let Endpoint { address, token } = Endpoint::of(&folders, "a");
     let port = address.rsplit(':').next().unwrap();
     let url = |path: &str| format!("https://localhost:{port}{path}");
+    agreement::until_done(&folders, "a", &["status"]);
     let Some(probe) = curl(&[&url("/readyz")]) else { return };
     assert_eq!(probe, r#"{"ready":true}"#);
     assert!(curl(&[&url("/api/v1/peers")]).unwrap().contains("needs the token"));

@@ -36,6 +36,7 @@ impl OperatedCluster {
         Self { pods: Pods::new(name), acknowledged: Mutex::default(), clusters: Mutex::default() }
     }
 
+    #[expect(deprecated, reason = "programs for release 0.1.0 send requests this way")]
     fn ask(&self, pod: usize, request: Value) -> Option<Value> {
         admin::ask(&self.pods.socket(pod), &serde_json::from_value(request).unwrap()).ok()
     }

@@ -3,9 +3,9 @@
 //! `MACULA_NAT_PAIRS=all` tries all pairs of networks.
 
 #[path = "nat/lab.rs"]
-mod lab;
+pub(super) mod lab;
 
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use lab::{
@@ -13,6 +13,7 @@ use lab::{
 };
 
 use super::Folders;
+use super::child::KillOnDrop;
 
 /// Starts the relay, and the nodes `a` and `b` with these settings.
 fn start(folders: &Folders, sets: &[&str]) -> [LabNode; 3] {
@@ -207,18 +208,8 @@ fn member_behind_firewall_is_reported_and_then_reached_through_relay() {
     });
 }
 
-/// Process that is killed with its test.
-struct Daemon(Child);
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
 /// Runs `miniupnpd` on the router of site 2, with one of its protocols.
-fn miniupnpd(folders: &Folders, has_upnp: bool) -> Daemon {
+fn miniupnpd(folders: &Folders, has_upnp: bool) -> KillOnDrop {
     firewall(
         "r2",
         "table inet filter {
@@ -236,7 +227,7 @@ fn miniupnpd(folders: &Folders, has_upnp: bool) -> Daemon {
     std::fs::write(&file, settings).unwrap();
     let mut command = inside("r2", "miniupnpd");
     command.args(["-d", "-f", &file, "-P", &folders.at("miniupnpd.pid")]).stderr(Stdio::null());
-    let daemon = Daemon(command.spawn().unwrap());
+    let daemon = KillOnDrop(command.spawn().unwrap());
     until("miniupnpd", || {
         shell("r2", "ss -uln").contains(if has_upnp { ":1900" } else { ":5351" })
     });

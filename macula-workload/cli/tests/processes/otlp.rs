@@ -16,6 +16,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 
+use super::child::KillOnDrop;
 use super::{Folders, Running, macula, text};
 
 /// A span, and the resource of the process that has sent it.
@@ -150,15 +151,14 @@ fn traces_of_calls_and_messages_cross_processes() {
     assert_eq!(handler["service.instance.id"], "a");
 
     let config = folders.configuration("b");
-    let mut follower = macula(&["sub", "room.*", "--config", &config]).spawn().unwrap();
+    let follower = KillOnDrop(macula(&["sub", "room.*", "--config", &config]).spawn().unwrap());
     let config = folders.configuration("a");
     let publish = ["pub", "room.1", "hello", "--at-least-once", "--config", &config];
     while !text(&macula(&publish).output().unwrap().stdout).contains("delivered to 1 subscriber") {}
     let [(publisher, _), (receiver, _)] = collector.pair("publish", "receive");
     assert_eq!(publisher["service.instance.id"], "a");
     assert_eq!(receiver["service.instance.id"], "b");
-    follower.kill().unwrap();
-    follower.wait().unwrap();
+    drop(follower);
     [b, a].into_iter().for_each(Running::stop);
 }
 

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
+use super::child::KillOnDrop;
 use super::endpoint::Endpoint;
 use super::{Folders, Running, SILENT, http, text, told};
 
@@ -58,18 +59,8 @@ fn promtool(arguments: &[&str], input: &str) {
 
 /// A Prometheus of this test.
 struct Prometheus {
-    _process: Killed,
+    _process: KillOnDrop,
     port: u16,
-}
-
-/// A process that ends with its test.
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
 }
 
 impl Prometheus {
@@ -91,7 +82,7 @@ impl Prometheus {
             .arg("--storage.tsdb.path=data");
         command.arg("--config.file=prometheus.yml").current_dir(&folder);
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        Self { _process: Killed(process), port }
+        Self { _process: KillOnDrop(process), port }
     }
 
     fn get(&self, path: &str) -> Option<Value> {
@@ -167,7 +158,7 @@ fn prometheus_has_data_for_every_panel_and_rule() {
     let subscribed = super::macula(&["sub", "load.*", "--config", &folders.configuration("c")])
         .stdout(Stdio::null())
         .spawn();
-    let subscribed = Killed(subscribed.unwrap());
+    let subscribed = KillOnDrop(subscribed.unwrap());
     let prometheus = Prometheus::start(
         &folders,
         &endpoints.each_ref().map(|endpoint| endpoint.address.as_str()),

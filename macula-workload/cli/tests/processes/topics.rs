@@ -3,11 +3,12 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::net::UdpSocket;
-use std::process::{Child, Output, Stdio};
+use std::process::{Output, Stdio};
 
 use serde_json::json;
 
 use super::agreement::until_done;
+use super::child::KillOnDrop;
 use super::{Folders, Running, macula, text, told};
 
 fn publish(folders: &Folders, at: &str, words: &[&str]) -> Output {
@@ -37,9 +38,9 @@ fn start(folders: &Folders) -> [Running; 3] {
     [a, b, c]
 }
 
-fn follow(folders: &Folders, at: &str, pattern: &str) -> Child {
+fn follow(folders: &Folders, at: &str, pattern: &str) -> KillOnDrop {
     let mut command = macula(&["sub", pattern, "--config", &folders.configuration(at)]);
-    command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
+    KillOnDrop(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap())
 }
 
 #[test]
@@ -68,7 +69,7 @@ fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
     let folders = Folders::new("promised");
     let [a, b, c] = start(&folders);
     let mut follower = follow(&folders, "b", "news.*");
-    let mut heard = BufReader::new(follower.stdout.take().unwrap()).lines();
+    let mut heard = BufReader::new(follower.0.stdout.take().unwrap()).lines();
     let promised = ["news.today", "hello", "--at-least-once"];
     while !text(&publish(&folders, "a", &promised).stdout).contains("delivered to 1 subscriber") {}
     assert_eq!(heard.next().unwrap().unwrap(), "news.today hello");
@@ -89,8 +90,7 @@ fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
         assert_eq!(output.status.code(), Some(1), "{}", text(&output.stdout));
     }
     b.signal("CONT");
-    follower.kill().unwrap();
-    follower.wait().unwrap();
+    drop(follower);
 
     // A node that finds no other does not know who subscribes. Its seed answers nothing.
     let seed = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -134,14 +134,14 @@ fn sub_prints_messages_published_on_another_node() {
     assert_eq!(macula(&nameless).output().unwrap().status.code(), Some(2));
     // A subscriber at a node that stops gets a notice and waits for the node.
     let mut follower = macula(&["sub", "room.*", "--retained", "--config", &at_b]);
-    let mut follower = follower.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut heard = BufReader::new(follower.stdout.take().unwrap()).lines();
+    let mut follower =
+        KillOnDrop(follower.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let mut heard = BufReader::new(follower.0.stdout.take().unwrap()).lines();
     assert_eq!(heard.next().unwrap().unwrap(), "room.1 hello");
     b.stop();
-    let mut said = BufReader::new(follower.stderr.take().unwrap()).lines();
+    let mut said = BufReader::new(follower.0.stderr.take().unwrap()).lines();
     assert!(said.next().unwrap().unwrap().contains("the node has stopped"));
-    follower.kill().unwrap();
-    follower.wait().unwrap();
+    drop(follower);
     a.stop();
 }
 

@@ -83,7 +83,10 @@ async fn admin_socket_refuses_request_above_maximum_length() {
     let mut just = vec![b' '; limit];
     just[..19].copy_from_slice(b"{\"command\":\"peers\"}");
     just[limit - 1] = b'\n';
-    assert_eq!(told(&just).await, "{\"error\":\"the node is not up yet\"}");
+    assert_eq!(
+        told(&just).await,
+        "{\"error\":\"the node is not up yet\"}\n{\"code\":\"unavailable\"}"
+    );
     assert_eq!(told(&vec![b'['; limit]).await, too_long);
 }
 
@@ -160,7 +163,7 @@ async fn admin_socket_serves_new_clients_beside_disconnected_and_slow_ones() {
         client.write_all(b"{\"command\":\"peers\"}\n").await.unwrap();
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();
-        assert_eq!(answer, "{\"error\":\"the node is not up yet\"}\n");
+        assert_eq!(answer, "{\"error\":\"the node is not up yet\"}\n{\"code\":\"unavailable\"}\n");
     }
     listening.abort();
 }

@@ -1,9 +1,7 @@
 //! The console: a page for people, served from the binary. It loads nothing from other hosts.
 
-use http::header::{CONTENT_SECURITY_POLICY, LOCATION};
-use http::{HeaderValue, Response, StatusCode};
-
-use super::routes::{Body, response};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 
 /// Content security policy of the page: its own files, and requests to its own node.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
@@ -21,14 +19,10 @@ const FILES: &[(&str, &str, &str)] = &[
 ];
 
 /// Returns the file of a path. `/` redirects to the console.
-pub(super) fn file(path: &str) -> Option<Response<Body>> {
+pub(super) fn file(path: &str) -> Option<Response> {
     if path == "/" {
-        let mut redirect = response(StatusCode::TEMPORARY_REDIRECT, "text/plain", "");
-        redirect.headers_mut().insert(LOCATION, HeaderValue::from_static("/console"));
-        return Some(redirect);
+        return Some(Redirect::temporary("/console").into_response());
     }
     let (_, media, text) = FILES.iter().find(|(name, ..)| *name == path)?;
-    let mut file = response(StatusCode::OK, media, *text);
-    file.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
-    Some(file)
+    Some(([(CONTENT_TYPE, *media), (CONTENT_SECURITY_POLICY, POLICY)], *text).into_response())
 }

@@ -11,9 +11,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::header::{AUTHORIZATION, HOST, ORIGIN};
-use http::{HeaderMap, HeaderName, StatusCode};
+use http::{HeaderMap, HeaderName};
+use macula_core::error_code::ErrorCode;
 
-use super::token::BearerDigest;
+use super::token::BearerToken;
+use crate::admin::failure::RequestFailure;
+use crate::admin::scope::AdminScope;
 
 /// The effect of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +45,10 @@ pub(super) enum HttpDenyReason {
     #[error("wrong token: send the one in the node's file admin.token")]
     WrongToken,
     #[error(
+        "the token lacks the scope \"read\": add the scope in admin.tokens, or use another token"
+    )]
+    NoReadScope,
+    #[error(
         "the node has no admin token: set admin.token_file to a path that the node may write to"
     )]
     ReadOnly,
@@ -62,12 +69,13 @@ pub(super) enum PublicAccess {
     MetricsOnly,
 }
 
-impl HttpDenyReason {
-    pub(super) const fn status(self) -> StatusCode {
-        match self {
-            Self::Host | Self::Origin | Self::ReadOnly | Self::MetricsOnly => StatusCode::FORBIDDEN,
-            Self::NoToken | Self::WrongToken => StatusCode::UNAUTHORIZED,
-        }
+impl From<HttpDenyReason> for RequestFailure {
+    fn from(reason: HttpDenyReason) -> Self {
+        let is_anonymous = matches!(reason, HttpDenyReason::NoToken | HttpDenyReason::WrongToken);
+        Self::new(
+            if is_anonymous { ErrorCode::Unauthenticated } else { ErrorCode::Forbidden },
+            reason,
+        )
     }
 }
 
@@ -78,17 +86,13 @@ pub(super) struct Guard(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     address: SocketAddr,
-    token: Option<BearerDigest>,
+    tokens: Vec<BearerToken>,
     public: PublicAccess,
 }
 
 impl Guard {
-    pub(super) fn new(
-        address: SocketAddr,
-        token: Option<BearerDigest>,
-        public: PublicAccess,
-    ) -> Self {
-        Self(Arc::new(Inner { address, token, public }))
+    pub(super) fn new(address: SocketAddr, tokens: Vec<BearerToken>, public: PublicAccess) -> Self {
+        Self(Arc::new(Inner { address, tokens, public }))
     }
 
     /// Checks that the endpoint serves more than probes and metrics.
@@ -99,7 +103,7 @@ impl Guard {
         }
     }
 
-    /// Checks the headers of a request.
+    /// Checks the headers of a request. Returns its token, if it has a known one. The caller checks the rights of that.
     ///
     /// # Errors
     ///
@@ -108,7 +112,7 @@ impl Guard {
         &self,
         headers: &HeaderMap,
         access: RequestEffect,
-    ) -> Result<(), HttpDenyReason> {
+    ) -> Result<Option<&BearerToken>, HttpDenyReason> {
         let is_local = self.0.address.ip().is_loopback();
         let is_monitoring = matches!(access, RequestEffect::Probe | RequestEffect::Metrics);
         if !is_monitoring {
@@ -137,19 +141,35 @@ impl Guard {
             RequestEffect::Read => !is_local,
             RequestEffect::Change => true,
         };
-        if !needs_token {
-            return Ok(());
+        match self.token(headers) {
+            Err(reason) if needs_token => Err(reason),
+            token => Ok(token.ok()),
         }
-        let token = self.0.token.ok_or(HttpDenyReason::ReadOnly)?;
-        let sent = text(headers, AUTHORIZATION).ok_or(HttpDenyReason::NoToken)?;
-        let sent = sent.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let (_scheme, sent) = sent.ok_or(HttpDenyReason::NoToken)?;
-        if token.is(sent) { Ok(()) } else { Err(HttpDenyReason::WrongToken) }
     }
 
-    /// Returns true if a request may read more than a probe does.
-    pub(super) fn may_read(&self, headers: &HeaderMap) -> bool {
-        self.check(headers, RequestEffect::Read).is_ok()
+    /// Checks the headers of a request for the state of the node.
+    pub(super) fn check_read(
+        &self,
+        headers: &HeaderMap,
+        access: RequestEffect,
+    ) -> Result<(), HttpDenyReason> {
+        match self.check(headers, access)? {
+            Some(token) if token.grant.check_scope(AdminScope::Read).is_err() => {
+                Err(HttpDenyReason::NoReadScope)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn token(&self, headers: &HeaderMap) -> Result<&BearerToken, HttpDenyReason> {
+        if self.0.tokens.is_empty() {
+            return Err(HttpDenyReason::ReadOnly);
+        }
+        let sent = text(headers, AUTHORIZATION).and_then(|sent| sent.split_once(' '));
+        let (_scheme, sent) = sent
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+            .ok_or(HttpDenyReason::NoToken)?;
+        self.0.tokens.iter().find(|token| token.digest.is(sent)).ok_or(HttpDenyReason::WrongToken)
     }
 }
 
@@ -176,8 +196,13 @@ fn is_loopback(host: &str) -> bool {
 mod tests {
     use http::{HeaderMap, HeaderName, HeaderValue};
 
-    use super::super::token::BearerDigest;
+    use super::super::token::{BearerDigest, BearerToken};
     use super::{Guard, HttpDenyReason, PublicAccess, RequestEffect, is_loopback};
+    use crate::admin::scope::Grant;
+
+    fn tokens() -> Vec<BearerToken> {
+        vec![BearerToken { digest: BearerDigest::new("secret"), grant: Grant::All, name: None }]
+    }
 
     fn headers(all: &[(&'static str, &str)]) -> HeaderMap {
         let header = |(name, value): &(&'static str, &str)| {
@@ -213,13 +238,9 @@ mod tests {
 
     #[test]
     fn guard_on_loopback_requires_token_for_changes_only() {
-        let guard = Guard::new(
-            "127.0.0.1:9464".parse().unwrap(),
-            Some(BearerDigest::new("secret")),
-            PublicAccess::Probes,
-        );
+        let guard = Guard::new("127.0.0.1:9464".parse().unwrap(), tokens(), PublicAccess::Probes);
         let host = ("host", "127.0.0.1:9464");
-        let check = |all: &[_], access| guard.check(&headers(all), access);
+        let check = |all: &[_], access| guard.check_read(&headers(all), access);
         assert_eq!(check(&[host], RequestEffect::Read), Ok(()));
         assert_eq!(check(&[host], RequestEffect::Change), Err(HttpDenyReason::NoToken));
         assert_eq!(
@@ -252,8 +273,9 @@ mod tests {
     #[test]
     fn public_metrics_open_nothing_else_and_plain_http_takes_no_token() {
         let check = |public, all: &[_], access| {
-            let token = Some(BearerDigest::new("secret"));
-            Guard::new("10.0.0.1:9464".parse().unwrap(), token, public).check(&headers(all), access)
+            let token = tokens();
+            Guard::new("10.0.0.1:9464".parse().unwrap(), token, public)
+                .check_read(&headers(all), access)
         };
         let (host, token) = (("host", "10.0.0.1:9464"), ("authorization", "Bearer secret"));
         let no_token = Err(HttpDenyReason::NoToken);
@@ -269,22 +291,18 @@ mod tests {
 
     #[test]
     fn guard_on_other_addresses_requires_token_except_for_probes() {
-        let guard = Guard::new(
-            "10.0.0.1:9464".parse().unwrap(),
-            Some(BearerDigest::new("secret")),
-            PublicAccess::Probes,
-        );
+        let guard = Guard::new("10.0.0.1:9464".parse().unwrap(), tokens(), PublicAccess::Probes);
         let host = ("host", "node.example.org");
-        assert_eq!(guard.check(&headers(&[host]), RequestEffect::Probe), Ok(()));
+        assert_eq!(guard.check_read(&headers(&[host]), RequestEffect::Probe), Ok(()));
         assert_eq!(
-            guard.check(&headers(&[host]), RequestEffect::Read),
+            guard.check_read(&headers(&[host]), RequestEffect::Read),
             Err(HttpDenyReason::NoToken)
         );
         let with_token = headers(&[host, ("authorization", "bearer secret")]);
-        assert_eq!(guard.check(&with_token, RequestEffect::Read), Ok(()));
-        let none = Guard::new("127.0.0.1:9464".parse().unwrap(), None, PublicAccess::Probes);
+        assert_eq!(guard.check_read(&with_token, RequestEffect::Read), Ok(()));
+        let none = Guard::new("127.0.0.1:9464".parse().unwrap(), Vec::new(), PublicAccess::Probes);
         assert_eq!(
-            none.check(&headers(&[("host", "localhost")]), RequestEffect::Change),
+            none.check_read(&headers(&[("host", "localhost")]), RequestEffect::Change),
             Err(HttpDenyReason::ReadOnly)
         );
     }

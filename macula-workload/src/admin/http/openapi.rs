@@ -1,127 +1,163 @@
-//! The OpenAPI document of the endpoint, made of the table of routes.
+//! OpenAPI document of the endpoint, made of the table of operations.
 
+use schemars::SchemaGenerator;
+use schemars::generate::SchemaSettings;
+use schemars::transform::ReplaceBoolSchemas;
 use serde_json::{Map, Value, json};
 
-use super::super::request::with;
-use super::api::{
-    AdminRoute, Method, Parameter, ParameterDefault, ParameterLocation, ROUTES, Type,
-};
+use super::parameters::{ApiRoute, ParameterLocation};
+use crate::admin::failure::RequestFailure;
+use crate::admin::naming::NAMES;
+use crate::admin::op::Readiness;
+use crate::admin::table::OPERATIONS;
+
+const JSON: &str = "application/json";
+
+const DESCRIPTION: &str = "Reading needs no token on a loopback address. Changes need the token in the node's file \
+    `admin.token`, or one of `admin.tokens` with the scope of the operation. A stream sends the event `begin`, then \
+    `message` for each item, and `failure` if it fails. `x-events` has their types. Clients ignore other events.";
+
+/// Statuses of failures, with their meanings.
+const FAILURES: [(&str, &str); 5] = [
+    ("400", "The request is invalid. Nothing was changed."),
+    ("401", "The token is missing or wrong."),
+    ("403", "The token lacks a right, or the request comes from another site."),
+    ("429", "Too many concurrent requests."),
+    (
+        "503",
+        "The request has failed. The field `may_have_run` tells whether it may have had an effect.",
+    ),
+];
 
 /// Makes the document.
 pub(super) fn document() -> Value {
+    // Generators of clients refuse `true` as the schema of any value.
+    let mut as_objects = ReplaceBoolSchemas::default();
+    as_objects.skip_additional_properties = true;
+    let settings = SchemaSettings::draft2020_12()
+        .with_transform(as_objects)
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
+    let mut requests = settings.clone().for_deserialize().into_generator();
+    let mut responses = settings.for_serialize().into_generator();
     let mut paths = Map::new();
-    for route in ROUTES {
-        let path = route.path.replace("{*", "{");
-        let methods = paths.entry(path).or_insert_with(|| json!({}));
-        if let Some(methods) = methods.as_object_mut() {
-            methods.insert(route.method.name().to_lowercase(), operation(route));
-        }
+    for route in OPERATIONS.iter().filter_map(|entry| ApiRoute::of(entry, &mut requests)) {
+        let methods = paths.entry(route.path.replace("{*", "{")).or_insert_with(|| json!({}));
+        insert(methods, &route.method.as_str().to_lowercase(), operation(&route, &mut responses));
     }
-    for (path, summary, media) in [
-        ("/healthz", "Liveness of the process", "text/plain"),
-        ("/readyz", "Readiness of the node, with the reasons if not ready", "application/json"),
-        ("/metrics", "Metrics for Prometheus", "text/plain"),
+    let text = response("The response.", "text/plain", json!({ "type": "string" }));
+    let mut readiness = |description| {
+        response(description, JSON, responses.subschema_for::<Readiness>().to_value())
+    };
+    for (name, summary, responses) in [
+        ("healthz", "Liveness of the process.", json!({ "200": text })),
+        ("metrics", "Metrics for Prometheus.", json!({ "200": text })),
+        (
+            "readyz",
+            "Readiness of the node.",
+            json!({ "200": readiness("The node is ready."), "503": readiness("The node is not ready.") }),
+        ),
     ] {
-        let operation = json!({
-            "operationId": path.trim_start_matches('/'),
-            "summary": summary,
-            "responses": {
-                "200": { "description": "The response.", "content": { media: { "schema": {} } } },
-                "503": failure("The node is not ready."),
-            },
-        });
-        paths.insert(path.to_owned(), json!({ "get": operation }));
+        paths.insert(
+            format!("/{name}"),
+            json!({ "get": { "operationId": name, "summary": summary, "responses": responses } }),
+        );
     }
+    let mut schemas = responses.take_definitions(true);
+    schemas.values_mut().for_each(add_names);
+    schemas.extend(requests.take_definitions(true));
     json!({
         "openapi": "3.1.0",
-        "info": {
-            "title": "Macula admin endpoint",
-            "version": env!("CARGO_PKG_VERSION"),
-            "description": "Reading needs no token on a loopback address. Changes need the token in the node's \
-                            file `admin.token`.",
-        },
+        "info": { "title": "Macula admin endpoint", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
         "paths": paths,
-        "components": {
-            "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
-            "schemas": {
-                "Failure": {
-                    "type": "object",
-                    "required": ["error"],
-                    "properties": { "error": { "type": "string", "description": "Reason of the failure, with the next step." } },
-                },
-            },
-        },
+        "components": { "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } }, "schemas": schemas },
     })
 }
 
-fn failure(description: &str) -> Value {
-    let schema = json!({ "$ref": "#/components/schemas/Failure" });
-    json!({ "description": description, "content": { "application/json": { "schema": schema } } })
-}
-
-fn operation(route: &AdminRoute) -> Value {
-    let (media, schema) = match route.is_stream {
-        true => ("text/event-stream", json!({ "type": "string" })),
-        false => ("application/json", json!({})),
+fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
+    let failure = generator.subschema_for::<RequestFailure>().to_value();
+    let first = (route.entry.response_schema)(generator).to_value();
+    let success = match route.entry.event_schema {
+        None => response("The response.", JSON, first),
+        Some(event) => {
+            let mut stream =
+                response("Server-sent events.", "text/event-stream", json!({ "type": "string" }));
+            insert(
+                &mut stream,
+                "x-events",
+                json!({ "begin": first, "message": event(generator), "failure": failure }),
+            );
+            stream
+        }
     };
-    let operation = json!({
-        "operationId": route.command,
-        "summary": route.summary,
-        "parameters": route.parameters.iter().filter(|of| of.place != ParameterLocation::Body).map(parameter).collect::<Vec<_>>(),
-        "responses": {
-            "200": { "description": "The response.", "content": { media: { "schema": schema } } },
-            "400": failure("The request is invalid. Nothing was changed."),
-            "401": failure("The token is missing or wrong."),
-            "403": failure("The request comes from another site, or the node has no token."),
-            "429": failure("Too many concurrent requests."),
-            "503": failure("The node cannot handle the request at the moment."),
-        },
+    let mut responses = json!({ "200": success });
+    for (status, description) in FAILURES {
+        insert(&mut responses, status, response(description, JSON, failure.clone()));
+    }
+    let (in_body, others): (Vec<_>, Vec<_>) =
+        route.parameters.iter().partition(|of| of.location == ParameterLocation::Body);
+    let parameters = others.iter().map(|parameter| {
+        let mut schema = parameter.schema.clone();
+        // A path or a query has no `null`.
+        insert(&mut schema, "type", parameter.json_type().into());
+        let location = if parameter.location == ParameterLocation::Path { "path" } else { "query" };
+        json!({
+            "name": parameter.name, "in": location, "required": parameter.is_required,
+            "description": parameter.description(), "schema": schema,
+        })
     });
-    let body: Vec<&Parameter> =
-        route.parameters.iter().filter(|of| of.place == ParameterLocation::Body).collect();
-    let content = (!body.is_empty()).then(|| {
-        let properties: Map<String, Value> =
-            body.iter().map(|of| (of.name.to_owned(), schema_of(of))).collect();
-        let required: Vec<&str> =
-            body.iter().filter(|of| of.missing == ParameterDefault::Refused).map(|of| of.name).collect();
-        let schema = json!({
-            "type": "object", "properties": properties, "required": required, "additionalProperties": false,
-        });
-        let content = json!({ "application/json": { "schema": schema } });
-        json!({ "required": !required.is_empty(), "content": content })
+    let scope = json!({ "token": [route.entry.scope.name()] });
+    let mut operation = json!({
+        "operationId": route.entry.command,
+        "summary": route.description,
+        "parameters": parameters.collect::<Vec<_>>(),
+        "responses": responses,
+        "security": if route.method.is_safe() { json!([scope, {}]) } else { json!([scope]) },
     });
-    let security = (route.method != Method::Get).then(|| json!([{ "token": [] }]));
-    with(with(operation, "requestBody", content), "security", security)
+    if !in_body.is_empty() {
+        let properties: Map<_, _> =
+            in_body.iter().map(|of| (of.name.clone(), of.schema.clone())).collect();
+        let required: Vec<_> =
+            in_body.iter().filter(|of| of.is_required).map(|of| &of.name).collect();
+        let schema = json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false });
+        insert(
+            &mut operation,
+            "requestBody",
+            json!({ "required": !required.is_empty(), "content": { JSON: { "schema": schema } } }),
+        );
+    }
+    operation
 }
 
-fn parameter(of: &Parameter) -> Value {
-    json!({
-        "name": of.name,
-        "in": if of.place == ParameterLocation::Path { "path" } else { "query" },
-        "required": of.missing == ParameterDefault::Refused,
-        "description": of.help,
-        "schema": schema_of(of),
-    })
+fn response(description: &str, media: &str, schema: Value) -> Value {
+    let mut content = json!({});
+    insert(&mut content, "schema", if schema == true { json!({}) } else { schema });
+    json!({ "description": description, "content": { media: content } })
 }
 
-fn schema_of(of: &Parameter) -> Value {
-    let schema = match of.kind {
-        Type::Text => json!({ "type": "string" }),
-        Type::Integer => json!({ "type": "integer", "minimum": 0 }),
-        Type::Boolean => json!({ "type": "boolean" }),
-        Type::Any => json!({}),
-    };
-    let default = match of.missing {
-        ParameterDefault::Is(json) => serde_json::from_str::<Value>(json).ok(),
-        ParameterDefault::Refused | ParameterDefault::Omitted => None,
-    };
-    // Other parameters have theirs beside the schema.
-    let description = (of.place == ParameterLocation::Body).then_some(of.help);
-    with(with(schema, "default", default), "description", description)
+/// Adds the fields for the names of nodes to the schema of a response.
+fn add_names(schema: &mut Value) {
+    let Some(fields) = schema.get_mut("properties") else { return };
+    for (id, name) in NAMES {
+        if fields.get(id).is_some_and(|field| field.get("type").is_some()) {
+            insert(
+                fields,
+                name,
+                json!({ "type": "string", "description": "Name of the node, if it is known." }),
+            );
+        }
+    }
+}
+
+fn insert(object: &mut Value, name: &str, value: Value) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.insert(name.to_owned(), value);
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::document;
 
     /// Programs depend on the document: an operation that is changed or removed breaks them.
@@ -148,5 +184,40 @@ mod tests {
             }
         }
         insta::assert_snapshot!(lines.join("\n"));
+    }
+
+    #[test]
+    fn schemas_are_objects() {
+        let document = document();
+        assert!(document["components"]["schemas"]["CrdtEvent"]["properties"]["value"].is_object());
+        let text = document.to_string();
+        for field in ["schema", "items", "value"] {
+            assert!(!text.contains(&format!("\"{field}\":true")), "{field}");
+        }
+    }
+
+    /// A field that is removed or changes its type breaks programs too.
+    #[test]
+    fn document_has_types_of_all_responses() {
+        fn type_of(schema: &Value) -> String {
+            let variants = schema.get("anyOf").or_else(|| schema.get("oneOf"));
+            match (&schema["$ref"], variants, &schema["items"]) {
+                (Value::String(path), ..) => path.rsplit('/').next().unwrap().to_owned(),
+                (_, Some(Value::Array(all)), _) => {
+                    all.iter().map(type_of).collect::<Vec<_>>().join("|")
+                }
+                (.., items @ Value::Object(_)) => format!("[{}]", type_of(items)),
+                _ => schema["type"].to_string().replace(['"', '[', ']'], "").replace(',', "|"),
+            }
+        }
+        let document = document();
+        let lines =
+            document["components"]["schemas"].as_object().unwrap().iter().map(|(name, schema)| {
+                let fields = schema["properties"].as_object().into_iter().flatten();
+                let fields: Vec<_> =
+                    fields.map(|(name, field)| format!("{name}: {}", type_of(field))).collect();
+                format!("{name} {} ({})", type_of(schema), fields.join(", "))
+            });
+        insta::assert_snapshot!(lines.collect::<Vec<_>>().join("\n"));
     }
 }

@@ -1,8 +1,11 @@
-//! The token that changes over HTTP need.
+//! Tokens of HTTP clients.
 
 use std::path::Path;
 
 use macula_core::identity::file::write_secret;
+
+use crate::admin::AdminToken;
+use crate::admin::scope::Grant;
 
 /// The name of the token's file in the folder of a node's identity.
 pub(crate) const FILE: &str = "admin.token";
@@ -22,10 +25,41 @@ impl BearerDigest {
     }
 }
 
-/// Reads the token, or makes one. Without a file that can be read and written nothing can be changed over
-/// HTTP.
-pub(super) fn load(path: Option<&Path>) -> Option<BearerDigest> {
-    let path = path?;
+/// Token with its rights.
+#[derive(Debug)]
+pub(super) struct BearerToken {
+    pub(super) digest: BearerDigest,
+    pub(super) grant: Grant,
+    /// Name of the file of a limited token, for the audit.
+    pub(super) name: Option<String>,
+}
+
+/// Reads or makes the token that allows everything, and the limited ones.
+pub(super) fn load_all(unlimited: Option<&Path>, limited: &[AdminToken]) -> Vec<BearerToken> {
+    let limited = limited.iter().filter_map(|AdminToken { file, scopes, roles }| {
+        let file = file.as_deref()?;
+        Some(BearerToken {
+            digest: load(file)?,
+            grant: Grant::Limited {
+                scopes: scopes.clone(),
+                roles: roles.clone(),
+                leases: std::sync::Arc::default(),
+            },
+            name: file.file_name().map(|name| name.to_string_lossy().into_owned()),
+        })
+    });
+    // The first match counts, so a copy of a limited token gains no rights.
+    limited
+        .chain(unlimited.and_then(load).map(|digest| BearerToken {
+            digest,
+            grant: Grant::All,
+            name: None,
+        }))
+        .collect()
+}
+
+/// Reads a token, or makes one.
+fn load(path: &Path) -> Option<BearerDigest> {
     match read_or_make(path) {
         Ok(text) if text.trim().is_empty() => {
             tracing::warn!(path = %path.display(), "admin token file is empty: delete the file and restart the node");
@@ -35,7 +69,7 @@ pub(super) fn load(path: Option<&Path>) -> Option<BearerDigest> {
         Err(error) => {
             tracing::warn!(
                 path = %path.display(), %error,
-                "no admin token, so HTTP clients cannot make changes: set admin.token_file to a path that the node may write to"
+                "no admin token in this file, so its HTTP clients are refused: choose a path that the node may write to"
             );
             None
         }
@@ -66,15 +100,15 @@ mod tests {
         let folder = std::env::temp_dir().join(format!("macula-token-{}", std::process::id()));
         std::fs::create_dir(&folder).unwrap();
         let path = folder.join("admin.token");
-        let token = load(Some(&path)).unwrap();
+        let token = load(&path).unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(
             token.is(text.trim()) && token.is(&text) && !token.is("") && !token.is(&text.repeat(2))
         );
-        assert!(load(Some(&path)).unwrap().is(&text), "the token changed");
+        assert!(load(&path).unwrap().is(&text), "the token changed");
         std::fs::write(&path, "\n").unwrap();
-        assert!(load(Some(&path)).is_none(), "an empty token was taken");
+        assert!(load(&path).is_none(), "an empty token was taken");
         std::fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -65,6 +65,9 @@ fn page() -> String {
             let description = cell(&section["properties"][key]["description"]);
             text += &format!("| `{key}` | `{default}` | {description} |\n");
         }
+        if line.starts_with("tokens = ") {
+            text += &keys("`[[admin.tokens]]`", &section["properties"]["tokens"]["items"]);
+        }
         if line.starts_with("rules = ") {
             text += &keys("`[[access.rules]]`", &section["properties"]["rules"]["items"]);
         }

@@ -236,7 +236,7 @@ impl TestDouble {
         for node in self.honest() {
             let name = format!("{FORBIDDEN}/{HOSTILE}{}", self.number());
             let handle = self.life.node.remote(node).handle::<(), ()>(&name);
-            if handle.call_timeout(WITHIN, &()).await.is_ok() {
+            if handle.timeout(WITHIN).call(&()).await.is_ok() {
                 self.granted(HostileText, "a response");
             }
         }
@@ -271,7 +271,7 @@ impl TestDouble {
             clients.spawn(async move {
                 loop {
                     let kv = new_client(&double.life, double.number());
-                    drop(kv.with_timeout(WITHIN).delete("none/key").await);
+                    drop(kv.timeout(WITHIN).delete("none/key").await);
                 }
             });
         }
@@ -279,7 +279,7 @@ impl TestDouble {
     }
 
     fn admin(&self) -> ClusterAdmin {
-        self.life.node.kv().with_timeout(WITHIN).operator()
+        self.life.node.kv().timeout(WITHIN).operator()
     }
 
     /// Requests changes of the cluster, for which the double has no role.
@@ -338,6 +338,7 @@ impl TestDouble {
             has_seeds: false,
             mesh: <_>::default(),
             formation: <_>::default(),
+            store_size: <_>::default(),
             drain: <_>::default(),
             raft: client("macula/raft"),
             kv: client("macula/kv"),
@@ -373,7 +374,11 @@ impl TestDouble {
                     let options = CallOptions { within: minute, ..CallOptions::default() };
                     let request = WorkRequest { takes_ms: 60_000, body: vec![0; len] };
                     loop {
-                        drop(rpc.call_with::<_, u64>(&procedure, &request, &options).await);
+                        drop(
+                            rpc.request::<_, u64>(&procedure, &request)
+                                .options(options.clone())
+                                .await,
+                        );
                         tokio::time::sleep(5 * EVERY).await;
                     }
                 });

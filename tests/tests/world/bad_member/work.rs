@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::topic::{Pattern, Topic};
 use macula_infra::pubsub::{Event, PublishOptions, SubscribeOptions, Subscription};
-use macula_infra::remote::{CallError, Context};
+use macula_infra::remote::CallError;
 use macula_infra::rpc::{CallOptions, Options};
 use macula_platform::crdt::ConsistencyLevel;
 use macula_platform::kv::{self, Kv, StoreClientParts};
@@ -74,7 +74,7 @@ pub(super) fn new_client(life: &Life<Seen>, seed: u64) -> Kv {
         local: None,
         seed,
     };
-    Kv::new(kv::Config::default(), parts).unwrap().with_timeout(WITHIN)
+    Kv::new(kv::Config::default(), parts).unwrap().timeout(WITHIN)
 }
 
 /// Body of a running call.
@@ -103,7 +103,7 @@ impl Worker {
         let options = Options { concurrency_max: 16, queue_max: 16, ..Options::default() };
         let handler = {
             let held = Arc::clone(&worker.held);
-            move |request: WorkRequest, _: Context| {
+            move |request: WorkRequest| {
                 let len = u64::try_from(request.body.len()).unwrap();
                 held.fetch_add(len, Ordering::Relaxed);
                 let body = HeldBody(Arc::clone(&held), len);
@@ -114,13 +114,17 @@ impl Worker {
                 }
             }
         };
-        rpc.advertise(&procedure_of(worker.life.index), &options, handler.clone()).unwrap().keep();
+        rpc.serve(&procedure_of(worker.life.index), handler.clone())
+            .options(options.clone())
+            .scoped()
+            .unwrap()
+            .keep();
         if worker.life.index < VOTERS {
             let options = Options { idempotent: true, ..options };
-            rpc.advertise(&topic(SHARED_PROCEDURE), &options, handler).unwrap().keep();
+            rpc.serve(SHARED_PROCEDURE, handler).options(options.clone()).scoped().unwrap().keep();
         } else if worker.life.index == VOTERS {
             let bulk = topic(BULK_PROCEDURE);
-            rpc.advertise(&bulk, &Options::default(), handler).unwrap().keep();
+            rpc.serve(&bulk, handler).scoped().unwrap().keep();
         }
         let pattern: Pattern = "news.*".parse().unwrap();
         let pubsub = worker.life.node.pubsub();
@@ -144,7 +148,7 @@ impl Worker {
         for peer in 0..HONEST {
             self.call(&procedure_of(peer)).await.map_err(text)?;
         }
-        let kv = node.kv().with_timeout(WITHIN);
+        let kv = node.kv().timeout(WITHIN);
         if kv.operator().status(None).await.map_err(text)?.members.voters.len() < VOTERS {
             return Err("not all voters have joined".to_owned());
         }
@@ -210,11 +214,11 @@ impl Worker {
         let request = WorkRequest { takes_ms: USUAL_CALL_MS, body: vec![0; 1_000] };
         let options = CallOptions { within: WITHIN, ..CallOptions::default() };
         let rpc = self.life.node.mesh().rpc();
-        rpc.call_with::<_, u64>(procedure, &request, &options).await.map(drop)
+        rpc.request::<_, u64>(procedure, &request).options(options.clone()).await.map(drop)
     }
 
     async fn put(&self) -> Result<(), String> {
-        let (number, kv) = (self.number(), self.life.node.kv().with_timeout(WITHIN));
+        let (number, kv) = (self.number(), self.life.node.kv().timeout(WITHIN));
         let key = format!("{KEYS}{}", self.life.index);
         kv.put(key, number.to_be_bytes().to_vec()).await.map_err(text)?;
         self.life.saw(Seen::Sent { kind: Work::Event, number });
@@ -222,8 +226,8 @@ impl Worker {
     }
 
     async fn count(&self) -> Result<(), String> {
-        let counter = self.life.node.crdt().counter("app/count").within(WITHIN);
-        let counted = counter.with_level(ConsistencyLevel::Majority).count(1).await;
+        let counter = self.life.node.crdt().counter("app/count").timeout(WITHIN);
+        let counted = counter.with_level(ConsistencyLevel::Majority).increment(1).await;
         counted.map(drop).map_err(text)
     }
 

@@ -34,12 +34,12 @@ fn policies() -> impl Generate<Value = ChildPolicy> {
     let second = Duration::from_secs(1);
     let bounds = vec![Shutdown::Brutal, Shutdown::Timeout(second), Shutdown::Timeout(second * 5)];
     let waits = vec![Backoff::NONE, Backoff::exponential(second, second * 8)];
-    let lives = vec![None, Some(second * 2)];
+    let last_incarnation = vec![None, Some(second * 2)];
     let picks = (
         prop::sample::select(restarts),
         prop::sample::select(bounds),
         prop::sample::select(waits),
-        prop::sample::select(lives),
+        prop::sample::select(last_incarnation),
     );
     picks.prop_map(|(restart, shutdown, backoff, liveness)| ChildPolicy {
         restart,

@@ -76,7 +76,13 @@ struct Bench {
 fn spec() -> Spec<()> {
     let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(SECOND, SECOND) };
     let policy = ChildPolicy { backoff, ..ChildPolicy::worker() };
-    Spec { id: Some(ChildId::new("a").unwrap()), policy, lives: 0, failures: None, payload: () }
+    Spec {
+        id: Some(ChildId::new("a").unwrap()),
+        policy,
+        last_incarnation: 0,
+        failures: None,
+        payload: (),
+    }
 }
 
 impl Bench {

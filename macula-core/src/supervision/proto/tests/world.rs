@@ -545,13 +545,13 @@ fn listed(make: &Make, at: usize, now: Instant) -> Spec<u32> {
         count,
         retry_at: now + Duration::from_secs(u64::from(seconds)),
     });
-    let lives = u64::from(past.is_some());
-    Spec { lives, failures, ..spec(at as u64, make.policies[at]) }
+    let last_incarnation = u64::from(past.is_some());
+    Spec { last_incarnation, failures, ..spec(at as u64, make.policies[at]) }
 }
 
 fn spec(number: u64, policy: ChildPolicy) -> Spec<u32> {
     let id = Some(ChildId::new(format!("c{number}")).unwrap());
-    Spec { id, policy, lives: 0, failures: None, payload: 0 }
+    Spec { id, policy, last_incarnation: 0, failures: None, payload: 0 }
 }
 
 fn pick<'a>(keys: impl Iterator<Item = &'a ChildKey>, whom: u8) -> Option<ChildKey> {

@@ -172,7 +172,7 @@ pub enum Input {
     Begun(Contact),
     /// Members of the mesh that are new, or have new addresses.
     Heard(Vec<Contact>),
-    /// This node was paused for so long that others may have dropped its providers.
+    /// The node was paused for so long that others may have dropped its providers.
     Resumed,
     /// A connection to a peer has ended, perhaps with pending requests.
     Lost {

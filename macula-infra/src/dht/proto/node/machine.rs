@@ -23,7 +23,7 @@ impl Kademlia {
                 match output {
                     table::Output::Refresh { key } if !self.needs_refresh(now, key) => {}
                     table::Output::Refresh { key } => self.refresh(now, key),
-                    table::Output::Question { peer } => {
+                    table::Output::Ping { peer } => {
                         let deadline = now + UPKEEP_WITHIN;
                         self.submit(now, peer, KademliaRpc::Ping, deadline, Purpose::Ping);
                     }

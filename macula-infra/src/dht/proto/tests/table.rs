@@ -49,8 +49,8 @@ fn bucket(peer: &KeyedContact) -> usize {
     own().common_prefix(&peer.key())
 }
 
-fn question(peer: &KeyedContact) -> Output {
-    Output::Question { peer: peer.clone() }
+fn ping(peer: &KeyedContact) -> Output {
+    Output::Ping { peer: peer.clone() }
 }
 
 #[test]
@@ -61,17 +61,17 @@ fn full_bucket_pings_oldest_entry_before_replacement() {
     assert_eq!(table.on_alive(now, &peers[1]), PeerInsertResult::Entered);
     let later = now + MINUTE;
     assert_eq!(table.on_alive(later, &peers[2]), PeerInsertResult::Cached);
-    assert_eq!(outputs(&mut table), [question(&peers[0])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[0])]);
     // The entry responds and stays; the newcomer continues to wait.
     assert_eq!(table.on_alive(later, &peers[0]), PeerInsertResult::Known);
     assert!(!table.contains(&peers[2]));
     // Now the other entry is the oldest. Its first ping fails, and so does the second, which
     // removes it.
     assert_eq!(table.on_alive(later, &peers[2]), PeerInsertResult::Cached);
-    assert_eq!(outputs(&mut table), [question(&peers[1])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[1])]);
     table.failed(later, &peers[1]);
     assert!(table.contains(&peers[1]));
-    assert_eq!(outputs(&mut table), [question(&peers[1])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[1])]);
     table.failed(later, &peers[1]);
     assert!(!table.contains(&peers[1]) && table.contains(&peers[2]));
     assert_eq!(table.stats().replaced, 1);
@@ -91,10 +91,10 @@ fn bucket_has_one_pending_ping_at_a_time() {
     let mut table = table(now, small(2));
     enter(&mut table, now, &peers[..2]);
     enter(&mut table, now + MINUTE, &peers[2..]);
-    assert_eq!(outputs(&mut table), [question(&peers[0])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[0])]);
     // A ping without a response expires.
     table.on_alive(now + 3 * MINUTE, &peers[8]);
-    assert_eq!(outputs(&mut table), [question(&peers[0])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[0])]);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn failed_entry_without_replacement_stays_but_is_not_returned() {
     table.on_alive(now, &peers[0]);
     table.failed(now, &peers[0]);
     assert_eq!(table.closest(own(), 20), [peers[0].clone()]);
-    assert_eq!(outputs(&mut table), [question(&peers[0])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[0])]);
     table.failed(now, &peers[0]);
     assert_eq!(table.closest(own(), 20), []);
     assert_eq!(table.closest_known(own(), 20), [peers[0].clone()]);
@@ -134,7 +134,7 @@ fn reported_peer_is_pinged_once_before_entry() {
     let mut table = table(now, Config { candidates_max: 3, ..Config::default() });
     table.add_candidate(now, &peers[0]);
     table.add_candidate(now, &peers[0]);
-    assert_eq!(outputs(&mut table), [question(&peers[0])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[0])]);
     assert!(!table.contains(&peers[0]));
     // Many peers reported by a malicious node: three pings at a time, and no peer again within a
     // minute.
@@ -243,7 +243,7 @@ fn bucket_is_refreshed_an_hour_after_last_lookup() {
         table.handle_timeout(at);
         let keys = outputs(&mut table).into_iter().map(|output| match output {
             Output::Refresh { key } => own().common_prefix(&key),
-            Output::Question { .. } => panic!("nobody is in doubt"),
+            Output::Ping { .. } => panic!("nobody is in doubt"),
         });
         refreshed.extend(keys.map(|bucket| (bucket, (at - now).as_secs() / 60)));
     }
@@ -283,10 +283,10 @@ fn refresh_pings_questionable_entries_again() {
     let mut table = table(now, small(2));
     enter(&mut table, now, &peers);
     (0..2).for_each(|_| table.failed(now, &peers[1]));
-    assert_eq!(outputs(&mut table), [question(&peers[1])]);
+    assert_eq!(outputs(&mut table), [ping(&peers[1])]);
     table.refresh_all(now);
     table.handle_timeout(now);
-    assert_eq!(outputs(&mut table)[1..], [question(&peers[1])]);
+    assert_eq!(outputs(&mut table)[1..], [ping(&peers[1])]);
 }
 
 #[test]
@@ -397,7 +397,7 @@ fn run(ops: Vec<Op>, k: usize, bug: Option<DhtDefect>) -> Result<(), TestCaseErr
             }
         }
         for output in outputs(&mut table) {
-            let itself = matches!(output, Output::Question { peer } if peer.key() == own);
+            let itself = matches!(output, Output::Ping { peer } if peer.key() == own);
             prop_assert!(!itself, "it questions itself");
         }
         check(&table, &config, own, &peers, &seen)?;

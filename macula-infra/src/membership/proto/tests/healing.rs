@@ -73,7 +73,7 @@ fn node_rejoins_within_seconds_after_restart_with_lower_incarnation() {
     for seed in 0..20 {
         let took = joins_again_with_lesser_life(seed, None);
         assert!(took.is_some_and(|took| took < secs(5)), "seed {seed}: {took:?}");
-        let planted = joins_again_with_lesser_life(seed, Some(MembershipDefect::KeepsItsLife));
+        let planted = joins_again_with_lesser_life(seed, Some(MembershipDefect::KeepsIncarnation));
         assert_eq!(planted, None, "seed {seed}: the planted bug is not found");
     }
 }

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 
 use data_encoding::HEXLOWER;
+use macula_core::features::FeatureSet;
 use macula_core::identity::{Envelope, NodeId};
 use macula_core::wire::{Limits, from_body};
 use serde::Deserialize;
@@ -95,7 +96,8 @@ fn certificates_are_a_last_field_that_release_ignores() {
 
 #[test]
 fn version_of_macula_is_a_field_that_release_ignores() {
-    let read = |release| {
+    let read = |release: Option<&str>| {
+        let release = release.map(|version| (version, FeatureSet::ALL));
         let envelope = seal(&presence(1), &key(1), None, release);
         let limits = Limits { frame_len_max: 512, ..Limits::default() };
         from_body::<WireRecord>(envelope.verify(CONTEXT).unwrap(), &limits).unwrap()

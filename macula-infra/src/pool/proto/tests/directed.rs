@@ -16,7 +16,7 @@ use macula_core::random::SeededRng;
 
 pub(super) fn want(ticket: u64, peer: NodeId, addresses: &[u16]) -> Input {
     let addresses = addresses.iter().map(|port| address(*port)).collect();
-    Input::Want { ticket: AcquireId(ticket), peer, addresses, is_hearsay: false }
+    Input::Want { ticket: AcquireId(ticket), peer, addresses, is_unverified: false }
 }
 
 fn dialed(attempt: u64, conn: u64, peer: NodeId) -> Input {

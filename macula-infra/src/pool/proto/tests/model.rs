@@ -117,8 +117,8 @@ impl Model {
                 let ticket = AcquireId(self.next());
                 self.open.insert(ticket);
                 let addresses = (0..u16::from(peer) % 4).map(|port| address(port + 1)).collect();
-                let is_hearsay = peer % 3 == 0;
-                Input::Want { ticket, peer: self.peers[usize::from(peer)], addresses, is_hearsay }
+                let (is_unverified, peer) = (peer % 3 == 0, self.peers[usize::from(peer)]);
+                Input::Want { ticket, peer, addresses, is_unverified }
             }
             Op::Learned(peer, port) => Input::Learned {
                 peer: self.peers[usize::from(peer)],

@@ -9,9 +9,9 @@ use super::super::{AcquireError, AcquireId, CloseReason, ConnId, Input, Output, 
 use super::{address, begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
 
-fn want(ticket: u64, peer: NodeId, ports: u16, is_hearsay: bool) -> Input {
+fn want(ticket: u64, peer: NodeId, ports: u16, is_unverified: bool) -> Input {
     let addresses = (1..=ports).map(address).collect();
-    Input::Want { ticket: AcquireId(ticket), peer, addresses, is_hearsay }
+    Input::Want { ticket: AcquireId(ticket), peer, addresses, is_unverified }
 }
 
 fn accepted(conn: u64, peer: NodeId) -> Input {
@@ -61,10 +61,16 @@ fn replaced_connections_take_no_capacity_from_other_peers() {
 }
 
 /// Requests connections to all of these peers.
-fn want_all(policy: &mut Policy, now: Instant, peers: &[NodeId], is_hearsay: bool) -> Vec<NodeId> {
-    let first = policy.stats().granted + policy.stats().denied + 100 * u64::from(is_hearsay);
+fn want_all(
+    policy: &mut Policy,
+    now: Instant,
+    peers: &[NodeId],
+    is_unverified: bool,
+) -> Vec<NodeId> {
+    let first = policy.stats().granted + policy.stats().denied + 100 * u64::from(is_unverified);
     let numbered = (first..).zip(peers);
-    let told = numbered.map(|(ticket, peer)| tell(policy, now, want(ticket, *peer, 4, is_hearsay)));
+    let told =
+        numbered.map(|(ticket, peer)| tell(policy, now, want(ticket, *peer, 4, is_unverified)));
     dialled(&told.flatten().collect::<Vec<_>>())
 }
 
@@ -82,7 +88,7 @@ fn reported_peers_take_at_most_half_of_all_dials() {
     // The others are told to try again, and not that the pool is full.
     let told = wake(&mut policy, now + ms(1_000));
     let denied =
-        |output: &&Output| matches!(output, Output::Deny { why: AcquireError::Hearsay, .. });
+        |output: &&Output| matches!(output, Output::Deny { why: AcquireError::Unverified, .. });
     assert_eq!(told.iter().filter(denied).count(), 14, "{told:?}");
 }
 

@@ -131,7 +131,7 @@ impl World {
                 let (ticket, peer) = (AcquireId(self.next()), self.ids[to]);
                 let port = u16::try_from(to).unwrap();
                 let addresses = vec![address(port), Overlay::address_of(peer)];
-                let input = Input::Want { ticket, peer, addresses, is_hearsay: false };
+                let input = Input::Want { ticket, peer, addresses, is_unverified: false };
                 self.policies[from].handle(self.now, input);
                 self.obey(from);
             }
@@ -434,6 +434,6 @@ fn simulation_detects_crossing_connections_closed_by_both_sides() {
 
 #[test]
 fn simulation_detects_crossing_connections_closed_by_neither_side() {
-    let (seed, why) = found(PoolDefect::NobodyLetsGo, crossing).unwrap();
+    let (seed, why) = found(PoolDefect::KeepsBothConnections, crossing).unwrap();
     assert!(why.contains("2 connections"), "seed {seed}: {why}");
 }

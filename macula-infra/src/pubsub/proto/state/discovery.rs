@@ -183,7 +183,7 @@ impl PubSubState {
         }
         let is_open = |topic: &TopicState| topic.doubt.is_some() || topic.recipients.len() == 0;
         if self.topics.get(id).is_some_and(is_open) {
-            self.update_doubt(id);
+            self.update_uncertainty(id);
         }
         let Some(topic) = self.topics.get_mut(id) else { return };
         let (count, vacant) = (topic.recipients.len(), topic.recipients.vacant.len());
@@ -209,7 +209,7 @@ impl PubSubState {
     }
 
     /// Updates the reason why a topic may have unknown subscribers.
-    fn update_doubt(&mut self, id: TopicId) {
+    fn update_uncertainty(&mut self, id: TopicId) {
         let Some(topic) = self.topics.get(id) else { return };
         let is_silent = |node: &NodeId| {
             self.crashed.get(node).is_none_or(|crashed| crashed.patterns.is_none())
@@ -239,7 +239,7 @@ impl PubSubState {
     pub(super) fn end_search(&mut self, now: Instant, id: TopicId) {
         self.timers.clear(Timer::SearchEnd(id));
         if self.topics.unknown.remove(&id) {
-            self.update_doubt(id);
+            self.update_uncertainty(id);
             self.report_subscribers(id);
             self.capacity_freed(now);
         }

@@ -43,12 +43,12 @@ impl PubSubState {
     fn replay_local(&mut self, now: Instant, id: SubId) {
         let Some(request) = self.subscribers.replay_request(id) else { return };
         let stored = self.archive.lock().replay(now, &request);
-        let nobody = Recipients::default();
+        let no_recipients = Recipients::default();
         for stored in stored {
             // The limit counts messages. If they are too long, the subscription misses the last
             // ones.
             let HandOff::Ended(failure) =
-                self.deliver_local(&stored, DeliveryTarget::one(id), &nobody)
+                self.deliver_local(&stored, DeliveryTarget::one(id), &no_recipients)
             else {
                 break;
             };

@@ -235,7 +235,7 @@ fn possibly_handled_request_is_retried_only_when_idempotent() {
     }
     assert_eq!(call.ended(now, &mut balancer, node, FAULT), CallStep::Return, "three at most");
     let nobody = CallAttempts::new(plan(Vec::new())).start(now, &mut balancer);
-    assert_eq!(nobody, CallStep::Refuse(SelectError::Nobody));
+    assert_eq!(nobody, CallStep::Refuse(SelectError::NoProvider));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::super::names::{stop, three};
 use super::super::{Ask, Node, authority, credentials, node_of};
 use super::{advertise_name, announced, call, topic};
 use crate::remote::{CallError, Context, Interruption, ReplyTo};
-use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
 use crate::stack::Config;
 
 pub(super) async fn until(mut holds: impl FnMut() -> bool) {
@@ -72,7 +72,8 @@ fn long() -> CallOptions {
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_waits_for_open_stream_and_refuses_new_ones() {
     let [one, two, three] = three().await;
-    let handler = |mut go: StreamReceiver<()>, mut out: StreamSender<u32>, context: Context| async move {
+    let handler = |mut go: StreamReceiver<()>, mut out: StreamSender<u32>| async move {
+        let context = Context::current().unwrap();
         context.draining().await;
         out.send(&u32::from(context.is_draining())).await?;
         go.next().await?;
@@ -82,12 +83,12 @@ async fn drain_waits_for_open_stream_and_refuses_new_ones() {
         Ok::<_, CallError>(())
     };
     let (name, rpc) = (topic("parts"), one.infra.mesh.rpc());
-    two.infra.mesh.rpc().advertise_stream(&name, &Options::default(), handler).unwrap().keep();
+    two.infra.mesh.rpc().serve_stream(&name, handler).scoped().unwrap().keep();
     announced(&two).await;
-    let (go, mut items) = rpc.open::<(), u32>(&name, &long()).await.unwrap();
+    let (go, mut items) = rpc.stream::<(), u32>(&name).options(long()).await.unwrap();
     two.infra.mesh.drain();
     assert_eq!(items.next().await, Ok(Some(1)));
-    let refused = rpc.open::<(), u32>(&name, &long()).await.unwrap_err();
+    let refused = rpc.stream::<(), u32>(&name).options(long()).await.unwrap_err();
     assert!(matches!(refused, CallError::Unavailable(_)), "{refused:?}");
     assert_eq!(two.infra.mesh.open_calls(), 1);
     go.finish();
@@ -102,18 +103,13 @@ async fn drain_waits_for_open_stream_and_refuses_new_ones() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_that_is_cut_by_stop_of_its_provider_says_so() {
     let [one, two, three] = three().await;
-    let endless = |_: StreamReceiver<()>, _: StreamSender<()>, _: Context| {
+    let endless = |_: StreamReceiver<()>, _: StreamSender<()>| {
         std::future::pending::<Result<(), Infallible>>()
     };
-    two.infra
-        .mesh
-        .rpc()
-        .advertise_stream(&topic("endless"), &Options::default(), endless)
-        .unwrap()
-        .keep();
+    two.infra.mesh.rpc().serve_stream("endless", endless).scoped().unwrap().keep();
     announced(&two).await;
     let (_sender, mut items) =
-        one.infra.mesh.rpc().open::<(), ()>(&topic("endless"), &long()).await.unwrap();
+        one.infra.mesh.rpc().stream::<(), ()>("endless").options(long()).await.unwrap();
     two.root.stop().await;
     let stopping = Interruption::ConnectionLost("the other node is stopping".to_owned());
     assert_eq!(items.next().await, Err(CallError::Interrupted(stopping)));
@@ -215,7 +211,7 @@ async fn no_call_fails_while_providers_are_replaced() {
         callers.spawn(async move {
             let mut calls = 0;
             while !done.is_cancelled() {
-                rpc.request::<_, ()>("work", &()).within(WITHIN).await?;
+                rpc.request::<_, ()>("work", &()).timeout(WITHIN).await?;
                 calls += 1;
             }
             Ok::<u64, CallError>(calls)

@@ -15,7 +15,7 @@ use super::super::{Ask, Node, authority, credentials, node_of};
 use super::{advertise_name, call, no_provider, topic};
 use crate::dht::proto::node::Quorum;
 use crate::dht::validation::space;
-use crate::remote::{CallError, CallRefusal, Context, ServeError};
+use crate::remote::{CallError, CallRefusal, ServeError};
 use crate::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
 use crate::stack::Config;
 
@@ -56,11 +56,11 @@ async fn call_succeeds_as_soon_as_serve_has_returned() {
     provider.serve("late", &two.counter, Ask::Add).unwrap().keep();
     assert_eq!(actor.call(&1).await, Ok(1));
     let (name, options) = (topic("late.stream"), CallOptions::default());
-    caller.rpc().open::<(), ()>(&name, &options).await.unwrap_err();
-    let ends =
-        |_: StreamReceiver<()>, _: StreamSender<()>, _: Context| async { Ok::<_, Infallible>(()) };
-    provider.rpc().advertise_stream(&name, &Options::default(), ends).unwrap().keep();
-    let (_sender, mut items) = caller.rpc().open::<(), ()>(&name, &options).await.unwrap();
+    caller.rpc().stream::<(), ()>(&name).options(options.clone()).await.unwrap_err();
+    let ends = |_: StreamReceiver<()>, _: StreamSender<()>| async { Ok::<_, Infallible>(()) };
+    provider.rpc().serve_stream(&name, ends).scoped().unwrap().keep();
+    let (_sender, mut items) =
+        caller.rpc().stream::<(), ()>(&name).options(options.clone()).await.unwrap();
     assert_eq!(items.next().await, Ok(None));
     stop([one, two, three]).await;
 }
@@ -82,7 +82,8 @@ async fn call_repeats_lookup_when_known_provider_is_overloaded() {
     let hangs = |(): ()| std::future::pending::<Result<u64, Infallible>>();
     two.infra.mesh.rpc().serve("who", hangs).concurrency_max(1).queue_max(0).await.unwrap();
     let rpc = one.infra.mesh.rpc().clone();
-    let first = tokio::spawn(async move { rpc.request::<_, u64>("who", &()).within(WITHIN).await });
+    let first =
+        tokio::spawn(async move { rpc.request::<_, u64>("who", &()).timeout(WITHIN).await });
     super::drain::until(|| two.infra.mesh.open_calls() == 1).await;
     let refused = call::<_, u64>(&one, "who", &()).await;
     assert!(matches!(refused, Err(CallError::Refused(CallRefusal::Overloaded(_)))), "{refused:?}");
@@ -164,7 +165,7 @@ async fn request_after_panic_of_actor_waits_for_its_restart() {
     let [one, two, three] = three().await;
     let (rpc, options) = (two.infra.mesh.rpc(), Options::default());
     let add = |number, reply| if number == 0 { Ask::Panic(reply) } else { Ask::Add(number, reply) };
-    rpc.advertise_actor(&topic("add"), &options, &two.counter, add).unwrap().keep();
+    rpc.serve_actor("add", &two.counter, add).options(options.clone()).scoped().unwrap().keep();
     for incarnation in 1..=6 {
         assert_eq!(call::<_, u64>(&one, "add", &0_u64).await, Err(CallError::RemotePanic));
         two.counter.wait_exit(incarnation).await;

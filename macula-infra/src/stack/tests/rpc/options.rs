@@ -23,7 +23,7 @@ async fn stream_lasts_while_either_side_makes_progress() {
     let (rpc, options) = (node.infra.mesh.rpc(), Options::default());
     let pause = || tokio::time::sleep(IDLE_MAX * 9 / 10);
     // The handler reads slowly while the caller waits for the result. No credit is due meanwhile.
-    let slow = move |mut items: StreamReceiver<u32>, mut out: StreamSender<u32>, _: Context| async move {
+    let slow = move |mut items: StreamReceiver<u32>, mut out: StreamSender<u32>| async move {
         while items.next().await?.is_some() {
             pause().await;
         }
@@ -32,9 +32,10 @@ async fn stream_lasts_while_either_side_makes_progress() {
         }
         std::future::pending::<Result<(), CallError>>().await
     };
-    rpc.advertise_stream(&topic("slow"), &options, slow).unwrap().keep();
+    rpc.serve_stream("slow", slow).options(options.clone()).scoped().unwrap().keep();
     let limits = CallOptions { within: IDLE_MAX, ..CallOptions::default() };
-    let (mut out, mut items) = rpc.open::<u32, u32>(&topic("slow"), &limits).await.unwrap();
+    let (mut out, mut items) =
+        rpc.stream::<u32, u32>("slow").options(limits.clone()).await.unwrap();
     for number in 0..10 {
         out.send(&number).await.unwrap();
     }
@@ -59,20 +60,24 @@ async fn any_duration_is_a_valid_timeout() {
         Ok::<_, Infallible>(Context::current().unwrap().left().as_secs() / 86_400)
     };
     provider.serve("days", days).idempotent().await.unwrap();
-    let ends =
-        |_: StreamReceiver<()>, _: StreamSender<()>, _: Context| async { Ok::<_, Infallible>(()) };
-    provider.advertise_stream(&topic("ends"), &Options::default(), ends).unwrap().keep();
+    let ends = |_: StreamReceiver<()>, _: StreamSender<()>| async { Ok::<_, Infallible>(()) };
+    provider.serve_stream("ends", ends).scoped().unwrap().keep();
     announced(&two).await;
     for mesh in [&one.infra.mesh, &two.infra.mesh] {
         for within in [Duration::MAX, Duration::from_secs(u64::MAX / 2), Duration::ZERO] {
             let options = CallOptions { within, ..CallOptions::default() };
-            let days = mesh.rpc().request::<_, u64>("days", &()).within(within).await;
-            let stream = mesh.rpc().open::<(), ()>(&topic("ends"), &options).await;
-            let all = mesh.rpc().broadcast::<_, u64>(&topic("days"), &(), &options).await;
+            let days = mesh.rpc().request::<_, u64>("days", &()).timeout(within).await;
+            let stream = mesh.rpc().stream::<(), ()>("ends").options(options.clone()).await;
+            let all = mesh
+                .rpc()
+                .request::<_, u64>("days", &())
+                .options(options.clone())
+                .broadcast()
+                .await;
             let named = mesh.named::<u64, u64>("counter").wait_for_ready();
-            let named = named.call_within(within, &0).await;
+            let named = named.timeout(within).call(&0).await;
             let remote = mesh.remote(two.infra.mesh.node()).handle::<u64, u64>("counter");
-            let remote = remote.call_timeout(within, &0).await;
+            let remote = remote.timeout(within).call(&0).await;
             if !within.is_zero() {
                 assert!(days.unwrap() > 10_000);
                 assert_eq!(stream.unwrap().1.next().await, Ok(None));
@@ -101,12 +106,13 @@ async fn nested_calls_do_not_starve_each_other() {
                     4 => return Ok(depth),
                     _ => {}
                 }
-                rpc.request::<_, u32>(other, &(depth + 1)).within(WITHIN).await
+                rpc.request::<_, u32>(other, &(depth + 1)).timeout(WITHIN).await
             }
         };
         node.infra.mesh.rpc().serve(name, handler).concurrency_max(2).await.unwrap();
     }
-    let call = |name| one.infra.mesh.rpc().request::<_, u32>(name, &0).within(WITHIN).into_future();
+    let call =
+        |name| one.infra.mesh.rpc().request::<_, u32>(name, &0).timeout(WITHIN).into_future();
     let depths = join_all(["ping", "pong"].repeat(4).into_iter().map(call)).await;
     assert_eq!(depths, vec![Ok(4); 8]);
     stop([one, two, three]).await;
@@ -185,7 +191,7 @@ async fn later_options_of_builders_keep_earlier_ones() {
         ..CallOptions::default()
     };
     let nearest = CallOptions { balance: Balance::Nearest, ..header("b") };
-    let request = rpc.request("seen", &()).within(WITHIN).options(header("a")).options(nearest);
+    let request = rpc.request("seen", &()).timeout(WITHIN).options(header("a")).options(nearest);
     assert_eq!(request.await, Ok((true, 2_usize)));
     node.root.stop().await;
 }

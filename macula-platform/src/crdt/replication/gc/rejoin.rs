@@ -172,7 +172,7 @@ impl Replica {
         let mut all = self.bucket.context().clone();
         if known.is_none() {
             // The others have dropped the entry of this node, and maybe those of further members.
-            self.doubt_members(|_| true);
+            self.unconfirm_members(|_| true);
             if self.stats.compared == 0 {
                 // No member has the writes since the start.
                 all.forget(self.bucket.replica());

@@ -56,12 +56,12 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Measure> {
     let (mut times, mut waits) = (Vec::new(), Vec::new());
     for _ in 0..(WRITES / scale).max(10) {
         let begin = TokioClock.now();
-        counter.count(1).await?;
+        counter.increment(1).await?;
         heard(&mut here).await?;
         heard(&mut there).await?;
         times.push((TokioClock.now() - begin).as_secs_f64() * 1e3);
         let begin = TokioClock.now();
-        counter.clone().with_level(ConsistencyLevel::All).count(1).await?;
+        counter.clone().with_level(ConsistencyLevel::All).increment(1).await?;
         waits.push((TokioClock.now() - begin).as_secs_f64() * 1e3);
         heard(&mut here).await?;
         heard(&mut there).await?;

@@ -108,7 +108,7 @@ impl DhtTestbed {
     pub(super) fn plain(&self, len: usize) -> anyhow::Result<Vec<RemoteHandle<ByteBuf, ByteBuf>>> {
         let name = format!("plain/{len}");
         let handle = |member: &DhtBenchNode| {
-            let ask = move |_question: ByteBuf, reply| SizedRequest { len, reply };
+            let ask = move |_request: ByteBuf, reply| SizedRequest { len, reply };
             member.infra.mesh.serve(&name, &member.plain, ask)?.keep();
             Ok(self.asker.infra.mesh.remote(member.infra.mesh.node()).handle(&name))
         };

@@ -76,11 +76,11 @@ pub(super) async fn call(
     all(callers, |caller| {
         let handles = handles.to_vec();
         async move {
-            let question = ByteBuf::from(vec![7; len]);
+            let request = ByteBuf::from(vec![7; len]);
             let mut times = Vec::with_capacity(each);
             for handle in handles.iter().cycle().skip(caller % handles.len()).take(each) {
                 let begin = TokioClock.now();
-                handle.call(&question).await?;
+                handle.call(&request).await?;
                 times.push(TokioClock.now() - begin);
             }
             Ok(times)

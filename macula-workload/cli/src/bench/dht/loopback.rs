@@ -59,7 +59,7 @@ struct DhtSamples {
 /// Length of a request and of its response, in bytes.
 #[derive(Clone, Copy)]
 struct Bytewise {
-    question: usize,
+    request: usize,
     answer: usize,
 }
 
@@ -184,8 +184,8 @@ struct PlainCalls {
 }
 
 impl PlainCalls {
-    fn new(cluster: &DhtTestbed, Bytewise { question, answer }: Bytewise) -> anyhow::Result<Self> {
-        Ok(Self { handles: cluster.plain(answer)?, len: question })
+    fn new(cluster: &DhtTestbed, Bytewise { request, answer }: Bytewise) -> anyhow::Result<Self> {
+        Ok(Self { handles: cluster.plain(answer)?, len: request })
     }
 
     async fn ask(&self, each: usize) -> anyhow::Result<f64> {
@@ -206,9 +206,9 @@ async fn sizes(dht: &Dht) -> anyhow::Result<[Bytewise; 3]> {
     let providers = dht.get_providers(space::ANY, &name, CONTACTS_MAX).await?.providers;
     let providers: Vec<_> = providers.iter().map(|found| found.signed().clone()).collect();
     let sized = |op: KademliaRpc, result: OpResult| {
-        let question = Request { ops: vec![op] }.encode()?.len();
+        let request = Request { ops: vec![op] }.encode()?.len();
         let answer = DhtReply { results: vec![result] }.encode()?.len();
-        anyhow::Ok(Bytewise { question, answer })
+        anyhow::Ok(Bytewise { request, answer })
     };
     let total = providers.len() as u64;
     Ok([
@@ -234,7 +234,7 @@ fn micros(times: Vec<Duration>) -> impl Iterator<Item = f64> {
 fn report(mut samples: DhtSamples) -> Vec<Measure> {
     let (latency, fixed) =
         (quantile(&mut samples.latency, 0.5), quantile(&mut samples.fixed_latency, 0.5));
-    let question = "a plain call with a request and a response of the same size";
+    let request = "a plain call with a request and a response of the same size";
     let cached = quantile(&mut samples.cached, 0.5);
     vec![
         samples.put.beside_plain("put", "a plain call with the size of one STORE request").note(
@@ -242,12 +242,12 @@ fn report(mut samples: DhtSamples) -> Vec<Measure> {
         ),
         samples
             .get
-            .beside_plain("get", question)
+            .beside_plain("get", request)
             .note("without the cache; each get queries three nodes at once; the records do not change, so their signatures are verified once"),
         Measure::new("get_changed", "1/s", quantile(&mut samples.changed, 0.5))
             .against("gets of unchanged records", quantile(&mut samples.get.batched, 0.5))
             .note("each get verifies a signature"),
-        samples.find.beside_plain("find_providers", question).note(
+        samples.find.beside_plain("find_providers", request).note(
             "each call queries three nodes at once, and verifies the signatures of the five providers in the first response",
         ),
         samples.put.beside_unbatched("put_batching"),

@@ -108,8 +108,8 @@ fn init(folder: &Path, words: &[&str]) -> anyhow::Result<NodeId> {
     command.arg("init").arg(folder).arg("--json").args(words).stderr(Stdio::null());
     let output = command.output().context("cannot run `macula init`")?;
     ensure!(output.status.success(), "`macula init` failed: {}", output.status);
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-    let node = told
+    let reported: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let node = reported
         .get("node")
         .and_then(serde_json::Value::as_str)
         .context("`macula init` printed no node id")?;

@@ -182,13 +182,13 @@ pub(super) async fn sequential(
 ) -> anyhow::Result<Vec<Duration>> {
     let echo = echo.clone();
     tokio::spawn(async move {
-        let question = ByteBuf::from(vec![7; BODY_LEN]);
+        let request = ByteBuf::from(vec![7; BODY_LEN]);
         let mut times = Vec::with_capacity(calls);
         for _ in 0..calls {
             let begin = TokioClock.now();
-            let answer = echo.call(&question).await?;
+            let answer = echo.call(&request).await?;
             times.push(TokioClock.now() - begin);
-            anyhow::ensure!(answer == question, "unexpected response");
+            anyhow::ensure!(answer == request, "unexpected response");
         }
         Ok(times)
     })
@@ -204,9 +204,9 @@ pub(super) async fn concurrent(
     for _ in 0..CALLERS {
         let echo = echo.clone();
         callers.spawn(async move {
-            let question = ByteBuf::from(vec![7; BODY_LEN]);
+            let request = ByteBuf::from(vec![7; BODY_LEN]);
             for _ in 0..each {
-                let answer = echo.call(&question).await?;
+                let answer = echo.call(&request).await?;
                 anyhow::ensure!(answer.len() == BODY_LEN, "unexpected response");
             }
             anyhow::Ok(())
@@ -231,7 +231,7 @@ async fn bulk(
         callers.spawn(async move {
             let body = ByteBuf::from(vec![7; len]);
             for _ in 0..bodies {
-                swallow.call_timeout(within, &body).await?;
+                swallow.timeout(within).call(&body).await?;
             }
             anyhow::Ok(())
         });

@@ -64,10 +64,10 @@ async fn function_rate(from: &Node, callers: usize, each: usize) -> anyhow::Resu
     for _ in 0..callers {
         let rpc = from.rpc().clone();
         calling.spawn(async move {
-            let question = ByteBuf::from(vec![7; BODY_LEN]);
+            let request = ByteBuf::from(vec![7; BODY_LEN]);
             for _ in 0..each {
-                let answer: ByteBuf = rpc.request(FUNCTION, &question).await?;
-                anyhow::ensure!(answer == question, "unexpected response");
+                let answer: ByteBuf = rpc.request(FUNCTION, &request).await?;
+                anyhow::ensure!(answer == request, "unexpected response");
             }
             anyhow::Ok(())
         });

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::Node;
-use macula_workload::remote::{CallError, Context};
-use macula_workload::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use macula_workload::remote::CallError;
+use macula_workload::rpc::{StreamReceiver, StreamSender};
 use serde_bytes::ByteBuf;
 
 use super::BODY_LEN;
@@ -27,22 +27,20 @@ const STREAM_WITHIN: Duration = Duration::from_secs(600);
 /// Counts the items of a stream, and sends the result.
 async fn count(
     mut items: StreamReceiver<ByteBuf>,
-    mut told: StreamSender<u64>,
-    _: Context,
+    mut reported: StreamSender<u64>,
 ) -> Result<(), CallError> {
     let mut count = 0;
     while items.next().await?.is_some() {
         count += 1;
     }
-    told.send(&count).await
+    reported.send(&count).await
 }
 
 /// Provides both procedures, and waits until another node knows of them.
 pub(super) async fn provide(on: &Node, echoes: &Echoes, to: &Node) -> anyhow::Result<()> {
-    let ask = |question, reply| EchoRequest { question, reply, swallow: false };
-    let options = Options::default();
-    on.rpc().advertise_actor(&ECHO.parse()?, &options, echoes, ask)?.keep();
-    on.rpc().advertise_stream(&COUNT.parse()?, &options, count)?.keep();
+    let ask = |request, reply| EchoRequest { request, reply, swallow: false };
+    on.rpc().serve_actor(ECHO, echoes, ask).await?;
+    on.rpc().serve_stream(COUNT, count).await?;
     known(to, &[ECHO, COUNT]).await
 }
 
@@ -61,15 +59,15 @@ pub(super) async fn known(to: &Node, names: &[&str]) -> anyhow::Result<()> {
 
 /// Calls by name, one after the other; gives the time of each.
 pub(super) async fn sequential(from: &Node, calls: usize) -> anyhow::Result<Vec<Duration>> {
-    let (rpc, name) = (from.rpc().clone(), ECHO.parse()?);
+    let rpc = from.rpc().clone();
     tokio::spawn(async move {
-        let question = ByteBuf::from(vec![7; BODY_LEN]);
+        let request = ByteBuf::from(vec![7; BODY_LEN]);
         let mut times = Vec::with_capacity(calls);
         for _ in 0..calls {
             let begin = TokioClock.now();
-            let answer: ByteBuf = rpc.call(&name, &question).await?;
+            let answer: ByteBuf = rpc.request(ECHO, &request).await?;
             times.push(TokioClock.now() - begin);
-            anyhow::ensure!(answer == question, "unexpected response");
+            anyhow::ensure!(answer == request, "unexpected response");
         }
         Ok(times)
     })
@@ -78,10 +76,10 @@ pub(super) async fn sequential(from: &Node, calls: usize) -> anyhow::Result<Vec<
 
 /// Sends `items` items on one stream, until all are counted. Returns the time.
 pub(super) async fn stream(from: &Node, items: usize) -> anyhow::Result<Duration> {
-    let (rpc, name) = (from.rpc().clone(), COUNT.parse()?);
+    let rpc = from.rpc().clone();
     tokio::spawn(async move {
-        let options = CallOptions { within: STREAM_WITHIN, ..CallOptions::default() };
-        let (mut sender, mut receiver) = rpc.open::<ByteBuf, u64>(&name, &options).await?;
+        let (mut sender, mut receiver) =
+            rpc.stream::<ByteBuf, u64>(COUNT).timeout(STREAM_WITHIN).await?;
         let item = ByteBuf::from(vec![7; BODY_LEN]);
         let begin = TokioClock.now();
         for _ in 0..items {

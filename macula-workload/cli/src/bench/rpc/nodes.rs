@@ -20,7 +20,7 @@ use super::named;
 const BODY_LEN_MAX: usize = 256 * 1024 * 1024;
 
 pub(super) struct EchoRequest {
-    pub(super) question: ByteBuf,
+    pub(super) request: ByteBuf,
     pub(super) reply: ReplyTo<ByteBuf>,
     pub(super) swallow: bool,
 }
@@ -45,7 +45,7 @@ impl Actor for Echo {
         ask: EchoRequest,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        let answer = if ask.swallow { ByteBuf::new() } else { ask.question };
+        let answer = if ask.swallow { ByteBuf::new() } else { ask.request };
         // A caller that has gone needs no answer.
         drop(ask.reply.send(answer));
         Ok(())
@@ -111,7 +111,7 @@ impl RpcTestbed {
         one.mesh().add_address(two.id(), [Overlay::address_of(two.id())]);
         let (nodes, _echoes) = Self::between((one, two), Some(relay)).await?;
         let waits = nodes.echo.clone().wait_for_ready();
-        waits.call_timeout(PLACED_WITHIN, &ByteBuf::new()).await?;
+        waits.timeout(PLACED_WITHIN).call(&ByteBuf::new()).await?;
         let via = nodes.one.mesh().relay_of(nodes.two.id());
         anyhow::ensure!(
             via == nodes.relay.as_ref().map(Node::id),
@@ -127,7 +127,7 @@ impl RpcTestbed {
         let mailbox = Mailbox { capacity: 65_536, ..Mailbox::default() };
         let worker = Worker::new("echo", || (Echo, ()))?.mailbox(mailbox);
         let handle = two.spawn(worker).await?;
-        let ask = |swallow| move |question, reply| EchoRequest { question, reply, swallow };
+        let ask = |swallow| move |request, reply| EchoRequest { request, reply, swallow };
         two.serve("workload/echo", &handle, ask(false))?.keep();
         two.serve("workload/swallow", &handle, ask(true))?.keep();
         let remote = one.remote(two.id());

@@ -105,7 +105,8 @@ async fn handle_calls(handle: &Handle<CountingMessage>, calls: usize) -> anyhow:
     tokio::spawn(async move {
         for number in 0..calls as u64 {
             let answer = handle
-                .call_within(CALL_TIMEOUT, |port| CountingMessage::Echo(number, port))
+                .timeout(CALL_TIMEOUT)
+                .call(|port| CountingMessage::Echo(number, port))
                 .await?;
             anyhow::ensure!(answer == number, "unexpected response");
         }

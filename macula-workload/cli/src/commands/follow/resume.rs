@@ -3,15 +3,26 @@
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use macula_workload::admin::Request;
+use macula_workload::admin::{AdminRequest, op};
 use serde_json::Value;
 
 /// Maximum number of remembered messages: none of them is printed again when it is replayed.
-const TOLD_MAX: usize = 4_096;
+const PRINTED_MAX: usize = 4_096;
+
+/// Request that opens a stream.
+#[derive(Clone)]
+pub(in crate::commands) enum StreamRequest {
+    Keys(op::KvWatch),
+    Messages(op::Subscribe),
+    Replicas(op::CrdtWatch),
+    Leader(op::ElectionObserve),
+    Campaign(op::ElectionCampaign),
+    Node(op::NodeEvents),
+}
 
 /// The request of a stream, and its position.
 pub(in crate::commands) struct Resume {
-    asked: Request,
+    asked: StreamRequest,
     /// True if the command prints the revisions from which a stream can continue.
     shows_progress: bool,
     /// The last revision, of which there may be more events, or the number of the node's last event.
@@ -25,7 +36,7 @@ pub(in crate::commands) struct Resume {
 }
 
 impl Resume {
-    pub(in crate::commands) const fn new(asked: Request) -> Self {
+    pub(in crate::commands) const fn new(asked: StreamRequest) -> Self {
         let messages = VecDeque::new();
         Self { asked, shows_progress: false, revision: None, events: 0, again: 0, messages }
     }
@@ -42,35 +53,42 @@ impl Resume {
 
     /// Returns true if the events have values of programs.
     pub(super) const fn has_payloads(&self) -> bool {
-        matches!(self.asked, Request::KvWatch { .. } | Request::Subscribe { .. })
+        matches!(self.asked, StreamRequest::Keys(_) | StreamRequest::Messages(_))
     }
 
     /// Returns true if the stream can continue after a restart of the node.
     pub(super) const fn is_possible(&self) -> bool {
-        !matches!(self.asked, Request::ElectionCampaign { .. })
+        !matches!(self.asked, StreamRequest::Campaign(_))
     }
 
     /// Returns true if the stream can begin only while a majority of the voters answers.
     pub(super) const fn waits_for_voters(&self) -> bool {
-        matches!(self.asked, Request::KvWatch { .. })
+        matches!(self.asked, StreamRequest::Keys(_))
     }
 
     /// Returns the request that continues the stream.
-    pub(super) fn request(&self) -> Request {
-        match (&self.asked, self.revision) {
-            (Request::KvWatch { prefix, .. }, Some(revision)) => {
+    pub(super) fn request(&self) -> AdminRequest {
+        match self.asked.clone() {
+            StreamRequest::Keys(watch) => {
                 // A revision may have several events, and not all of them may have been printed.
-                let after = Some(revision.saturating_sub(u64::from(self.events > 0)));
-                Request::KvWatch { prefix: prefix.clone(), after }
+                let after = self
+                    .revision
+                    .map(|revision| revision.saturating_sub(u64::from(self.events > 0)));
+                op::KvWatch { after: after.or(watch.after), ..watch }.into()
             }
-            (Request::Events { .. }, after @ Some(_)) => Request::Events { after },
-            (asked, _) => asked.clone(),
+            StreamRequest::Node(events) => {
+                op::NodeEvents { after: self.revision.or(events.after) }.into()
+            }
+            StreamRequest::Messages(request) => request.into(),
+            StreamRequest::Replicas(request) => request.into(),
+            StreamRequest::Leader(request) => request.into(),
+            StreamRequest::Campaign(request) => request.into(),
         }
     }
 
     /// Returns the id after which the stream continues, if the request itself cannot name the position.
     pub(super) fn last_id(&self) -> Option<String> {
-        let is_observed = matches!(self.asked, Request::ElectionObserve { .. });
+        let is_observed = matches!(self.asked, StreamRequest::Leader(_));
         self.revision.filter(|_revision| is_observed).map(|revision| revision.to_string())
     }
 
@@ -86,14 +104,14 @@ impl Resume {
     /// Returns what may be missed after a restart. `has_id` is whether the node has named a position.
     const fn missed(&self, has_id: bool) -> &'static str {
         match self.asked {
-            Request::ElectionObserve { .. } | Request::Events { .. } if has_id => {
+            StreamRequest::Leader(_) | StreamRequest::Node(_) if has_id => {
                 "the command continues after its last event"
             }
-            Request::KvWatch { .. } => "the watch continues after its last event",
-            Request::Subscribe { .. } => {
+            StreamRequest::Keys(_) => "the watch continues after its last event",
+            StreamRequest::Messages(_) => {
                 "messages published meanwhile may be missed; with --retained, retained messages are sent again"
             }
-            Request::CrdtWatch { .. } => {
+            StreamRequest::Replicas(_) => {
                 "changes made meanwhile may be missed: `macula crdt get KEY` shows the current value"
             }
             _ => "changes made meanwhile may be missed",
@@ -112,16 +130,16 @@ impl Resume {
     }
 
     /// Returns true if an event was printed before the restart, and remembers it otherwise.
-    pub(super) fn was_told(&mut self, value: &Value) -> bool {
+    pub(super) fn was_printed(&mut self, value: &Value) -> bool {
         match self.asked {
-            Request::KvWatch { .. } => self.was_event_told(value),
-            Request::Subscribe { .. } => self.was_message_told(value),
+            StreamRequest::Keys(_) => self.was_event_printed(value),
+            StreamRequest::Messages(_) => self.was_message_printed(value),
             _ => false,
         }
     }
 
     /// The events of a revision always come in the same order.
-    fn was_event_told(&mut self, event: &Value) -> bool {
+    fn was_event_printed(&mut self, event: &Value) -> bool {
         let revision = event.get("revision").and_then(Value::as_u64);
         if revision != self.revision {
             self.revision = revision.or(self.revision);
@@ -136,7 +154,7 @@ impl Resume {
         is_again
     }
 
-    fn was_message_told(&mut self, message: &Value) -> bool {
+    fn was_message_printed(&mut self, message: &Value) -> bool {
         let mut hasher = DefaultHasher::new();
         for name in ["publisher", "topic", "sequence", "value", "value_hex"] {
             message.get(name).hash(&mut hasher);
@@ -147,7 +165,7 @@ impl Resume {
             return true;
         }
         self.messages.push_back(identity);
-        if self.messages.len() > TOLD_MAX {
+        if self.messages.len() > PRINTED_MAX {
             self.messages.pop_front();
         }
         false
@@ -156,59 +174,62 @@ impl Resume {
 
 #[cfg(test)]
 mod tests {
-    use macula_workload::admin::Request;
+    use macula_workload::admin::op;
     use serde_json::json;
 
-    use super::Resume;
+    use super::{Resume, StreamRequest};
 
     #[test]
     fn resume_continues_watch_with_unprinted_events_of_last_revision() {
-        let watch = |after| Request::KvWatch { prefix: "a".to_owned(), after };
-        let mut resume = Resume::new(watch(None));
+        let watch = |after| op::KvWatch { prefix: "a".to_owned(), after };
+        let mut resume = Resume::new(StreamRequest::Keys(watch(None)));
         resume.begins(&json!({ "after": 7 }), false);
-        assert_eq!(resume.request(), watch(Some(7)));
+        assert_eq!(resume.request(), watch(Some(7)).into());
         let event = |revision: u64, key: &str| json!({ "revision": revision, "key": key });
         // A transaction may change one key several times.
-        assert!(!resume.was_told(&event(9, "a/1")));
-        assert!(!resume.was_told(&event(9, "a/1")));
-        assert_eq!(resume.request(), watch(Some(8)));
+        assert!(!resume.was_printed(&event(9, "a/1")));
+        assert!(!resume.was_printed(&event(9, "a/1")));
+        assert_eq!(resume.request(), watch(Some(8)).into());
         resume.begins(&json!({ "after": 8 }), true);
-        assert!(resume.was_told(&event(9, "a/1")));
-        assert!(resume.was_told(&event(9, "a/1")));
-        assert!(!resume.was_told(&event(9, "a/1")));
-        assert!(!resume.was_told(&event(10, "a/1")));
+        assert!(resume.was_printed(&event(9, "a/1")));
+        assert!(resume.was_printed(&event(9, "a/1")));
+        assert!(!resume.was_printed(&event(9, "a/1")));
+        assert!(!resume.was_printed(&event(10, "a/1")));
         resume.begins(&json!({ "after": 9 }), true);
         // The first event may have a later revision than the last printed one.
-        assert!(!resume.was_told(&event(11, "a/1")));
+        assert!(!resume.was_printed(&event(11, "a/1")));
     }
 
     #[test]
     fn resume_continues_after_complete_revision_and_after_progress() {
-        let watch = |after| Request::KvWatch { prefix: "a".to_owned(), after };
-        let mut resume = Resume::new(watch(None)).showing_progress(true);
+        let watch = |after| op::KvWatch { prefix: "a".to_owned(), after };
+        let mut resume = Resume::new(StreamRequest::Keys(watch(None))).showing_progress(true);
         resume.begins(&json!({ "after": 7 }), false);
         for (id, printed, after) in [("8.1", None, 8), ("9", Some(9), 9)] {
-            assert!(!resume.was_told(&json!({ "revision": 9 })));
-            assert_eq!((resume.reached(id), resume.request()), (printed, watch(Some(after))));
+            assert!(!resume.was_printed(&json!({ "revision": 9 })));
+            assert_eq!(
+                (resume.reached(id), resume.request()),
+                (printed, watch(Some(after)).into())
+            );
         }
-        assert_eq!((resume.reached("50"), resume.request()), (Some(50), watch(Some(50))));
+        assert_eq!((resume.reached("50"), resume.request()), (Some(50), watch(Some(50)).into()));
 
-        let mut resume = Resume::new(Request::Events { after: Some(3) });
+        let mut resume = Resume::new(StreamRequest::Node(op::NodeEvents { after: Some(3) }));
         assert_eq!(
             (resume.reached("8"), resume.request()),
-            (None, Request::Events { after: Some(8) })
+            (None, op::NodeEvents { after: Some(8) }.into())
         );
     }
 
     #[test]
     fn resume_skips_replayed_messages_that_were_printed() {
         let (pattern, group) = ("a".to_owned(), None);
-        let asked = Request::Subscribe { pattern, group, last: None, retained: true };
-        let mut resume = Resume::new(asked);
+        let asked = op::Subscribe { pattern, group, last: None, retained: true };
+        let mut resume = Resume::new(StreamRequest::Messages(asked));
         let message = |sequence: u64, replayed: bool| json!({ "sequence": sequence, "topic": "a", "replayed": replayed });
-        assert!(!resume.was_told(&message(1, false)));
-        assert!(resume.was_told(&message(1, true)));
-        assert!(!resume.was_told(&message(1, false)), "a publisher may have begun again");
-        assert!(!resume.was_told(&message(2, true)));
+        assert!(!resume.was_printed(&message(1, false)));
+        assert!(resume.was_printed(&message(1, true)));
+        assert!(!resume.was_printed(&message(1, false)), "a publisher may have begun again");
+        assert!(!resume.was_printed(&message(2, true)));
     }
 }

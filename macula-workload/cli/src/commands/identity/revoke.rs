@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use macula_core::escape;
 use macula_core::identity::file::{read_public, write_public};
 use macula_core::identity::{Authority, NodeId, Revocation, crl_from_pem, crl_to_pem};
-use macula_workload::admin::{self, Request, SOCKET, nodes};
+use macula_workload::admin::{AdminRequest, SOCKET, nodes, op};
 use macula_workload::identity::REVOKED;
 use serde_json::Value;
 
@@ -88,7 +88,7 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
 
 /// The names of the nodes that the node of this folder knows, if it runs.
 fn names(folder: &Path) -> BTreeMap<NodeId, Arc<str>> {
-    let peers = admin::ask(&folder.join(SOCKET), &Request::Peers {}).unwrap_or_default();
+    let peers = AdminRequest::from(op::Peers {}).send(&folder.join(SOCKET)).unwrap_or_default();
     let peers = peers.get("peers").and_then(Value::as_array).into_iter().flatten();
     let name = |peer: &Value| {
         let node = peer.get("node")?.as_str()?.parse().ok()?;
@@ -142,11 +142,11 @@ fn tell(
     let serials: Vec<String> = new.iter().map(|serial| issued::hex(serial)).collect();
     let ledger = path.with_file_name(issued::REVOKED);
     if args.json {
-        let told = serde_json::json!({
+        let summary = serde_json::json!({
             "node": node.to_string(), "serials": serials, "revoked": revoked,
             "files": [path, ledger],
         });
-        print_json(&told)?;
+        print_json(&summary)?;
     } else {
         let certificates = count(as_u64(new.len()), "certificate", "certificates");
         let lines = |name: &str, values: &[String]| {
@@ -157,8 +157,8 @@ fn tell(
         let total = ("revoked in total".to_owned(), revoked.to_string());
         let details = [lines("serial", &serials), vec![total], lines("file", &files)].concat();
         let verdict = format!("revoked {certificates} of node {node}");
-        let told = report(&verdict, &aligned(&details), "");
-        print(&told)?;
+        let summary = report(&verdict, &aligned(&details), "");
+        print(&summary)?;
     }
     let advice = format!(
         "copy {REVOKED} into the folders of the other nodes, and send SIGHUP to these nodes, which then disconnect and refuse the revoked node; keep {} in this folder",

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_workload::admin::{self, ExtendedRequest, Request};
+use macula_workload::admin::{self, AdminRequest, op};
 use serde_json::Value;
 
-use super::super::ask::{TargetArgs, ask, len, list, millis, socket, tell, unanswered};
-use super::super::follow::is_unknown_request;
+use super::super::ask::{
+    TargetArgs, ask, is_unknown_request, len, list, millis, socket, tell, unanswered,
+};
 use super::super::report::{count, field, number, report, table};
 use super::super::{CommandFailure, duration, say};
 
@@ -25,7 +26,7 @@ pub(in crate::commands) enum LeaseCommand {
         #[arg(value_name = "TTL", value_parser = ttl)]
         ttl: Duration,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// Keep a lease alive while this command runs. Fails when the lease has ended.
     #[command(alias = "keepalive", after_help = "Example:\n  macula kv lease keep-alive 4711")]
@@ -37,7 +38,7 @@ pub(in crate::commands) enum LeaseCommand {
         #[arg(long)]
         once: bool,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// End a lease, and delete its keys.
     #[command(after_help = "Example:\n  macula kv lease revoke 4711")]
@@ -46,13 +47,13 @@ pub(in crate::commands) enum LeaseCommand {
         #[arg(value_name = "LEASE")]
         lease: u64,
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
     /// List all leases: the time that each has left, the node that asked for it, and its keys.
     #[command(alias = "ls", after_help = "Example:\n  macula kv lease list")]
     List {
         #[command(flatten)]
-        whom: TargetArgs,
+        target: TargetArgs,
     },
 }
 
@@ -66,22 +67,22 @@ pub(super) fn ttl(text: &str) -> Result<Duration, String> {
 
 pub(super) fn run(command: &LeaseCommand) -> Result<(), CommandFailure> {
     match command {
-        LeaseCommand::Grant { ttl, whom } => {
-            let told = ask(whom, &Request::KvGrant { ttl_ms: millis(*ttl) })?;
+        LeaseCommand::Grant { ttl, target } => {
+            let response = ask(target, op::KvGrant { ttl_ms: millis(*ttl) })?;
             // The id alone, for `--lease $(macula kv lease grant 60)` in scripts.
-            tell(whom, &told, |told| field(told, "lease"))
+            tell(target, &response, |response| field(response, "lease"))
         }
-        LeaseCommand::KeepAlive { lease, once, whom } => keep_alive(*lease, *once, whom),
-        LeaseCommand::Revoke { lease, whom } => {
-            let told = ask(whom, &Request::KvRevoke { lease: *lease })?;
-            tell(whom, &told, |told| {
-                let keys = count(number(told, "deleted"), "key", "keys");
-                format!("revoked lease {}, and deleted {keys}", field(told, "lease"))
+        LeaseCommand::KeepAlive { lease, once, target } => keep_alive(*lease, *once, target),
+        LeaseCommand::Revoke { lease, target } => {
+            let response = ask(target, op::KvRevoke { lease: *lease })?;
+            tell(target, &response, |response| {
+                let keys = count(number(response, "deleted"), "key", "keys");
+                format!("revoked lease {}, and deleted {keys}", field(response, "lease"))
             })
         }
-        LeaseCommand::List { whom } => {
-            let found = all_leases(whom)?;
-            tell(whom, &found, |found| {
+        LeaseCommand::List { target } => {
+            let found = all_leases(target)?;
+            tell(target, &found, |found| {
                 let columns = ["lease", "ttl_ms", "remaining_ms", "node", "keys"];
                 let verdict = count(len(found, "leases"), "lease", "leases");
                 report(&verdict, "", &table(&columns, list(found, "leases")))
@@ -100,13 +101,15 @@ pub(super) fn run(command: &LeaseCommand) -> Result<(), CommandFailure> {
 const PAGE_MAX: usize = 1_000;
 
 /// Returns the last page of the leases, with the leases of all pages.
-fn all_leases(whom: &TargetArgs) -> Result<Value, CommandFailure> {
-    let (socket, mut leases, mut after) = (socket(whom)?, Vec::new(), None);
+fn all_leases(target: &TargetArgs) -> Result<Value, CommandFailure> {
+    let (socket, mut leases, mut after) = (socket(target)?, Vec::new(), None);
     loop {
-        let request = ExtendedRequest::KvLeases { after, max: Some(PAGE_MAX) };
-        let mut page = match request.exchange(&socket, &[]) {
-            Err(error) if is_unknown_request(&error) => return ask(whom, &Request::KvLeases {}),
-            response => response.map_err(unanswered)?.0,
+        let request = AdminRequest::from(op::KvLeases { after, max: Some(PAGE_MAX) });
+        let mut page = match request.send(&socket) {
+            Err(error) if is_unknown_request(&error) => {
+                return ask(target, op::KvLeases { after: None, max: None });
+            }
+            response => response.map_err(|error| unanswered(target, error))?,
         };
         leases.extend_from_slice(list(&page, "leases"));
         after = page.get("next_after").and_then(Value::as_u64);
@@ -124,29 +127,30 @@ const ASK_AGAIN: Duration = Duration::from_millis(250);
 
 /// Renews a lease after each third of its TTL. If the node does not respond or has no majority,
 /// retries until the lease must have expired.
-fn keep_alive(lease: u64, once: bool, whom: &TargetArgs) -> Result<(), CommandFailure> {
-    let socket = socket(whom)?;
+fn keep_alive(lease: u64, once: bool, target: &TargetArgs) -> Result<(), CommandFailure> {
+    let socket = socket(target)?;
     let mut ends_at = None;
     loop {
         let asked_at = TokioClock.now();
-        let told = match admin::ask(&socket, &Request::KvKeepAlive { lease }) {
-            Ok(told) => told,
+        let response = match AdminRequest::from(op::KvKeepAlive { lease }).send(&socket) {
+            Ok(response) => response,
             Err(admin::Error::Wrong(why)) => return Err(CommandFailure::Ran(anyhow::anyhow!(why))),
             Err(error) if once || ends_at.is_none_or(|at| TokioClock.now() >= at) => {
-                return Err(unanswered(error));
+                return Err(unanswered(target, error));
             }
             Err(_passes) => {
                 std::thread::sleep(ASK_AGAIN);
                 continue;
             }
         };
-        tell(whom, &told, |told| {
-            format!("lease {} is alive for {}", field(told, "lease"), field(told, "ttl_ms"))
+        tell(target, &response, |response| {
+            format!("lease {} is alive for {}", field(response, "lease"), field(response, "ttl_ms"))
         })?;
         if once {
             return Ok(());
         }
-        let ttl = Duration::from_millis(told.get("ttl_ms").and_then(Value::as_u64).unwrap_or(0));
+        let ttl =
+            Duration::from_millis(response.get("ttl_ms").and_then(Value::as_u64).unwrap_or(0));
         ends_at = Some(asked_at + ttl);
         std::thread::sleep(ttl / 3);
     }

@@ -1,7 +1,7 @@
 //! `macula kv txn`: several operations as one atomic step, in a subset of the syntax of `etcdctl txn`.
 
 use anyhow::anyhow;
-use macula_workload::admin::Request;
+use macula_workload::admin::op;
 use macula_workload::admin::txn::{KeyCondition, KeyOperation, KeyPredicate, KvTxnRequest};
 use macula_workload::kv::limits::TXN_LEN_MAX;
 use serde_json::Value;
@@ -38,18 +38,18 @@ A word with spaces stands in quotation marks, with \\\" \\\\ and \\n inside.
 Exit code: 0 if the conditions held, 1 if not.";
 
 pub(super) fn run(
-    TimedTargetArgs { within, whom }: &TimedTargetArgs,
+    TimedTargetArgs { within, target }: &TimedTargetArgs,
 ) -> Result<(), CommandFailure> {
     let said = input(TXN_LEN_MAX)?;
     let txn =
         parse(&said).map_err(|why| CommandFailure::Usage(anyhow!("standard input, {why}")))?;
-    let mut told = ask(whom, &Request::KvTxn { txn, within_ms: within.map(millis) })?;
-    add_json(&mut told);
-    let has_held = told.get("held").and_then(Value::as_bool) == Some(true);
-    tell(whom, &told, |told| {
-        let lines = list(told, "results").iter().map(line);
+    let mut response = ask(target, op::KvTxn { txn, within_ms: within.map(millis) })?;
+    add_json(&mut response);
+    let has_held = response.get("held").and_then(Value::as_bool) == Some(true);
+    tell(target, &response, |response| {
+        let lines = list(response, "results").iter().map(line);
         let held = if has_held { "the conditions held" } else { "a condition did not hold" };
-        let first = format!("{held}, revision {}", field(told, "revision"));
+        let first = format!("{held}, revision {}", field(response, "revision"));
         std::iter::once(first).chain(lines).collect::<Vec<_>>().join("\n")
     })?;
     if has_held { Ok(()) } else { Err(CommandFailure::Ran(anyhow!("a condition does not hold"))) }
@@ -201,8 +201,8 @@ mod tests {
             ("\nget \"a", "no closing"),
             ("\nget a\n\nget a\n\nget a", "three parts"),
         ] {
-            let told = parse(said).unwrap_err();
-            assert!(told.contains(why), "{said:?}: {told}");
+            let response = parse(said).unwrap_err();
+            assert!(response.contains(why), "{said:?}: {response}");
         }
     }
 }

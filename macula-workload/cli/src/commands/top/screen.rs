@@ -81,6 +81,15 @@ fn cut(text: &str, width: usize) -> String {
     text.chars().take_while(fits).collect()
 }
 
+/// Returns the end of a text that is at most this wide, after `…` if the beginning is cut off.
+pub(super) fn cut_start(text: &str, width: usize) -> String {
+    if text.width() <= width {
+        return text.to_owned();
+    }
+    let end = cut(&text.chars().rev().collect::<String>(), width.saturating_sub(1));
+    std::iter::once('…').chain(end.chars().rev()).collect()
+}
+
 /// Makes the cells of one row of a table. A column without a width shares what is left with the others.
 pub(super) fn cells(
     style: Style,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use macula_workload::admin::txn::{KeyOperation, KvTxnRequest};
-use macula_workload::admin::{Request, SOCKET, ask};
+use macula_workload::admin::{AdminRequest, SOCKET, op};
 use serde_json::Value;
 
 use super::super::{Folders, Running, macula, text, told};
@@ -28,7 +28,8 @@ fn key(number: usize) -> String {
 fn apply(folders: &Folders, through: &str, then: Vec<KeyOperation>) -> Applied {
     let txn = KvTxnRequest { then: then.clone(), ..KvTxnRequest::default() };
     let socket = folders.path.join(through).join(SOCKET);
-    let done = ask(&socket, &Request::KvTxn { txn, within_ms: Some(50_000) }).unwrap();
+    let done =
+        AdminRequest::from(op::KvTxn { txn, within_ms: Some(50_000) }).send(&socket).unwrap();
     (done["revision"].as_u64().unwrap(), then)
 }
 

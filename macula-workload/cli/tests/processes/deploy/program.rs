@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_workload::prelude::*;
-use macula_workload::remote::Context;
-use macula_workload::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use macula_workload::rpc::{CallOptions, StreamReceiver, StreamSender};
 use macula_workload::topic::Topic;
 use macula_workload::{Error, Result, telemetry};
 use tokio::time::sleep;
@@ -71,7 +70,7 @@ impl Program {
         };
         self.node.rpc().serve("orders.price", price).await?;
         let lines = Topic::new("orders.lines")?;
-        self.node.rpc().advertise_stream(&lines, &Options::default(), send_lines)?.keep();
+        self.node.rpc().serve_stream(&lines, send_lines).scoped()?.keep();
         self.handle_jobs::<V>().await?;
         let program = self.clone();
         self.node.spawn_singleton_task("billing", move |lead| program.clone().lead(lead)).await?;
@@ -135,10 +134,11 @@ impl Program {
             self.node.pubsub().send("orders.ship", &order(job, job == id)).at_least_once().await?;
             Record::Published(job).append(&self.shared);
         }
-        self.node.crdt().counter(COUNTER).count(1).await?;
+        self.node.crdt().counter(COUNTER).increment(1).await?;
         Record::Incremented.append(&self.shared);
         let (name, options) = (Topic::new("orders.lines")?, CallOptions::default());
-        let (request, mut lines) = self.node.rpc().open::<(), u64>(&name, &options).await?;
+        let (request, mut lines) =
+            self.node.rpc().stream::<(), u64>(&name).options(options.clone()).await?;
         request.finish();
         for line in 0..ITEMS {
             ensure(lines.next().await? == Some(line), "a stream has lost an item")?;
@@ -150,7 +150,6 @@ impl Program {
 async fn send_lines(
     _request: StreamReceiver<()>,
     mut lines: StreamSender<u64>,
-    _context: Context,
 ) -> Result<(), CallError> {
     for line in 0..ITEMS {
         sleep(WORK).await;

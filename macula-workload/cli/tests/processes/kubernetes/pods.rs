@@ -8,7 +8,7 @@ use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde::Deserialize as _;
 use serde_json::Value;
 
+use crate::child::KillOnDrop;
 use crate::http::{Answer, ask};
 use crate::{Folders, text};
 
@@ -57,20 +58,9 @@ fn serve_names(socket: &UdpSocket, service: &str, addresses: &Weak<PodAddresses>
     }
 }
 
-/// Container that is killed with its test.
-struct Container(Child);
-
-impl Drop for Container {
-    fn drop(&mut self) {
-        // The process may have ended already.
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
 /// The pods of the stateful set.
 pub(super) struct Pods {
-    containers: Mutex<BTreeMap<usize, Vec<Container>>>,
+    containers: Mutex<BTreeMap<usize, Vec<KillOnDrop>>>,
     addresses: Arc<PodAddresses>,
     template: Value,
     /// Free ports, by those of the file.
@@ -202,14 +192,15 @@ impl Pods {
                 self.logs()
             );
         }
-        let spawn = |container| Container(self.container(pod, address, container).spawn().unwrap());
+        let spawn =
+            |container| KillOnDrop(self.container(pod, address, container).spawn().unwrap());
         self.containers.lock().insert(pod, items(&spec["containers"]).iter().map(spawn).collect());
     }
 
     /// Deletes a pod in order, and waits for its end.
     pub(super) fn delete(&self, pod: usize) {
         let mut containers = self.containers.lock().remove(&pod).unwrap();
-        for Container(process) in &containers {
+        for KillOnDrop(process) in &containers {
             let pid = rustix::process::Pid::from_child(process);
             rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         }

@@ -148,7 +148,7 @@ pub(super) fn remove_sites() {
 
 /// Waits until a condition holds.
 #[track_caller]
-pub(super) fn until(what: &str, holds: impl Fn() -> bool) {
+pub(crate) fn until(what: &str, holds: impl Fn() -> bool) {
     let end = TokioClock.now() + WITHIN;
     while !holds() {
         assert!(TokioClock.now() < end, "not within {WITHIN:?}: {what}");

@@ -18,9 +18,9 @@ export class Tree {
   #box; #count; #filter; #failing; #onSelect;
   #root = null;
   #nodes = new Map();
-  #open = new Set(["", "infrastructure", "infrastructure/services", "platform", "workload"]);
+  #open = new Set(["", "workload"]);
   #rows = [];
-  #selected = "";
+  #selected = "workload";
   #canvas = document.createElement("div");
 
   constructor(box, { count, filter, failing, onSelect }) {

@@ -1,0 +1,268 @@
+//! Methods of release 0.1.0 that others have replaced.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::supervision::Handle;
+use macula_core::topic::Topic;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::contact::Contact;
+use crate::dht::proto::node::{GetProvidersOk, PutRecordOk, Quorum};
+use crate::dht::{self, Dht};
+use crate::mesh::Mesh;
+use crate::names::{LocateError, NamedHandle};
+use crate::pool::ProtectReason;
+use crate::pubsub::{DeliveryReport, PubSub};
+use crate::remote::{CallError, Context, Remote, RemoteHandle, ReplyTo, ServeError};
+use crate::rpc::{
+    Advertisement, Broadcast, CallOptions, Options, RequestBuilder, Rpc, StreamReceiver,
+    StreamSender,
+};
+use crate::transport::tls::{
+    Credentials, Enforcement, IncompleteCredentials, PeerVerifyError, Trust,
+};
+
+impl Contact {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `without_relayed`")]
+    pub fn directly(&self) -> Self {
+        self.without_relayed()
+    }
+}
+
+impl Dht {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `start_providing`")]
+    pub async fn provide(
+        &self,
+        name: (&str, &[u8]),
+        metadata: Bytes,
+        ttl: Duration,
+        quorum: Quorum,
+    ) -> Result<PutRecordOk, dht::Error> {
+        self.start_providing(name, metadata, ttl, quorum).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `stop_providing`")]
+    pub async fn withdraw(
+        &self,
+        name: (&str, &[u8]),
+        quorum: Quorum,
+    ) -> Result<PutRecordOk, dht::Error> {
+        self.stop_providing(name, quorum).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `get_providers`")]
+    pub async fn find(
+        &self,
+        space: &str,
+        name: &[u8],
+        max: usize,
+    ) -> Result<GetProvidersOk, dht::Error> {
+        self.get_providers(space, name, max).await
+    }
+}
+
+impl Mesh {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `resolve`")]
+    pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
+        self.resolve(name).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `add_address`")]
+    pub fn introduce(&self, node: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
+        self.add_address(node, addresses);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `known_peers`")]
+    pub fn known(&self) -> BTreeMap<NodeId, Vec<SocketAddr>> {
+        self.known_peers()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `unprotect`")]
+    pub fn release(&self, node: NodeId, class: ProtectReason) {
+        self.unprotect(node, class);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `relay_of`")]
+    pub fn via(&self, node: NodeId) -> Option<NodeId> {
+        self.relay_of(node)
+    }
+}
+
+impl PubSub {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `flush`")]
+    pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
+        self.flush(topic).await
+    }
+}
+
+impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).call(..)`")]
+    pub async fn call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).call(request).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).call(..)`")]
+    pub async fn call_timeout(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).call(request).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).try_call(..)`")]
+    pub async fn try_call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).try_call(request).await
+    }
+}
+
+impl Credentials {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `set_trust`")]
+    pub fn believe(
+        &self,
+        trust: Trust,
+        enforcement: Enforcement,
+    ) -> Result<(), IncompleteCredentials> {
+        self.set_trust(trust, enforcement)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `check_own_certificate`")]
+    pub fn own_fault(&self) -> Option<PeerVerifyError> {
+        self.check_own_certificate()
+    }
+}
+
+impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).call(..)`")]
+    pub async fn call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).call(request).await
+    }
+}
+
+impl<R> RequestBuilder<'_, R> {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `timeout`")]
+    pub const fn within(self, timeout: Duration) -> Self {
+        self.timeout(timeout)
+    }
+}
+
+impl Rpc {
+    #[doc(hidden)]
+    #[deprecated(note = "use `serve`")]
+    pub fn advertise<Q, R, E, F>(
+        &self,
+        topic: &Topic,
+        options: &Options,
+        handler: impl Fn(Q, Context) -> F + Send + Sync + 'static,
+    ) -> Result<Advertisement, ServeError>
+    where
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<R, E>> + Send + 'static,
+    {
+        self.serve_with_context(topic, handler).options(options.clone()).scoped()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `serve_actor`")]
+    pub fn advertise_actor<M, Q, R>(
+        &self,
+        topic: &Topic,
+        options: &Options,
+        handle: &Handle<M>,
+        message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
+    ) -> Result<Advertisement, ServeError>
+    where
+        M: Send + 'static,
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+    {
+        self.serve_actor(topic, handle, message).options(options.clone()).scoped()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `serve_stream`")]
+    pub fn advertise_stream<Q, R, E, F>(
+        &self,
+        topic: &Topic,
+        options: &Options,
+        function: impl Fn(StreamReceiver<Q>, StreamSender<R>, Context) -> F + Send + Sync + 'static,
+    ) -> Result<Advertisement, ServeError>
+    where
+        Q: 'static,
+        R: 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+    {
+        self.serve_stream_with_context(topic, function).options(options.clone()).scoped()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `request`")]
+    pub async fn call<Q, R>(&self, topic: &Topic, request: &Q) -> Result<R, CallError>
+    where
+        Q: Serialize + Sync,
+        R: DeserializeOwned,
+    {
+        self.exchange(topic, &self.encode(request)?, &CallOptions::default()).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `request(..).options(..)`")]
+    pub async fn call_with<Q, R>(
+        &self,
+        topic: &Topic,
+        request: &Q,
+        options: &CallOptions,
+    ) -> Result<R, CallError>
+    where
+        Q: Serialize + Sync,
+        R: DeserializeOwned,
+    {
+        self.exchange(topic, &self.encode(request)?, options).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `request(..).broadcast()`")]
+    pub async fn broadcast<Q, R>(
+        &self,
+        topic: &Topic,
+        request: &Q,
+        options: &CallOptions,
+    ) -> Result<Broadcast<R>, CallError>
+    where
+        Q: Serialize + Sync,
+    {
+        self.start_broadcast(topic, &self.encode(request)?, options).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `stream`")]
+    pub async fn open<Q, R>(
+        &self,
+        topic: &Topic,
+        options: &CallOptions,
+    ) -> Result<(StreamSender<Q>, StreamReceiver<R>), CallError> {
+        self.open_stream(topic, options).await
+    }
+}

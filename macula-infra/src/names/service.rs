@@ -1,0 +1,150 @@
+//! Actors that take several types of request under one name.
+//!
+//! A request travels as a map with one entry, whose key is the name of its type. An enum has the same form, so a caller may
+//! also use a [`NamedHandle`] with an enum of the requests.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use macula_core::supervision::{ChildSpec, ExitReason, Worker};
+use ractor::Actor;
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use super::{NamedHandle, Resolver};
+use crate::remote::{CallError, InboundRequest, ReplyTo, ServiceRegistry, converting_actor};
+
+/// Maximum length of an unknown request's name in an error, in characters.
+const SHOWN_MAX: usize = 64;
+
+/// Request to an [`ActorService`], with the type of its reply.
+pub trait ServiceRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// Name of the request between nodes. It has to stay the same in all versions of a program.
+    const NAME: &'static str;
+
+    /// Type of the reply.
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+}
+
+type ToMessage<M> = Arc<dyn Fn(InboundRequest) -> Result<M, CallError> + Send + Sync>;
+
+/// Name in the mesh, with the requests that an actor with messages of type `M` takes under it.
+#[must_use = "the name is served once a worker is attached and started"]
+pub struct ActorService<M> {
+    registry: ServiceRegistry,
+    name: Arc<str>,
+    requests: BTreeMap<&'static str, ToMessage<M>>,
+}
+
+impl<M> Debug for ActorService<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ActorService")
+            .field("name", &self.name)
+            .field("requests", &self.requests.keys())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<M: Send + 'static> ActorService<M> {
+    pub(crate) fn new(registry: ServiceRegistry, name: &str) -> Self {
+        Self { registry, name: name.into(), requests: BTreeMap::new() }
+    }
+
+    /// Adds a type of request. `message` makes the actor's message, and is usually a variant of its enum.
+    ///
+    /// # Panics
+    ///
+    /// If the service already has a request with this [name](ServiceRequest::NAME).
+    pub fn on<Q: ServiceRequest>(
+        mut self,
+        message: impl Fn(Q, ReplyTo<Q::Reply>) -> M + Send + Sync + 'static,
+    ) -> Self {
+        let decode = |request: &InboundRequest| only_entry(request).map(|(_name, body)| body);
+        let earlier = self
+            .requests
+            .insert(Q::NAME, Arc::new(move |request| request.into_message(decode, &message)));
+        assert!(
+            earlier.is_none(),
+            "the service {:?} has two requests with the name {:?}",
+            self.name,
+            Q::NAME
+        );
+        self
+    }
+
+    /// Returns a child that serves the name from its first start until a dynamic supervisor removes it.
+    ///
+    /// Below a static supervisor, the name lasts as long as that supervisor is in the tree.
+    /// The name stays during restarts of the child. The start fails if the name is invalid, forbidden, or in use on this node.
+    #[must_use]
+    pub fn attach<A: Actor<Msg = M>>(&self, worker: Worker<A>) -> ChildSpec {
+        let (child, handle) = worker.split();
+        let requests = self.requests.clone();
+        let handler = converting_actor(&handle, move |request| {
+            let (name, IgnoredAny) = only_entry(&request)?;
+            let unknown = || {
+                let name: String = name.chars().take(SHOWN_MAX).collect();
+                CallError::Unsupported(format!("the service takes no request {name:?}"))
+            };
+            requests.get(name.as_str()).ok_or_else(unknown)?(request)
+        });
+        let (registry, name, registration) =
+            (self.registry.clone(), Arc::clone(&self.name), OnceLock::new());
+        child.start_if(move || {
+            if registration.get().is_none() {
+                let served = registry.serve_actor(&name, Arc::clone(&handler));
+                drop(registration.set(served.map_err(|error| ExitReason::from_error(&error))?));
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Decodes the name and the body of a request.
+fn only_entry<Q: DeserializeOwned>(request: &InboundRequest) -> Result<(String, Q), CallError> {
+    let mut entries: BTreeMap<String, Q> = request.decode()?;
+    let entry = entries.pop_first().filter(|_| entries.is_empty());
+    entry.ok_or_else(|| {
+        CallError::Unsupported("malformed request: expected a map with one entry".to_owned())
+    })
+}
+
+/// Client of an [`ActorService`] on any node. Valid before the service exists, and after it has moved.
+#[derive(Debug, Clone)]
+pub struct ServiceClient(NamedHandle<(), ()>);
+
+impl ServiceClient {
+    pub(crate) fn new(names: &Resolver, name: &str) -> Self {
+        Self(names.handle(name))
+    }
+
+    /// Returns a client whose calls have another time limit than five seconds.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self(self.0.timeout(timeout))
+    }
+
+    /// Returns a client whose calls wait until a node serves the name, within their time limit.
+    #[must_use]
+    pub fn wait_for_ready(&self) -> Self {
+        Self(self.0.clone().wait_for_ready())
+    }
+
+    /// Sends a request to a node that serves the name, and waits for the reply.
+    ///
+    /// Nodes that do not know the type of the request are skipped. A request that may have been handled is sent to no other
+    /// node.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError`], which reports whether the request may have been handled.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the request may still be handled.
+    pub async fn call<Q: ServiceRequest>(&self, request: &Q) -> Result<Q::Reply, CallError> {
+        self.0.with_types().call(&BTreeMap::from([(Q::NAME, request)])).await
+    }
+}

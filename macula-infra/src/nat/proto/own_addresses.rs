@@ -1,0 +1,173 @@
+//! Addresses of this node, and the checks of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use macula_core::identity::NodeId;
+use macula_core::rate_limit::TokenBucket;
+
+use super::super::status::{NatKind, Reachability};
+use super::super::wire::Token;
+use super::api::Link;
+use crate::contact::is_public;
+use crate::link::ConnId;
+use crate::transport::{Side, SocketId};
+
+/// Maximum number of reported addresses that the node offers or announces.
+const OBSERVED_MAX: usize = 3;
+
+/// Time after a change of the network in which a stalled path is taken for its effect.
+const CHANGE_LASTS: Duration = Duration::from_secs(15);
+
+/// Knowledge of the node about its addresses.
+#[derive(Debug, Default)]
+pub(super) struct OwnAddresses {
+    /// Addresses on the interfaces of the machine. `None` until they are first read.
+    pub(super) local: Option<Vec<SocketAddr>>,
+    /// Reports of peers since the last change of the network.
+    pub(super) observations: BTreeMap<ConnId, ObservedAddress>,
+    /// Addresses at which peers have reached this node.
+    pub(super) dialled: Vec<SocketAddr>,
+    /// Checks since the last change of the network, by the observed address.
+    pub(super) checks: BTreeMap<IpAddr, ReachabilityCheck>,
+    pub(super) changed_at: Option<Instant>,
+    pub(super) changes: Option<TokenBucket>,
+    /// Peer that has last reported another address than before.
+    pub(super) moved: Option<(NodeId, Instant)>,
+    /// Time at which the node has last asked for a connection over IPv4.
+    pub(super) asked_for_ipv4_at: Option<Instant>,
+    /// True while a member wants a relay to this node.
+    pub(super) is_wanted: bool,
+    pub(super) mapped: Option<SocketAddr>,
+    /// Last result.
+    pub(super) current: Reachability,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ObservedAddress {
+    pub(super) link: Link,
+    pub(super) socket: SocketId,
+    /// Port of the socket, if the node listens there.
+    pub(super) port: Option<u16>,
+    pub(super) address: SocketAddr,
+}
+
+#[derive(Debug)]
+pub(super) struct ReachabilityCheck {
+    pub(super) token: Token,
+    pub(super) observation: ObservedAddress,
+    /// Address that the peer dials back.
+    pub(super) dialled: Option<SocketAddr>,
+    pub(super) is_dialled_back: bool,
+    /// Address that the peer has seen on its second port.
+    pub(super) reflected: Option<SocketAddr>,
+    pub(super) stage: CheckStage,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CheckStage {
+    Requested,
+    /// The peer has responded with its second port, to which so many probes were sent.
+    Reflecting {
+        port: u16,
+        sent: u32,
+    },
+    Done,
+    /// The peer has not taken part.
+    Unanswered,
+}
+
+impl ReachabilityCheck {
+    /// Returns true if the peer has dialled back in vain.
+    pub(super) const fn has_failed(&self) -> bool {
+        let has_waited =
+            matches!(self.stage, CheckStage::Done | CheckStage::Reflecting { sent: 1.., .. });
+        has_waited && self.dialled.is_some() && !self.is_dialled_back
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        matches!(self.stage, CheckStage::Requested | CheckStage::Reflecting { .. })
+    }
+}
+
+impl OwnAddresses {
+    pub(super) fn local(&self) -> &[SocketAddr] {
+        self.local.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn has_changed_lately(&self, now: Instant) -> bool {
+        self.changed_at.is_some_and(|at| now < at + CHANGE_LASTS)
+    }
+
+    /// Returns the kind of NAT that the reports show.
+    pub(super) fn nat(&self) -> NatKind {
+        if self.local.is_none() || self.observations.is_empty() && !self.is_dialled_locally() {
+            return NatKind::Unknown;
+        }
+        let translated =
+            self.observations.values().filter(|seen| !self.local().contains(&seen.address));
+        let mut kind = NatKind::None;
+        for seen in translated {
+            let is_comparable = |other: &&ObservedAddress| {
+                // A peer may have dialled a forwarded port, which outgoing packets do not use.
+                [seen.link.side, other.link.side] == [Side::Dialler; 2]
+                    && other.socket == seen.socket
+                    && other.address.ip() == seen.address.ip()
+                    && other.link.remote != seen.link.remote
+            };
+            let others = self
+                .observations
+                .values()
+                .filter(is_comparable)
+                .map(|other| other.address == seen.address);
+            let check = self.checks.get(&seen.address.ip());
+            let reflected =
+                check.and_then(|check| Some(check.reflected? == check.observation.address));
+            match others.chain(reflected).min() {
+                Some(false) => return NatKind::Symmetric,
+                Some(true) => kind = NatKind::Cone,
+                None if kind == NatKind::None => kind = NatKind::Unclassified,
+                None => {}
+            }
+        }
+        kind
+    }
+
+    /// Returns the reported addresses, one for each IP address, the public one of a NAT first.
+    pub(super) fn observed(&self) -> Vec<SocketAddr> {
+        let mut observations: Vec<&ObservedAddress> = self.observations.values().collect();
+        // Of several, the latest connection that this node has dialled counts.
+        observations.sort_by_key(|seen| seen.link.side == Side::Dialler);
+        let by_ip: BTreeMap<IpAddr, SocketAddr> =
+            observations.into_iter().map(|seen| (seen.address.ip(), seen.address)).collect();
+        let mut observed: Vec<SocketAddr> = by_ip.into_values().collect();
+        observed.sort_by_key(|address| (self.local().contains(address), !is_public(*address)));
+        observed.truncate(OBSERVED_MAX);
+        observed
+    }
+
+    /// Returns the number of peers with such a report.
+    pub(super) fn peers(&self, is_such: impl Fn(&&ObservedAddress) -> bool) -> usize {
+        self.observations
+            .values()
+            .filter(is_such)
+            .map(|seen| seen.link.peer)
+            .collect::<BTreeSet<_>>()
+            .len()
+    }
+
+    pub(super) fn add_dialled(&mut self, address: SocketAddr) {
+        if self.dialled.len() < OBSERVED_MAX && !self.dialled.contains(&address) {
+            self.dialled.push(address);
+        }
+    }
+
+    pub(super) fn is_dialled_locally(&self) -> bool {
+        self.dialled.iter().any(|address| self.local().contains(address))
+    }
+
+    pub(super) fn check_with(&mut self, token: Token) -> Option<&mut ReachabilityCheck> {
+        self.checks.values_mut().find(|check| check.token == token)
+    }
+}

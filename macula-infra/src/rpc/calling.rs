@@ -1,0 +1,190 @@
+//! Calling procedures, with the options as methods.
+
+use std::fmt::Debug;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use macula_core::topic::Topic;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::broadcast::Broadcast;
+use super::client::Rpc;
+use super::options::{CallOptions, set_unless_default};
+use super::stream::{StreamReceiver, StreamSender};
+use crate::remote::{CallError, Headers};
+
+impl Rpc {
+    /// Calls a procedure on any node that provides it. Await the result to send the request.
+    ///
+    /// ```no_run
+    /// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), macula_infra::remote::CallError> {
+    /// let sum: u64 = rpc.request("math.add", &(2, 3)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`CallError`], which says whether the request may have been handled. Without a provider,
+    /// [`Unavailability::NoProvider`](crate::remote::Unavailability::NoProvider) is returned within a
+    /// second.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the handler is stopped, or notified that the caller no longer
+    /// waits. The request may still be handled.
+    pub fn request<Q, R>(&self, name: &str, request: &Q) -> RequestBuilder<'_, R>
+    where
+        Q: Serialize + ?Sized,
+        R: DeserializeOwned,
+    {
+        let topic = Topic::new(name).map_err(CallError::from);
+        RequestBuilder {
+            rpc: self,
+            request: topic.and_then(|topic| Ok((topic, self.encode(request)?))),
+            options: CallOptions::default(),
+            response: PhantomData,
+        }
+    }
+
+    /// Opens a stream to a provider of a procedure, with requests `Q` and responses `R`. Await the result to open it.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError`], as of [`request`](Self::request): no provider has accepted the stream.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, a handler that has started is dropped as well.
+    pub fn stream<Q, R>(&self, name: &str) -> StreamBuilder<'_, Q, R> {
+        let name = Topic::new(name).map_err(CallError::from);
+        StreamBuilder { rpc: self, name, options: CallOptions::default(), items: PhantomData }
+    }
+}
+
+/// Request that is sent when this is awaited, with the response `R`. See [`Rpc::request`].
+#[must_use = "a request is sent when this is awaited"]
+pub struct RequestBuilder<'a, R> {
+    rpc: &'a Rpc,
+    request: Result<(Topic, Bytes), CallError>,
+    options: CallOptions,
+    response: PhantomData<fn() -> R>,
+}
+
+impl<R> Debug for RequestBuilder<'_, R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RequestBuilder")
+            .field("request", &self.request)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<R> RequestBuilder<'_, R> {
+    /// Sets the timeout of the whole call. Default: 5 seconds.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.within = timeout;
+        self
+    }
+
+    /// Sets the options that differ from their defaults, and adds the headers. Other options stay as they were set before.
+    pub fn options(mut self, options: CallOptions) -> Self {
+        if let Err(error) = merge(&mut self.options, options) {
+            self.request = Err(error);
+        }
+        self
+    }
+
+    /// Sends the request to all providers, at most [`NODES_MAX`](crate::names::NODES_MAX) besides this node.
+    /// [`Broadcast::lookup_error`] tells if there may be more.
+    ///
+    /// Each provider gets the request once. The options for load balancing and attempts have no effect.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError`] if no provider can be called.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, no request was sent.
+    pub async fn broadcast(self) -> Result<Broadcast<R>, CallError> {
+        let (topic, body) = self.request?;
+        self.rpc.start_broadcast(&topic, &body, &self.options).await
+    }
+}
+
+impl<'a, R: DeserializeOwned + 'a> IntoFuture for RequestBuilder<'a, R> {
+    type Output = Result<R, CallError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { rpc, request, options, .. } = self;
+        Box::pin(async move {
+            let (topic, body) = request?;
+            rpc.exchange(&topic, &body, &options).await
+        })
+    }
+}
+
+/// Stream that is opened when this is awaited. See [`Rpc::stream`].
+#[must_use = "a stream is opened when this is awaited"]
+pub struct StreamBuilder<'a, Q, R> {
+    rpc: &'a Rpc,
+    name: Result<Topic, CallError>,
+    options: CallOptions,
+    items: PhantomData<fn(Q) -> R>,
+}
+
+impl<Q, R> Debug for StreamBuilder<'_, Q, R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StreamBuilder")
+            .field("name", &self.name)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<Q, R> StreamBuilder<'_, Q, R> {
+    /// Limits the opening, and then the time in which no item is sent or read. Default: 5 seconds.
+    ///
+    /// A stream that a handler opens also ends with the deadline of that handler's call.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.within = timeout;
+        self
+    }
+
+    /// As [`RequestBuilder::options`].
+    pub fn options(mut self, options: CallOptions) -> Self {
+        if let Err(error) = merge(&mut self.options, options) {
+            self.name = Err(error);
+        }
+        self
+    }
+}
+
+impl<'a, Q: 'a, R: 'a> IntoFuture for StreamBuilder<'a, Q, R> {
+    type Output = Result<(StreamSender<Q>, StreamReceiver<R>), CallError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { rpc, name, options, .. } = self;
+        Box::pin(async move { rpc.open_stream(&name?, &options).await })
+    }
+}
+
+/// Sets the options that differ from their defaults, and adds the headers.
+fn merge(set: &mut CallOptions, options: CallOptions) -> Result<(), CallError> {
+    let CallOptions { within, headers, balance, attempts_max, hedges } = options;
+    let default = CallOptions::default();
+    set_unless_default(&mut set.within, within, &default.within);
+    set_unless_default(&mut set.balance, balance, &default.balance);
+    set_unless_default(&mut set.attempts_max, attempts_max, &default.attempts_max);
+    set_unless_default(&mut set.hedges, hedges, &default.hedges);
+    let add = |all: Headers, (name, value): (&str, &str)| all.with(name, value);
+    let all = headers.iter().try_fold(std::mem::take(&mut set.headers), add);
+    set.headers = all.map_err(|error| CallError::Unsupported(error.to_string()))?;
+    Ok(())
+}

@@ -1,0 +1,213 @@
+//! Providing procedures, with the options as methods.
+
+use std::fmt::{Debug, Display};
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use macula_core::supervision::{Handle, Tasks};
+use macula_core::topic::Topic;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::client::{Advertisement, Rpc};
+use super::handler;
+use super::options::{Options, set_unless_default};
+use super::stream::{self, StreamReceiver, StreamSender};
+use crate::remote::{CallHandler, Context, ReplyTo, ServeError, actor};
+
+impl Rpc {
+    /// Provides a procedure with an async function, for as long as the node runs. Await the result to
+    /// begin.
+    ///
+    /// ```no_run
+    /// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), macula_infra::remote::ServeError> {
+    /// async fn add((a, b): (u64, u64)) -> Result<u64, &'static str> {
+    ///     a.checked_add(b).ok_or("the sum is too large")
+    /// }
+    ///
+    /// rpc.serve("math.add", add).idempotent().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The future ends when other nodes can find the procedure, or after three seconds if the directory is not
+    /// available. The name is then published later.
+    ///
+    /// Each call runs as a supervised task, and [`Context::current`] describes it. If one panics, its supervisor
+    /// reports that, the caller gets [`CallError::RemotePanic`](crate::remote::CallError::RemotePanic), and no other
+    /// call is affected. The task is dropped if its caller cancels the call or the deadline passes.
+    ///
+    /// An error of the handler reaches the caller as text. If callers have to distinguish errors, use a `Result` as
+    /// the response.
+    ///
+    /// # Errors
+    ///
+    /// [`ServeError`]; nothing changed.
+    pub fn serve<Q, R, E, F>(
+        &self,
+        name: &str,
+        handler: impl Fn(Q) -> F + Send + Sync + 'static,
+    ) -> ProcedureBuilder<'_>
+    where
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<R, E>> + Send + 'static,
+    {
+        self.serve_with_context(name, move |request, _context| handler(request))
+    }
+
+    pub(crate) fn serve_with_context<Q, R, E, F>(
+        &self,
+        name: &str,
+        function: impl Fn(Q, Context) -> F + Send + Sync + 'static,
+    ) -> ProcedureBuilder<'_>
+    where
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<R, E>> + Send + 'static,
+    {
+        self.procedure(name, Box::new(|tasks, options| handler::function(tasks, options, function)))
+    }
+
+    /// As [`serve`](Self::serve), with a supervised actor. `message` converts a request into the actor's own message.
+    ///
+    /// If the actor panics, the caller gets [`CallError::RemotePanic`](crate::remote::CallError::RemotePanic), and
+    /// its supervisor restarts the actor.
+    ///
+    /// # Errors
+    ///
+    /// [`ServeError`]; nothing changed.
+    pub fn serve_actor<M, Q, R>(
+        &self,
+        name: &str,
+        handle: &Handle<M>,
+        message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
+    ) -> ProcedureBuilder<'_>
+    where
+        M: Send + 'static,
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+    {
+        let handler = actor(handle, message);
+        self.procedure(name, Box::new(|_tasks, _options| handler))
+    }
+
+    /// As [`serve`](Self::serve), for a procedure that is called by [streams](Self::stream). The result of the
+    /// function is the end of the stream.
+    ///
+    /// # Errors
+    ///
+    /// [`ServeError`]; nothing changed.
+    pub fn serve_stream<Q, R, E, F>(
+        &self,
+        name: &str,
+        handler: impl Fn(StreamReceiver<Q>, StreamSender<R>) -> F + Send + Sync + 'static,
+    ) -> ProcedureBuilder<'_>
+    where
+        Q: 'static,
+        R: 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+    {
+        self.serve_stream_with_context(name, move |requests, responses, _context| {
+            handler(requests, responses)
+        })
+    }
+
+    pub(crate) fn serve_stream_with_context<Q, R, E, F>(
+        &self,
+        name: &str,
+        function: impl Fn(StreamReceiver<Q>, StreamSender<R>, Context) -> F + Send + Sync + 'static,
+    ) -> ProcedureBuilder<'_>
+    where
+        Q: 'static,
+        R: 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+    {
+        self.procedure(name, Box::new(|tasks, options| stream::handler(tasks, options, function)))
+    }
+
+    fn procedure(&self, name: &str, handler: Box<HandlerFactory>) -> ProcedureBuilder<'_> {
+        let name = Topic::new(name).map_err(ServeError::from);
+        ProcedureBuilder { rpc: self, name, options: Options::default(), handler }
+    }
+}
+
+/// Procedure that is provided once this is awaited. See [`Rpc::serve`].
+#[must_use = "a procedure is provided when this is awaited"]
+pub struct ProcedureBuilder<'a> {
+    rpc: &'a Rpc,
+    name: Result<Topic, ServeError>,
+    options: Options,
+    handler: Box<HandlerFactory>,
+}
+
+type HandlerFactory = dyn FnOnce(Tasks, &Options) -> Arc<dyn CallHandler> + Send;
+
+impl Debug for ProcedureBuilder<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ProcedureBuilder")
+            .field("name", &self.name)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ProcedureBuilder<'_> {
+    /// Declares that a request may be handled more than once. Callers then retry after a failure.
+    pub const fn idempotent(mut self) -> Self {
+        self.options.idempotent = true;
+        self
+    }
+
+    /// Sets the maximum number of calls that are handled at the same time. Default: 256.
+    pub const fn concurrency_max(mut self, calls: usize) -> Self {
+        self.options.concurrency_max = calls;
+        self
+    }
+
+    /// Sets the maximum number of queued calls. Further ones are refused. Default: 1,024.
+    pub const fn queue_max(mut self, calls: usize) -> Self {
+        self.options.queue_max = calls;
+        self
+    }
+
+    /// Sets the options that differ from their defaults. The others stay as they were set before.
+    pub fn options(mut self, options: Options) -> Self {
+        let Options { idempotent, concurrency_max, queue_max, metadata } = options;
+        let (set, default) = (&mut self.options, Options::default());
+        set_unless_default(&mut set.idempotent, idempotent, &default.idempotent);
+        set_unless_default(&mut set.concurrency_max, concurrency_max, &default.concurrency_max);
+        set_unless_default(&mut set.queue_max, queue_max, &default.queue_max);
+        set_unless_default(&mut set.metadata, metadata, &default.metadata);
+        self
+    }
+
+    /// Provides the procedure at once, until the result is dropped. Does not wait for the directory:
+    /// [`Rpc::announced`] does.
+    ///
+    /// # Errors
+    ///
+    /// [`ServeError`]; nothing changed.
+    pub fn scoped(self) -> Result<Advertisement, ServeError> {
+        let Self { rpc, name, options, handler } = self;
+        rpc.put(&name?, &options, handler(rpc.tasks(), &options))
+    }
+}
+
+impl<'a> IntoFuture for ProcedureBuilder<'a> {
+    type Output = Result<(), ServeError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let rpc = self.rpc;
+        let served = self.scoped().map(|served| rpc.keep(served));
+        Box::pin(async move {
+            served?.await;
+            Ok(())
+        })
+    }
+}

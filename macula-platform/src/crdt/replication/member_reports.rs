@@ -1,0 +1,134 @@
+//! Reports of a member about others: which of them this replica believes.
+//!
+//! A node says itself that it holds the bucket. What others report about it counts less, so that one
+//! member cannot invent members for which all writes and garbage collections would wait:
+//!
+//! - A reachable node of the mesh is believed to be a member, but only up to an eighth of the member
+//!   table on the word of one member. Its own hello message frees the place.
+//! - A node that is not reachable is believed to be a member once most of those members report it that
+//!   are reachable. So a new member also counts members that are away.
+//! - Only members that may do so evict a connected member. Otherwise the replica tells that member,
+//!   which then says that it is still there.
+//!
+//! So two member tables may differ for long. Garbage collection waits until they are equal.
+
+pub(super) mod reports;
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use super::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
+use super::message::Message;
+use super::replica::Replica;
+use crate::crdt::config::Config;
+use reports::share;
+
+/// Maximum increase of an entry's version on the word of another member. Versions grow by one, and could
+/// be exhausted otherwise.
+const VERSION_STEP_MAX: u64 = 1 << 32;
+
+impl Replica {
+    /// Returns the entries of a member's table that this replica believes.
+    pub(super) fn believed(
+        &mut self,
+        now: Instant,
+        (from, may_evict): (u64, bool),
+        table: &BucketMemberTable,
+    ) -> BucketMemberTable {
+        let members = &self.group.members;
+        self.reports.unconfirmed.retain(|node, _| members.holds(*node));
+        let (mut believed, mut absent) = (BucketMemberTable::default(), BTreeMap::new());
+        let absent_max = share(self.config.members_max);
+        for (node, entry) in table.entries() {
+            let own = self.group.members.entry(node);
+            let version = own.map_or(0, |own| own.version);
+            let is_member = own.is_some_and(|own| own.incarnation().is_some());
+            let is_own_word = node == from || node == self.node;
+            let is_believed = if is_own_word || entry.version < version {
+                true
+            } else if entry.version > version.saturating_add(VERSION_STEP_MAX) {
+                false
+            } else if let BucketMemberStatus::Retired(_) = entry.status {
+                let is_connected = self.peers.get(&node).is_some_and(|peer| peer.active);
+                let may = may_evict || !is_member || !is_connected;
+                if !may {
+                    self.report_eviction(now, node, entry);
+                }
+                may
+            } else if is_member {
+                true
+            } else if self.reachable.contains(&node) {
+                self.reports.admit(node, from, self.config.members_max)
+            } else {
+                if absent.len() < absent_max {
+                    absent.insert(node, entry.clone());
+                }
+                false
+            };
+            if is_believed {
+                believed.join_entry(node, entry, usize::MAX);
+            }
+        }
+        if absent.is_empty() {
+            self.reports.absent.remove(&from);
+        } else {
+            self.reports.absent.insert(from, absent);
+            self.pending.stale = true;
+        }
+        believed
+    }
+
+    /// Tells a connected member that another one reports its eviction.
+    fn report_eviction(&mut self, now: Instant, node: u64, entry: &BucketMemberEntry) {
+        let interval = Config::ms(self.config.step_ms);
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        if peer.members_sent_at.is_none_or(|at| now >= at + interval) {
+            peer.members_sent_at = Some(now);
+            let mut table = self.group.members.clone();
+            table.join_entry(node, entry, usize::MAX);
+            self.send(node, &Message::Members { table });
+        }
+    }
+
+    /// Sends the member table in response to a different one with the hash `theirs`. The same response is
+    /// repeated only after a while, since a difference may last.
+    pub(super) fn answer_members(&mut self, now: Instant, to: u64, theirs: u64) {
+        let difference = Some((self.group.members.hash(), theirs));
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        let is_repeated = peer.members_difference == difference;
+        let interval = if is_repeated { self.config.collect_ms } else { self.config.step_ms };
+        if peer.members_sent_at.is_none_or(|at| now >= at + Config::ms(interval)) {
+            (peer.members_difference, peer.members_sent_at) = (difference, Some(now));
+            let table = self.group.members.clone();
+            self.send(to, &Message::Members { table });
+        }
+    }
+
+    /// Adds the unreachable members that most of the reachable ones report.
+    pub(super) fn admit_absent(&mut self, now: Instant) {
+        if self.reports.absent.is_empty() {
+            return;
+        }
+        let members = &self.group.members;
+        let is_there = |node: &u64| self.reachable.contains(node) && members.holds(*node);
+        self.reports.absent.retain(|node, _| is_there(node));
+        let voices = members.holders().filter(is_there).count() + self.unanswered_nodes().count();
+        let mut reports = BTreeMap::<u64, (usize, BucketMemberEntry)>::new();
+        for (node, entry) in self.reports.absent.values().flatten() {
+            let (count, latest) = reports.entry(*node).or_insert_with(|| (0, entry.clone()));
+            *count += 1;
+            latest.join(entry);
+        }
+        let is_known = |(_, (count, _)): &(u64, (usize, BucketMemberEntry))| *count * 2 > voices;
+        let mut has_changed = false;
+        for (node, (_, entry)) in reports.into_iter().filter(is_known) {
+            self.reports.absent.values_mut().for_each(|absent| drop(absent.remove(&node)));
+            has_changed |= self.group.members.join_entry(node, &entry, self.config.members_max);
+        }
+        if has_changed {
+            self.members_changed(now);
+            self.note_unreachable(now);
+            self.plan_survey(now);
+        }
+    }
+}

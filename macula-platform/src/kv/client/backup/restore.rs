@@ -1,0 +1,165 @@
+//! Writes the keys of a backup to a running cluster.
+//!
+//! The key [`RESTORING`] exists until all keys are written. Each put has the condition that this key is unchanged, so a
+//! later restore stops an earlier one.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+
+use super::file::{Backup, KeyGroup, is_data};
+use crate::kv::client::Kv;
+use crate::kv::client::error::Error;
+use crate::kv::command::{Compare, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use crate::kv::limits::{OPS_MAX, PAGE_LEN_MAX, RESTORING};
+
+/// Maximum number of leases that are restored concurrently, so that their entries share syncs of the disk.
+const LEASES_IN_FLIGHT_MAX: usize = 16;
+
+/// Restore of a backup, which runs when it is awaited.
+///
+/// If the future is dropped, the store may have a part of the backup. The key
+/// [`RESTORING`](crate::kv::limits::RESTORING) then exists.
+#[derive(Debug)]
+#[must_use = "nothing is restored until this is awaited"]
+pub struct Restore {
+    kv: Kv,
+    backup: Backup,
+    is_forced: bool,
+}
+
+/// Result of a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoreReport {
+    /// Revision of the store at the end of the restore. If it is below the [backup's](Backup::revision), the fencing
+    /// tokens of this cluster are lower than those of the backup's cluster.
+    pub revision: Revision,
+    /// Number of keys that a forced restore has deleted first.
+    pub deleted: u64,
+}
+
+impl Kv {
+    /// Writes the keys of a backup to a store without keys, in any realm.
+    ///
+    /// The keys get new revisions. Keys with a lease get a new lease, with the full TTL. The restore takes many
+    /// transactions, so start the programs that use the keys after its end.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotEmpty`] and [`Error::Restoring`], unless the restore is [forced](Restore::force). After an error
+    /// that [may be done](Error::may_have_run), the store may have a part of the backup: force the restore again.
+    pub fn restore(&self, backup: &Backup) -> Restore {
+        Restore { kv: self.clone(), backup: backup.clone(), is_forced: false }
+    }
+}
+
+impl IntoFuture for Restore {
+    type Output = Result<RestoreReport, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let began = self.begin().await?;
+            let state =
+                "the store may have only a part of the backup: force the restore again (--force)";
+            self.write(began).await.map_err(|error| error.after_changes(state))
+        })
+    }
+}
+
+impl Restore {
+    /// Deletes all keys of the store first, apart from those of elections and of presence.
+    pub const fn force(mut self) -> Self {
+        self.is_forced = true;
+        self
+    }
+
+    /// Marks the store as being restored, and returns the revision of the mark.
+    async fn begin(&self) -> Result<Revision, Error> {
+        let (kv, checksum) = (&self.kv, self.backup.checksum());
+        if self.is_forced {
+            return kv.put(RESTORING, checksum).await;
+        }
+        if kv.get(RESTORING).await?.is_some() {
+            return Err(Error::Restoring);
+        }
+        let mut pages = kv.prefix(Bytes::new());
+        while let Some(page) = pages.next().await? {
+            if let Some((key, _)) = page.items.iter().find(|(key, _)| is_data(key)) {
+                return Err(Error::NotEmpty { key: String::from_utf8_lossy(key).into_owned() });
+            }
+        }
+        kv.compare_and_set(RESTORING, Compare::Absent, checksum).await?.or(Err(Error::Restoring))
+    }
+
+    async fn write(&self, began: Revision) -> Result<RestoreReport, Error> {
+        let deleted = match self.is_forced {
+            true => self.kv.delete_selected(Bytes::new(), is_data).await?,
+            false => 0,
+        };
+        let mut leases = FuturesUnordered::new();
+        for group in self.backup.groups() {
+            let KeyGroup { ttl_ms, items } =
+                group.map_err(|error| Error::Encode(error.to_string()))?;
+            match ttl_ms {
+                None => self.put_all(began, items, None).await?,
+                Some(ttl_ms) => leases.push(self.put_leased(began, items, ttl_ms)),
+            }
+            if leases.len() >= LEASES_IN_FLIGHT_MAX {
+                leases.next().await.transpose()?;
+            }
+        }
+        while leases.next().await.transpose()?.is_some() {}
+        let revision = self.apply(began, vec![TxnOp::Delete(RESTORING.into())]).await?;
+        Ok(RestoreReport { revision, deleted })
+    }
+
+    async fn put_leased(
+        &self,
+        began: Revision,
+        items: Vec<(Bytes, Bytes)>,
+        ttl_ms: u64,
+    ) -> Result<(), Error> {
+        // No program knows the new lease, so it ends with its last key.
+        let lease = self.kv.grant_lease(Duration::from_millis(ttl_ms), true).await?.lease;
+        match self.put_all(began, items, Some(lease)).await {
+            // The TTL is over already, and the keys have ended with it.
+            Err(Error::Refused(KvRejection::NoLease(_))) => Ok(()),
+            done => done,
+        }
+    }
+
+    /// Puts keys, in as few transactions as their limits allow.
+    async fn put_all(
+        &self,
+        began: Revision,
+        items: Vec<(Bytes, Bytes)>,
+        lease: Option<LeaseId>,
+    ) -> Result<(), Error> {
+        let (mut puts, mut len) = (Vec::new(), 0);
+        for (key, value) in items {
+            let put_len = key.len() + value.len();
+            if puts.len() >= OPS_MAX || (len + put_len > PAGE_LEN_MAX && !puts.is_empty()) {
+                self.apply(began, std::mem::take(&mut puts)).await?;
+                len = 0;
+            }
+            len += put_len;
+            puts.push(TxnOp::Put { key, value, lease });
+        }
+        self.apply(began, puts).await.map(drop)
+    }
+
+    /// Applies operations, unless another restore has begun. Returns their revision.
+    async fn apply(&self, began: Revision, then: Vec<TxnOp>) -> Result<Revision, Error> {
+        let mark = TxnCondition { key: RESTORING.into(), holds: Compare::ModifiedAt(began) };
+        let done = self.kv.txn(Txn { conditions: vec![mark], then, otherwise: Vec::new() }).await?;
+        if !done.held {
+            let why = format!("another restore has begun, or the key {RESTORING} was changed");
+            return Err(Error::Unknown(why));
+        }
+        Ok(done.revision)
+    }
+}

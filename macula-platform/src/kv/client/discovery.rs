@@ -1,0 +1,543 @@
+//! Discovery of voters, and the choice of the cluster that a client uses.
+//!
+//! A cluster is identified by the member that founded it. A client that has used none uses the cluster
+//! of the configured founder, or else [the one with most voters](super::clusters). It then stays with
+//! this cluster, because no other cluster has its data. Each request names the cluster, so that voters
+//! of other clusters reject it. The client changes to another cluster only if the old one cannot
+//! exist any more. Then the directory has no voter of it, no former voter reports it, and one of
+//! them votes in the new cluster. That happens when the only voter has lost its files, or when an
+//! operator has recovered a cluster from one remaining voter. Each user of the old cluster is
+//! notified once.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use macula_core::features::{Feature, Rollout};
+use macula_core::identity::NodeId;
+use macula_core::network::{AnnouncedProvider, NameStore, RequestClient};
+use macula_core::random::SeededRng;
+use parking_lot::Mutex;
+
+use super::error::Error;
+use crate::kv::metrics::STRANGERS;
+use crate::kv::server::StoreServer;
+use crate::kv::validate::size;
+use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_group, of_one_cluster};
+use crate::kv::wire::ClusterMemberStatus;
+use crate::raft::metrics::real;
+use crate::raft::types::MemberId;
+
+/// Timeout of a leader, after which other voters are asked for a new one. Also the timeout of each
+/// of them.
+pub(super) const PATIENCE: Duration = Duration::from_millis(200);
+
+/// Timeout for a former voter to report its cluster.
+pub(super) const FORMER_WITHIN: Duration = Duration::from_secs(1);
+
+/// Time limit of a search for voters, even if one request has less time.
+pub(super) const SEARCH_WITHIN: Duration = Duration::from_secs(2);
+
+/// Delay before the next voter is asked who leads.
+const NEXT: Duration = Duration::from_millis(50);
+
+/// Dependencies of a client.
+#[derive(Debug, Clone)]
+pub struct StoreClientParts {
+    /// Id of the client's node.
+    pub node: NodeId,
+    /// Client for the services of other nodes.
+    pub call: Arc<dyn RequestClient>,
+    /// Client for cluster administration at all nodes, including this one.
+    pub change: Arc<dyn RequestClient>,
+    /// Directory in which voters are found.
+    pub directory: Arc<dyn NameStore>,
+    /// Service of this node, if it has one. Requests to it do not use the network.
+    pub local: Option<StoreServer>,
+    /// Seed of delays and sessions. Must differ between all clients.
+    pub seed: u64,
+}
+
+/// Recipient of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KvRequestTarget {
+    /// The leader.
+    Leader,
+    /// Any voter, preferably that of this node.
+    Any,
+    /// The given node.
+    Node(NodeId),
+}
+
+/// Voters that a client knows, and the search for more.
+#[derive(Debug)]
+pub(super) struct VoterDirectory {
+    pub(in crate::kv) parts: StoreClientParts,
+    /// Node whose clusters the client uses, if one is configured.
+    founder: Option<NodeId>,
+    known: Mutex<KnownVoters>,
+    pub(in crate::kv) random: Mutex<SeededRng>,
+}
+
+#[derive(Debug, Default)]
+struct KnownVoters {
+    leader: Option<NodeId>,
+    /// Voters to ask, and the index of the next one.
+    voters: Vec<NodeId>,
+    next: usize,
+    /// Cluster that the client uses.
+    used: Option<MemberId>,
+    /// Cluster whose voters were found last.
+    found: Option<MemberId>,
+    /// Nodes that were confirmed as voters of that cluster.
+    found_voters: BTreeSet<NodeId>,
+    /// Other clusters that were reported last.
+    others: BTreeSet<MemberId>,
+}
+
+impl KnownVoters {
+    /// Records the voters of a cluster.
+    fn note(&mut self, group: Option<MemberId>, voters: BTreeSet<NodeId>) {
+        (self.found, self.found_voters) = (group, voters);
+    }
+
+    fn set_voters(&mut self, voters: Vec<NodeId>) {
+        (self.voters, self.next) = (voters, 0);
+    }
+}
+
+/// Returns the cluster of a member that has recovered it from its own data: the log is then older than the
+/// cluster.
+fn recovered_by(status: &ClusterMemberStatus) -> Option<MemberId> {
+    let is_own = |group: &MemberId| group.node_bytes() == status.member.node_bytes();
+    status.group.filter(|group| is_own(group) && *group != status.member)
+}
+
+impl VoterDirectory {
+    pub(in crate::kv) fn new(parts: StoreClientParts, founder: Option<NodeId>) -> Self {
+        let random = Mutex::new(SeededRng::from_seed(parts.seed));
+        Self { parts, founder, known: Mutex::default(), random }
+    }
+
+    /// Returns true if the configuration allows a cluster. A voter always uses its own.
+    fn may_use(&self, cluster: &MemberId) -> bool {
+        let is_founder = |founder: NodeId| founder.as_bytes() == cluster.node_bytes();
+        self.founder.is_none_or(is_founder) || self.own_group().is_some()
+    }
+
+    fn own_group(&self) -> Option<MemberId> {
+        self.parts.local.as_ref().and_then(StoreServer::group)
+    }
+
+    /// Returns the cluster for requests: that of this node's own member, if it is in one. Otherwise the cluster
+    /// that was used, or else the one that was found.
+    pub(in crate::kv) fn group(&self) -> Option<MemberId> {
+        self.used().or_else(|| self.known.lock().found)
+    }
+
+    /// Returns the nodes that were last confirmed as voters.
+    pub(super) fn found_voters(&self) -> BTreeSet<NodeId> {
+        self.known.lock().found_voters.clone()
+    }
+
+    /// Returns the state of a feature. Voters that are no members of the mesh get no request, and do not count.
+    pub(super) fn rollout(&self, feature: Feature) -> Rollout {
+        let StoreClientParts { node, call, .. } = &self.parts;
+        let known = self.known.lock();
+        let leader = known.leader.filter(|leader| !known.found_voters.contains(leader));
+        let voters = known.found_voters.iter().copied().chain(leader);
+        let announced = voters.filter_map(|voter| Some((voter, call.features_of(voter)?)));
+        feature.rollout(call.features_of(*node).unwrap_or_default(), announced)
+    }
+
+    /// Returns true if a request to this voter may use a feature.
+    pub(super) fn can_use(&self, feature: Feature, voter: NodeId) -> bool {
+        self.parts.call.features_of(voter).is_some_and(|features| features.contains(feature))
+            && self.rollout(feature) == Rollout::Active
+    }
+
+    /// Records the voters that the leader of the known cluster lists.
+    pub(super) fn note_listed_voters(&self, status: &ClusterMemberStatus) {
+        let mut known = self.known.lock();
+        if status.is_in_touch && status.leader == Some(status.member) && known.found == status.group
+        {
+            let voters = status.members.voters.iter().filter_map(|voter| voter.node().ok());
+            known.found_voters = voters.collect();
+        }
+    }
+
+    /// Returns the cluster that this client stays with.
+    pub(in crate::kv) fn used(&self) -> Option<MemberId> {
+        self.own_group().or_else(|| self.known.lock().used)
+    }
+
+    /// Checks that the cluster that was used is still the current one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ClusterReplaced`].
+    pub(super) fn check_cluster(
+        &self,
+        used: Option<MemberId>,
+        may_be_done: bool,
+    ) -> Result<(), Error> {
+        match (used, self.group()) {
+            (Some(used), Some(found)) if used != found => {
+                Err(Error::ClusterReplaced { used, found, may_be_done })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the next voter to ask.
+    ///
+    /// # Errors
+    ///
+    /// [`NoVoter`], if there is none.
+    pub(in crate::kv) async fn next(
+        &self,
+        target: KvRequestTarget,
+        within: Duration,
+    ) -> Result<NodeId, NoVoter> {
+        if let KvRequestTarget::Node(node) = target {
+            return Ok(node);
+        }
+        let (own, local) = (self.parts.node, self.parts.local.as_ref());
+        if target == KvRequestTarget::Any && local.is_some_and(StoreServer::is_in_touch) {
+            return Ok(own);
+        }
+        {
+            let known = self.known.lock();
+            let leader = known.leader.filter(|_| target == KvRequestTarget::Leader);
+            if let Some(voter) = leader.or_else(|| known.voters.get(known.next).copied()) {
+                return Ok(voter);
+            }
+        }
+        // All known voters were asked, or none is known.
+        let mut voters = match tokio::time::timeout(within, Box::pin(self.find())).await {
+            Ok(Ok(voters)) => voters,
+            // The known voters may be reachable again.
+            Ok(Err(NoVoter::NotFound(_))) | Err(_) => self.known.lock().voters.clone(),
+            Ok(Err(none)) => return Err(none),
+        };
+        voters.retain(|voter| *voter != own);
+        let from = self.random.lock().next_u64() % voters.len().max(1) as u64;
+        voters.rotate_left(usize::try_from(from).unwrap_or(0));
+        if local.is_some() {
+            voters.insert(0, own);
+        }
+        let first = voters.first().copied().ok_or(NoVoter::Unknown);
+        self.known.lock().set_voters(voters);
+        first
+    }
+
+    /// Records that the leader of a cluster has answered. The client stays with that cluster.
+    pub(super) fn note_leader(&self, leader: NodeId, group: Option<MemberId>) {
+        let mut known = self.known.lock();
+        known.leader = Some(leader);
+        known.used = known.used.or(group);
+    }
+
+    /// Records a failed attempt, and the voter that may lead instead. Returns true if another voter can be asked
+    /// at once.
+    pub(super) fn note_failure(&self, voter: NodeId, hint: Option<NodeId>) -> bool {
+        let mut known = self.known.lock();
+        if known.leader == Some(voter) {
+            known.leader = None;
+        }
+        if known.voters.get(known.next) == Some(&voter) {
+            known.next += 1;
+        }
+        let hint = hint.filter(|hint| *hint != voter);
+        known.leader = hint.or(known.leader);
+        hint.is_some() || known.next < known.voters.len()
+    }
+
+    /// Returns the known voters except one.
+    pub(super) fn others(&self, than: NodeId) -> Vec<NodeId> {
+        let known = self.known.lock();
+        let further = known.found_voters.iter().filter(|voter| !known.voters.contains(voter));
+        known.voters.iter().chain(further).copied().filter(|voter| *voter != than).collect()
+    }
+
+    /// Asks the other voters, one after the other, until one reports another leader.
+    pub(super) async fn other_leader(&self, than: NodeId) -> NodeId {
+        let mut next = 0;
+        loop {
+            let leader = self.known.lock().leader.filter(|leader| *leader != than);
+            let others = self.others(than);
+            if let Some(leader) = leader {
+                return leader;
+            }
+            let Some(voter) = others.get(next % others.len().max(1)).copied() else {
+                // No search was made yet, or there is no other voter.
+                if let Ok(found) = self.find().await {
+                    self.known.lock().voters = found;
+                }
+                tokio::time::sleep(PATIENCE).await;
+                continue;
+            };
+            next += 1;
+            let (status, group) = (self.status_of(voter, PATIENCE).await, self.group());
+            let is_current = |status: &ClusterMemberStatus| {
+                status.is_in_touch && (group.is_none() || status.group == group)
+            };
+            let leader = status.filter(is_current).and_then(|status| status.leader?.node().ok());
+            if let Some(leader) = leader.filter(|leader| *leader != than) {
+                self.known.lock().leader = Some(leader);
+                return leader;
+            }
+            tokio::time::sleep(NEXT).await;
+        }
+    }
+
+    /// Returns the voters of the cluster that is used, or of the only one.
+    ///
+    /// # Errors
+    ///
+    /// [`NoVoter`].
+    async fn find(&self) -> Result<Vec<NodeId>, NoVoter> {
+        let directory = &self.parts.directory;
+        // A complete search waits for each node that stores a part of the directory, even for one
+        // that hangs. One voter more than in the previous search is enough.
+        let enough = VOTERS_MAX.min(self.known.lock().voters.len() + 1);
+        let some = async {
+            tokio::time::sleep(PATIENCE / 2).await;
+            let some = directory.find(NAME, enough).await.ok();
+            let some = some.filter(|some| some.len() >= enough)?;
+            if self.used().is_some() {
+                return Some(some);
+            }
+            Some(Box::pin(self.first_choice(some)).await)
+        };
+        // The complete search has its whole time. The checks of the other one run within that time.
+        let some = async { tokio::join!(some, tokio::time::sleep(PATIENCE)).0 };
+        let found = tokio::select! {
+            biased;
+            all = directory.find(NAME, VOTERS_MAX) => all,
+            Some(some) = some => Ok(some),
+        };
+        self.select(&found.map_err(|error| NoVoter::NotFound(error.to_string()))?).await
+    }
+
+    async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
+        let (own, used) = (self.own_group(), self.used());
+        let is_allowed = |voter: &&AnnouncedProvider| {
+            announced_group(voter).is_none_or(|cluster| self.may_use(&cluster))
+        };
+        let found: Vec<_> = all.iter().filter(is_allowed).cloned().collect();
+        if let Some(other) = all.iter().find_map(announced_group).filter(|_| found.is_empty()) {
+            return Err(NoVoter::NotConfigured(other));
+        }
+        let found = found.as_slice();
+        if found.is_empty() {
+            // Voters withdraw their announcements when they stop, and may have returned.
+            return Ok(self.known.lock().found_voters.iter().copied().collect());
+        }
+        if let Some(used) = used.filter(|_| own.is_none())
+            && let Some(recovered) = self.recovered(used, found).await
+        {
+            return self.replace(used, recovered, found).await;
+        }
+        let (voters, group) = match of_one_cluster(found, used) {
+            Err(none @ NoVoter::Others { used, .. }) if own.is_none() => {
+                let successor = self.successor(used).await.ok_or(none)?;
+                return self.replace(used, successor, found).await;
+            }
+            Err(NoVoter::Several(clusters)) => {
+                let chosen = self.largest(found).await.ok_or(NoVoter::Several(clusters))?;
+                self.report_others(chosen, all);
+                of_one_cluster(found, Some(chosen))?
+            }
+            one => one?,
+        };
+        self.confirmed(&voters, group).await
+    }
+
+    /// Returns the announced nodes that are voters of a cluster, and records them. Asks them only if there are new
+    /// ones. Without a majority of answers, returns the voters that were confirmed before.
+    async fn confirmed(
+        &self,
+        announced: &[NodeId],
+        group: Option<MemberId>,
+    ) -> Result<Vec<NodeId>, NoVoter> {
+        let known = self.confirmed_before(group);
+        if announced.iter().all(|node| known.contains(node)) {
+            self.known.lock().note(group, known);
+            return Ok(announced.to_vec());
+        }
+        let poll = self.poll_voters(announced, group, &known).await;
+        let confirmed = poll.confirmed();
+        if confirmed.is_empty() {
+            if known.is_empty() && poll.has_answers() {
+                return Err(NoVoter::Unconfirmed(announced.len()));
+            }
+            // If no node answers, the request fails with the reason: for example, access is denied.
+            let voters =
+                if known.is_empty() { announced.to_vec() } else { Vec::from_iter(known.clone()) };
+            self.known.lock().note(group, known);
+            return Ok(voters);
+        }
+        let is_voter = |node: &&NodeId| confirmed.contains(*node);
+        let mut voters: Vec<NodeId> = announced.iter().filter(is_voter).copied().collect();
+        if voters.is_empty() {
+            // All announced voters were replaced just now.
+            voters.extend(&confirmed);
+        }
+        self.known.lock().note(group, confirmed);
+        Ok(voters)
+    }
+
+    /// Returns the voters of a cluster that this node's own member knows, or that others have confirmed.
+    fn confirmed_before(&self, group: Option<MemberId>) -> BTreeSet<NodeId> {
+        if let Some(own) = self.own_status().filter(|own| own.group.is_some() && own.group == group)
+        {
+            return own.members.voters.iter().filter_map(|voter| voter.node().ok()).collect();
+        }
+        let known = self.known.lock();
+        if known.found == group { known.found_voters.clone() } else { BTreeSet::new() }
+    }
+
+    /// Reports the clusters that this client does not use, once for each change.
+    fn report_others(&self, chosen: MemberId, all: &[AnnouncedProvider]) {
+        let others = all.iter().filter_map(announced_group).filter(|cluster| *cluster != chosen);
+        ::metrics::gauge!(STRANGERS).set(real(size(others.clone().count())));
+        let others: BTreeSet<MemberId> = others.collect();
+        let before = std::mem::replace(&mut self.known.lock().others, others.clone());
+        if before != others {
+            tracing::warn!(
+                used = %chosen, ?others,
+                "found several clusters in this realm, and uses the one with most voters: merge them, or name the founder of the right one in `consensus.group`"
+            );
+        }
+    }
+
+    /// Changes to another cluster for good.
+    async fn replace(
+        &self,
+        used: MemberId,
+        by: MemberId,
+        found: &[AnnouncedProvider],
+    ) -> Result<Vec<NodeId>, NoVoter> {
+        let (voters, _) = of_one_cluster(found, Some(by))?;
+        let voters = self.confirmed(&voters, Some(by)).await?;
+        let mut known = self.known.lock();
+        if known.used == Some(used) {
+            tracing::warn!(
+                %used, found = %by,
+                "another cluster has replaced the one that this node used: earlier writes may be missing, and earlier leases have ended"
+            );
+            known.used = Some(by);
+            known.leader = None;
+        }
+        Ok(voters)
+    }
+
+    /// Returns the cluster that an operator has recovered from the data of a voter of `used`, because most of the
+    /// others are lost. The directory names those for a while.
+    async fn recovered(&self, used: MemberId, found: &[AnnouncedProvider]) -> Option<MemberId> {
+        let former = self.found_voters();
+        let has_moved = |voter: &&AnnouncedProvider| {
+            former.contains(&voter.node) && announced_group(voter).is_some_and(|now| now != used)
+        };
+        for voter in found.iter().filter(has_moved) {
+            let status = self.status_of(voter.node, FORMER_WITHIN).await;
+            if let Some(recovered) = status.as_ref().and_then(recovered_by) {
+                return Some(recovered);
+            }
+        }
+        None
+    }
+
+    /// Returns the cluster in which a former voter of `used` votes now, if none of them is still in `used`.
+    async fn successor(&self, used: MemberId) -> Option<MemberId> {
+        let answered = self.status_of_all(self.found_voters(), FORMER_WITHIN).await;
+        let now: BTreeSet<MemberId> = answered.iter().filter_map(|status| status.group).collect();
+        now.iter().find(|cluster| self.may_use(cluster)).filter(|_| !now.contains(&used)).copied()
+    }
+
+    /// Records that a voter is in another cluster than the request named. That is newer than the
+    /// voter's announcement.
+    pub(super) async fn note_other_cluster(&self, voter: NodeId, found: MemberId) {
+        {
+            let mut known = self.known.lock();
+            known.voters.retain(|other| *other != voter);
+            known.next = 0;
+            if known.leader == Some(voter) {
+                known.leader = None;
+            }
+            // While other voters are known, one alone does not lead to another cluster.
+            if known.used.is_none() && known.voters.is_empty() && self.may_use(&found) {
+                known.note(Some(found), BTreeSet::from([voter]));
+                known.voters = vec![voter];
+                return;
+            }
+        }
+        // If the directory does not answer, the next attempt asks it again.
+        let Ok(mut announced) = self.parts.directory.find(NAME, VOTERS_MAX).await else { return };
+        announced.retain(|other| other.node != voter);
+        let metadata = voters::announcement(Some(found));
+        announced.push(AnnouncedProvider { node: voter, metadata });
+        if let Ok(voters) = self.select(&announced).await {
+            self.known.lock().set_voters(voters);
+        }
+    }
+
+    /// Returns the status of each known voter that answers.
+    pub(super) async fn responding(&self) -> Vec<ClusterMemberStatus> {
+        let known = self.known.lock().voters.clone();
+        self.status_of_all(known, PATIENCE).await
+    }
+
+    /// Returns the status of one of the voters that were found last, if it is in touch with their leader. That needs
+    /// no search, which would dial many nodes. `None` on a voter.
+    pub(super) async fn listed_voter_status(
+        &self,
+        within: Duration,
+    ) -> Option<ClusterMemberStatus> {
+        let (voter, group) = {
+            let known = self.known.lock();
+            (*known.found_voters.first().filter(|_| self.parts.local.is_none())?, known.found)
+        };
+        self.status_of(voter, within)
+            .await
+            .filter(|status| status.is_in_touch && status.group == group)
+    }
+
+    /// Returns the status of each voter in the directory that answers.
+    pub(in crate::kv) async fn announced(
+        &self,
+        find_within: Duration,
+        within: Duration,
+    ) -> Vec<ClusterMemberStatus> {
+        let found = tokio::time::timeout(find_within, self.find()).await;
+        self.status_of_all(found.ok().and_then(Result::ok).unwrap_or_default(), within).await
+    }
+
+    async fn status_of_all(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        within: Duration,
+    ) -> Vec<ClusterMemberStatus> {
+        let asked = nodes.into_iter().map(|node| self.status_of(node, within));
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the status of this node's own member, if it has one.
+    pub(super) fn own_status(&self) -> Option<ClusterMemberStatus> {
+        self.parts.local.as_ref()?.status()
+    }
+
+    /// Returns the status of a node's member, or `None` after the timeout.
+    pub(in crate::kv) async fn status_of(
+        &self,
+        node: NodeId,
+        within: Duration,
+    ) -> Option<ClusterMemberStatus> {
+        if node == self.parts.node && self.parts.local.is_some() {
+            return self.own_status();
+        }
+        voters::status_of(&*self.parts.call, node, within).await
+    }
+}

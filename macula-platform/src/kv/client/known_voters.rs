@@ -1,0 +1,79 @@
+//! Service by which a client tells a founder the voters that it knows.
+//!
+//! Voters withdraw their announcements when they stop in order. Then only their clients know of the cluster.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::network::{BoxedFuture, RequestClient, RequestClientError, RequestHandler};
+
+use super::Kv;
+use crate::kv::wire;
+use crate::kv::wire::RawNodeId;
+use crate::kv::wire::report::NoReport;
+
+/// Responds to each request with the voters that a client has found last.
+#[derive(Debug)]
+pub(crate) struct KnownVotersServer(pub(crate) Kv);
+
+impl RequestHandler for KnownVotersServer {
+    fn serve(&self, _from: NodeId, _request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        let voters = self.0.inner.router.voters.found_voters();
+        let voters: Vec<RawNodeId> = voters.into_iter().map(Into::into).collect();
+        Box::pin(std::future::ready(wire::write(&voters)))
+    }
+}
+
+/// Asks a client for the voters that it knows.
+pub(crate) async fn voters_known_to(
+    call: &dyn RequestClient,
+    client: NodeId,
+    within: Duration,
+) -> Result<Vec<NodeId>, NoReport> {
+    match call.call(client, Bytes::new(), within).await {
+        Ok(response) => {
+            let voters: Vec<RawNodeId> =
+                wire::read(&response).map_err(|_unreadable| NoReport::Silent)?;
+            Ok(voters.into_iter().filter_map(|voter| voter.node().ok()).collect())
+        }
+        // Bootstrap nodes and nodes of release 0.1.0 lack the service.
+        Err(RequestClientError::NotServed(_) | RequestClientError::Forbidden(_)) => {
+            Err(NoReport::NoVoter)
+        }
+        Err(_failed) => Err(NoReport::Silent),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use macula_core::identity::NodeId;
+    use macula_core::network::{BoxedFuture, RequestClient, RequestClientError};
+
+    use super::{NoReport, voters_known_to};
+    use crate::raft::tests::harness::node;
+
+    /// Client whose calls all have the same response.
+    #[derive(Debug)]
+    struct FixedResponse(&'static [u8]);
+
+    impl RequestClient for FixedResponse {
+        fn call(
+            &self,
+            _to: NodeId,
+            _request: Bytes,
+            _within: Duration,
+        ) -> BoxedFuture<'_, Result<Bytes, RequestClientError>> {
+            Box::pin(std::future::ready(Ok(Bytes::from_static(self.0))))
+        }
+    }
+
+    #[tokio::test]
+    async fn client_with_unreadable_response_counts_as_silent() {
+        let known = voters_known_to(&FixedResponse(b"\xc1"), node(1), Duration::MAX).await;
+        assert_eq!(known, Err(NoReport::Silent));
+    }
+}

@@ -1,0 +1,459 @@
+//! Administration of the cluster: its members and its leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use macula_core::features::{Feature, Rollout};
+use macula_core::identity::NodeId;
+
+use super::Kv;
+use super::discovery::{KvRequestTarget, VoterDirectory};
+use super::error::{Error, expected};
+use crate::kv::limits::departed_key;
+use crate::kv::server::StoreServer;
+use crate::kv::server::availability::AvailabilityCheck;
+use crate::kv::server::reconfigure::{CHANGE_WITHIN, SNAPSHOT_WITHIN};
+use crate::kv::voters::{furthest, no_majority};
+use crate::kv::wire::report::report_of;
+use crate::kv::wire::{
+    self, ClusterChange, ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse, LostVoter,
+};
+use crate::raft::types::MemberId;
+use crate::raft::{ClusterMembers, timer};
+
+/// Maximum number of redirects to a leader. The last status is then returned.
+const HOPS_MAX: usize = 4;
+
+/// Timeout of a status request, after which the member counts as silent.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+
+/// Time for which a leader that resigns waits for another change.
+const RESIGN_WITHIN: Duration = Duration::from_secs(5);
+
+/// Interval at which a change is requested while another one is in progress.
+const TURN_EVERY: Duration = Duration::from_millis(200);
+
+/// Interval at which the status is polled for a leader.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// Administration client of the cluster: changes its members and its leader. Only one change is
+/// made at a time. A change without a response can be requested again, and then continues.
+///
+/// A change is refused if it would cost the quorum, or give a vote or the leadership to a drained node.
+/// [`force`](Self::force) overrides that.
+///
+/// ```no_run
+/// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
+/// let status = kv.operator().status(None).await?;
+/// println!("{} voters, led by {:?}", status.members.voters.len(), status.leader);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct ClusterAdmin {
+    kv: Kv,
+    is_forced: bool,
+}
+
+/// Voters of a cluster, and those of them that do not respond.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VoterHealth {
+    /// Number of voters.
+    pub voters: usize,
+    /// Voters that do not respond, each with the time since its last response to the leader, if there is a leader.
+    pub lost: BTreeMap<MemberId, Option<Duration>>,
+}
+
+impl Kv {
+    /// Returns the client for cluster administration.
+    #[must_use]
+    pub fn operator(&self) -> ClusterAdmin {
+        ClusterAdmin { kv: self.clone(), is_forced: false }
+    }
+}
+
+impl ClusterAdmin {
+    /// Makes changes without a check of the state that they lead to. A change may stop the store then.
+    #[must_use]
+    pub fn force(self) -> Self {
+        Self { is_forced: true, ..self }
+    }
+
+    fn voters(&self) -> &VoterDirectory {
+        &self.kv.inner.router.voters
+    }
+
+    /// Returns the status of a node's member, or of the leader if `node` is `None`. If no leader
+    /// answers, this is the status of this node's own member, or of another one that answers.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn status(&self, node: Option<NodeId>) -> Result<ClusterMemberStatus, Error> {
+        if let Some(node) = node {
+            return self.status_of(KvRequestTarget::Node(node)).await;
+        }
+        let status = match self.in_group().await.or_else(|| self.voters().own_status()) {
+            Some(status) => status,
+            None => self.status_of(KvRequestTarget::Any).await?,
+        };
+        Ok(self.of_leader(status).await)
+    }
+
+    /// Returns the status of the leader that a member names, or that of the member if the leader does not answer.
+    async fn of_leader(&self, mut status: ClusterMemberStatus) -> ClusterMemberStatus {
+        // A former leader names the next one. A leader that does not answer is skipped.
+        for _hop in 0..HOPS_MAX {
+            let leader = status.leader.filter(|leader| *leader != status.member);
+            let Some(Ok(leader)) = leader.map(|leader| leader.node()) else { break };
+            let Some(next) = self.voters().status_of(leader, ANSWER_WITHIN).await else { break };
+            // After the loss of its files, the node is another member, which knows nothing.
+            if Some(next.member) != status.leader {
+                break;
+            }
+            status = next;
+        }
+        status
+    }
+
+    /// Returns whether this node uses a feature of the store, or which voters it waits for. Sends no request.
+    #[must_use]
+    pub fn rollout(&self, feature: Feature) -> Rollout {
+        self.voters().rollout(feature)
+    }
+
+    /// Returns which voters do not respond, or `None` if no voter is found at once.
+    pub async fn health(&self) -> Option<VoterHealth> {
+        let known = match self.voters().listed_voter_status(ANSWER_WITHIN).await.filter(is_in_group)
+        {
+            Some(listed) => listed,
+            None => self.in_group().await?,
+        };
+        let status = self.of_leader(known).await;
+        self.voters().note_listed_voters(&status);
+        let voters = &status.members.voters;
+        let lost = if let Some(lost) = &status.lost_voters {
+            let silence = |lost: &LostVoter| Some(Duration::from_millis(lost.silent_ms));
+            lost.iter().map(|lost| (lost.member, silence(lost))).collect()
+        } else {
+            let answers = self.status_all(&status.members).await;
+            let is_lost = |member: &MemberId| answers.get(member).is_none_or(Option::is_none);
+            voters.iter().filter(|member| is_lost(member)).map(|member| (*member, None)).collect()
+        };
+        Some(VoterHealth { voters: voters.len(), lost })
+    }
+
+    /// Returns the status of a member that is in a cluster: this node's own, or the most advanced
+    /// of the known or announced ones. `None` if there is none now.
+    async fn in_group(&self) -> Option<ClusterMemberStatus> {
+        let voters = self.voters();
+        if let Some(own) = voters.own_status().filter(is_in_group) {
+            return Some(own);
+        }
+        let known = furthest(&voters.responding().await).filter(|it| is_in_group(it)).cloned();
+        if known.is_some() {
+            return known;
+        }
+        let find_within = Duration::from_millis(self.kv.inner.config.attempt_ms);
+        let announced = voters.announced(find_within, ANSWER_WITHIN).await;
+        furthest(&announced).filter(|it| is_in_group(it)).cloned()
+    }
+
+    /// Returns the status of each member, requested from all at once. `None` for each that does not
+    /// answer within a second.
+    pub async fn status_all(
+        &self,
+        members: &ClusterMembers,
+    ) -> BTreeMap<MemberId, Option<ClusterMemberStatus>> {
+        let all = members.voters.union(&members.learners).copied();
+        let asked = all.map(|member| async move {
+            let Ok(node) = member.node() else { return (member, None) };
+            let status = self.voters().status_of(node, ANSWER_WITHIN).await;
+            // After a restart without files, the node is another member.
+            (member, status.filter(|status| status.member == member))
+        });
+        join_all(asked).await.into_iter().collect()
+    }
+
+    async fn ask(
+        &self,
+        ask: KvRequest,
+        target: KvRequestTarget,
+        until: Instant,
+        longer: Duration,
+    ) -> Result<KvResponse, Error> {
+        let answered = self.kv.inner.router.ask(&ask, target, until, longer, None).await;
+        answered.map(|answered| answered.reply)
+    }
+
+    async fn status_of(&self, target: KvRequestTarget) -> Result<ClusterMemberStatus, Error> {
+        let reply = self.ask(KvRequest::Status, target, self.kv.until(), Duration::ZERO).await?;
+        expected!(reply, KvResponse::Status(status) => *status)
+    }
+
+    /// Adds a node's member as a learner, which replicates the data and does not vote.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`]; [`Error::NoChange`] if it votes.
+    pub async fn add_learner(&self, node: NodeId) -> Result<(), Error> {
+        if has(&self.changeable().await?.voters, node) {
+            let why = "is a voter: to make the node a learner, remove the voter first";
+            return Err(no_change(node, why));
+        }
+        self.change(ClusterChange::AddLearner(node.into())).await
+    }
+
+    /// Adds a node's member as a voter, once it is nearly up to date.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn add_voter(&self, node: NodeId) -> Result<(), Error> {
+        self.changeable().await?;
+        self.change(ClusterChange::AddVoter(node.into())).await
+    }
+
+    /// Removes a voter or learner from the cluster. A leader transfers its leadership first.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`]; [`Error::NoChange`] if the node is not in the cluster.
+    pub async fn remove(&self, node: NodeId) -> Result<(), Error> {
+        let members = self.changeable().await?;
+        let is_member = has(&members.voters, node) || has(&members.learners, node);
+        if is_member || members.is_changing {
+            self.change(ClusterChange::Remove(node.into())).await?;
+            self.forbid_return_of_removed(node).await
+        } else if self.forbid_return(node).await? {
+            Ok(())
+        } else {
+            Err(no_change(node, "is not in the cluster"))
+        }
+    }
+
+    /// Removes a voter that has stopped in order, or is about to. The voter may join again by itself.
+    pub(crate) async fn release(&self, node: NodeId) -> Result<(), Error> {
+        self.change_in_turn(ClusterChange::Remove(node.into()), RESIGN_WITHIN).await
+    }
+
+    async fn forbid_return_of_removed(&self, node: NodeId) -> Result<(), Error> {
+        let forbidden = self.forbid_return(node).await.map(drop);
+        forbidden.map_err(|error| {
+            error.after_changes("the voter was removed, but may join again by itself")
+        })
+    }
+
+    /// Deletes the key by which a voter that has stopped in order joins again. Returns true if there was one.
+    async fn forbid_return(&self, node: NodeId) -> Result<bool, Error> {
+        // Most nodes have no key, and then the operator needs no right to write one.
+        match self.kv.get(departed_key(node)).await {
+            Ok(Some(_key)) => Ok(self.kv.delete(departed_key(node)).await?.is_some()),
+            Ok(None) | Err(Error::Forbidden(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces a voter by another node's member. With one node as both, replaces a member whose log is lost.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`]; [`Error::NoChange`] if `old` does not vote, or `new` votes already.
+    pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), Error> {
+        let members = self.changeable().await?;
+        if !has(&members.voters, old) && !members.is_changing {
+            if old != new && self.forbid_return(old).await? {
+                let added = self.change(ClusterChange::AddVoter(new.into())).await;
+                return added.map_err(|error| {
+                    error.after_changes("the old voter no longer returns by itself")
+                });
+            }
+            return Err(no_change(old, "is not a voter, and cannot be replaced"));
+        }
+        if new != old && !members.is_changing && has(&members.voters, new) {
+            let why = "is a voter already, and cannot replace another one: remove the other voter instead";
+            return Err(no_change(new, why));
+        }
+        let change = ClusterChange::Replace { old: old.into(), new: new.into() };
+        if old != new {
+            self.change(change).await?;
+            return self.forbid_return_of_removed(old).await;
+        }
+        // The node may be replacing its earlier member by itself.
+        self.change_in_turn(change, CHANGE_WITHIN).await
+    }
+
+    /// Transfers leadership to a node.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn transfer(&self, node: NodeId) -> Result<(), Error> {
+        self.changeable().await?;
+        self.change(ClusterChange::Transfer(node.into())).await
+    }
+
+    /// Transfers leadership to the most advanced of the other voters that respond and are not drained.
+    /// Returns the new leader, or `None` if this node does not lead or there is no such voter.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn resign(&self) -> Result<Option<NodeId>, Error> {
+        let own = self.voters().own_status();
+        let Some(own) = own.filter(|own| own.leader == Some(own.member)) else { return Ok(None) };
+        let successor = self.availability(own.members.voters).successor(own.member).await;
+        let successor = successor
+            .filter(|successor| !successor.is_draining)
+            .and_then(|successor| successor.status.member.node().ok());
+        let Some(successor) = successor else { return Ok(None) };
+        self.change_in_turn(ClusterChange::Transfer(successor.into()), RESIGN_WITHIN).await?;
+        Ok(Some(successor))
+    }
+
+    /// Checks that the other voters have a majority while this node is stopped. A single voter passes.
+    pub(crate) async fn check_stop(&self) -> Result<(), String> {
+        let own = self.voters().own_status().filter(|own| own.members.voters.contains(&own.member));
+        // Without a leader, the stop of this voter takes nothing away.
+        let Some(own) = own.filter(|own| own.is_in_touch) else { return Ok(()) };
+        self.availability(own.members.voters).stop(own.member).await
+    }
+
+    /// Asks a leader once to add this node's member, or to replace the earlier one by it.
+    pub(crate) async fn join(&self, leader: MemberId, replaces: bool) -> Result<(), String> {
+        let parts = &self.voters().parts;
+        let node = parts.node.into();
+        let change = match replaces {
+            true => ClusterChange::Replace { old: node, new: node },
+            false => ClusterChange::AddVoter(node),
+        };
+        let leader = leader.node().map_err(|error| error.to_string())?;
+        let encoded = wire::write(&KvRequest::Change(change))?;
+        let response = parts.change.call(leader, encoded, CHANGE_WITHIN).await;
+        match wire::read(&response.map_err(|error| error.to_string())?)? {
+            KvResponse::Changed => Ok(()),
+            KvResponse::Declined(KvErrorResponse::NoChange(why) | KvErrorResponse::Away(why)) => {
+                Err(why)
+            }
+            _ => Err("the leader is busy with another change".to_owned()),
+        }
+    }
+
+    fn availability(&self, voters: BTreeSet<MemberId>) -> AvailabilityCheck<'_> {
+        AvailabilityCheck { call: &*self.voters().parts.call, own: None, voters }
+    }
+
+    /// Requests a snapshot of a node's member, and waits for it. Without a node, that is this node's own member.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn snapshot(&self, node: Option<NodeId>) -> Result<(), Error> {
+        let node = node.unwrap_or_else(|| self.voters().parts.node);
+        // Fails early if the node is unreachable or has no member: the timeout of a snapshot is
+        // long.
+        self.status(Some(node)).await?;
+        let until = timer::now() + SNAPSHOT_WITHIN + SNAPSHOT_WITHIN;
+        let target = KvRequestTarget::Node(node);
+        let reply = self.ask(KvRequest::Snapshot, target, until, SNAPSHOT_WITHIN).await?;
+        expected!(reply, KvResponse::Changed => ())
+    }
+
+    /// Returns the members of the cluster, if enough voters answer for a change. Otherwise the change would be made
+    /// later, at an unknown time.
+    async fn changeable(&self) -> Result<ClusterMembers, Error> {
+        let until = self.kv.until();
+        let mut status = self.status(None).await?;
+        // A node that has just started may not have found the cluster yet.
+        while !is_in_group(&status) && timer::now() < until {
+            tokio::time::sleep(LOOK_EVERY).await;
+            status = self.status(None).await?;
+        }
+        if status.is_in_touch && status.leader == Some(status.member) {
+            return Ok(status.members);
+        }
+        let answers = self.status_all(&status.members).await;
+        let voters = &status.members.voters;
+        let there = answers.iter().filter(|(id, status)| status.is_some() && voters.contains(id));
+        match no_majority(there.count(), voters.len()) {
+            Some(why) => Err(Error::NoChange(why)),
+            None => Ok(status.members),
+        }
+    }
+
+    /// Returns the request for a change. A leader of release 0.1.0 checks no change, so this node does it instead.
+    async fn checked(&self, change: ClusterChange) -> Result<ClusterChange, Error> {
+        // An addition never costs the quorum.
+        if matches!(change, ClusterChange::AddLearner(_) | ClusterChange::AddVoter(_))
+            && !self.is_forced
+        {
+            return Ok(change);
+        }
+        let parts = &self.voters().parts;
+        let leader = self.status(None).await?.leader.and_then(|leader| leader.node().ok());
+        let report = match leader.filter(|leader| *leader != parts.node) {
+            Some(leader) => report_of(&*parts.call, leader, ANSWER_WITHIN).await.ok(),
+            None => None,
+        };
+        match (report.filter(|leader| leader.is_legacy), self.is_forced) {
+            (None, true) => Ok(ClusterChange::Forced(Box::new(change))),
+            (Some(leader), false) => {
+                let own = parts.local.as_ref().and_then(StoreServer::own_report);
+                let check = self.availability(leader.status.members.voters);
+                let check = AvailabilityCheck { own: own.as_ref(), ..check };
+                check.change(&change).await.map_err(Error::NoChange)?;
+                Ok(change)
+            }
+            (None, false) | (Some(_), true) => Ok(change),
+        }
+    }
+
+    /// Makes a change, and waits for at most `within` until another one has ended.
+    async fn change_in_turn(&self, change: ClusterChange, within: Duration) -> Result<(), Error> {
+        let until = timer::now() + within;
+        loop {
+            match self.change(change.clone()).await {
+                Err(Error::Changing) if timer::now() < until => {
+                    tokio::time::sleep(TURN_EVERY).await;
+                }
+                changed => return changed,
+            }
+        }
+    }
+
+    async fn change(&self, change: ClusterChange) -> Result<(), Error> {
+        let change = Box::pin(self.checked(change)).await?;
+        let until = timer::now() + CHANGE_WITHIN + CHANGE_WITHIN;
+        let (ask, target) = (KvRequest::Change(change), KvRequestTarget::Leader);
+        expected!(self.ask(ask, target, until, CHANGE_WITHIN).await?, KvResponse::Changed => ())?;
+        self.settle().await;
+        Ok(())
+    }
+
+    /// Waits a moment until this node knows the leader, which may have changed.
+    async fn settle(&self) {
+        let settled = async {
+            while let Ok(ClusterMemberStatus { leader: None, .. }) = self.status(None).await {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
+        // The change is made, whether that is known or not.
+        drop(tokio::time::timeout(ANSWER_WITHIN, settled).await);
+    }
+}
+
+fn is_in_group(status: &ClusterMemberStatus) -> bool {
+    !status.members.voters.is_empty()
+}
+
+/// Returns true if one of the members is a node's. A request that is already fulfilled, or that cannot
+/// succeed, was probably meant for another node: it fails and changes nothing. But if a change is
+/// incomplete, the same request continues it.
+fn has(members: &BTreeSet<MemberId>, node: NodeId) -> bool {
+    members.iter().any(|member| member.node() == Ok(node))
+}
+
+fn no_change(node: NodeId, why: &str) -> Error {
+    Error::NoChange(format!("{} {why}", node.short()))
+}

@@ -1,0 +1,178 @@
+//! Presence: which nodes take part in something right now.
+//!
+//! Each node that is present has a key, `macula/presence/NAME/NODE`, on a lease that it keeps alive. At a drain or
+//! an orderly stop the key is deleted at once, and otherwise with the lease. [`Presence`] is a [live map](crate::kv::Map::live) of
+//! these keys.
+
+mod keeper;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::identity::NodeId;
+use macula_core::path::InvalidId;
+use macula_core::supervision::{Backoff, ChildSpec};
+use serde::{Deserialize, Serialize};
+
+use super::Kv;
+use super::error::Error;
+use super::map::LiveMap;
+use crate::kv::limits::PRESENCE;
+use crate::supervised_task;
+use keeper::PresenceKeeper;
+
+/// Delay before the restart of a worker that has failed.
+const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(10));
+
+/// Value of a node's key. Later releases may add fields.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct PresenceRecord {}
+
+/// Nodes that are present under a name, kept up to date.
+///
+/// A node without contact to the voters is present until its lease has expired. So work that moves to another node
+/// may still run on the old one, and needs [`save`](crate::kv::Entry::save) or a [guarded](crate::kv::Map::guarded) map.
+///
+/// ```no_run
+/// # use macula_platform::kv::{Error, Kv};
+/// # async fn example(kv: Kv) -> Result<(), Error> {
+/// let mut workers = kv.presence("render/workers").await?;
+/// loop {
+///     println!("{} workers are here", workers.len());
+///     for worker in workers.iter() {
+///         println!("- {worker}");
+///     }
+///     workers.changed().await?;
+/// }
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Presence {
+    keys: LiveMap<PresenceRecord>,
+}
+
+/// Returns the prefix of the keys for a name.
+fn prefix(name: &str) -> String {
+    format!("{PRESENCE}{name}/")
+}
+
+impl Kv {
+    /// Reads which nodes are present under a name, and keeps the set up to date from then on.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    pub async fn presence(&self, name: &str) -> Result<Presence, Error> {
+        Ok(Presence { keys: self.map(prefix(name)).live().await? })
+    }
+
+    /// Returns a worker that keeps this node present under a name while it runs and the node does not drain, on a lease
+    /// with this TTL. The worker needs no contact to the cluster to start, and gets a new lease after the loss of the old one.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use macula_core::supervision::Supervisor;
+    /// # fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_core::path::InvalidId> {
+    /// let presence = kv.presence_worker("render/workers", Duration::from_secs(2))?;
+    /// let renderer = Supervisor::new("renderer")?.child(presence);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidId`] if the name cannot be part of the worker's id, which is `presence:NAME` with a colon for each
+    /// slash.
+    pub fn presence_worker(&self, name: &str, ttl: Duration) -> Result<ChildSpec, InvalidId> {
+        let id = format!("presence:{}", name.replace('/', ":"));
+        let node = self.inner.router.voters.parts.node;
+        let keeper = PresenceKeeper::new(self, format!("{}{node}", prefix(name)), ttl);
+        let keeper = Arc::new(keeper);
+        let why = "the task that keeps the node present has ended";
+        let worker = supervised_task::stoppable(&id, why, keeper::LEAVE_WITHIN, move |stop| {
+            Ok(Arc::clone(&keeper).run(stop))
+        })?;
+        Ok(worker.backoff(BACKOFF).into())
+    }
+}
+
+impl Presence {
+    /// Returns whether a node is present.
+    #[must_use]
+    pub fn contains(&self, node: &NodeId) -> bool {
+        self.keys.contains_key(&node.to_string())
+    }
+
+    /// Returns the nodes that are present now, in the order of their ids.
+    pub fn iter(&self) -> impl Iterator<Item = NodeId> + use<> {
+        // Names that begin with this one have keys with the same prefix.
+        self.keys.iter().filter_map(|entry| entry.key().parse().ok())
+    }
+
+    /// Returns the number of nodes that are present.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.iter().count()
+    }
+
+    /// Returns whether no node is present.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// Returns the node with the lowest load, or `None` if no node is present. Of several such nodes, the one with the
+    /// lowest id is returned.
+    ///
+    /// ```no_run
+    /// # use std::collections::HashMap;
+    /// # use macula_core::identity::NodeId;
+    /// # use macula_platform::kv::Presence;
+    /// # fn example(workers: &Presence, jobs: &HashMap<NodeId, usize>) {
+    /// let next = workers.least(|node| jobs.get(node).copied().unwrap_or(0));
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn least<Load: Ord>(&self, load: impl FnMut(&NodeId) -> Load) -> Option<NodeId> {
+        self.iter().min_by_key(load)
+    }
+
+    /// Returns false while no voter responds. The set may then be outdated.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        self.keys.is_current()
+    }
+
+    /// Waits until a node has come or gone since the last call, or since the set was read. May also return without a
+    /// change.
+    ///
+    /// # Errors
+    ///
+    /// As [`LiveMap::changed`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, no change is lost.
+    pub async fn changed(&mut self) -> Result<(), Error> {
+        self.keys.changed().await
+    }
+
+    /// Waits until a condition holds.
+    ///
+    /// # Errors
+    ///
+    /// As [`LiveMap::changed`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the method can be called again.
+    pub async fn wait_for(
+        &mut self,
+        mut is_reached: impl FnMut(&Self) -> bool,
+    ) -> Result<(), Error> {
+        while !is_reached(self) {
+            self.changed().await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! Keeps a node present: a key on a lease, which is renewed, and granted again when it is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::backoff::exponential_delay;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::PresenceRecord;
+use crate::kv::client::Kv;
+use crate::kv::client::error::Error;
+use crate::kv::client::typed::TypedStore;
+use crate::kv::command::{KvRejection, LeaseId};
+use crate::kv::wire::Consistency;
+use crate::supervised_task::stopped;
+
+/// Number of renewals in the TTL of a lease.
+const RENEWALS: u32 = 3;
+
+/// Delay after the first failed request. The longest is the time between two renewals.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// Maximum time of a drain or an orderly stop for the cluster to delete the key.
+pub(super) const LEAVE_WITHIN: Duration = Duration::from_secs(1);
+
+/// Client that keeps a key on a lease.
+#[derive(Debug)]
+pub(super) struct PresenceKeeper {
+    kv: Kv,
+    key: Bytes,
+    ttl: Duration,
+    /// Lease of the key, also of an earlier incarnation of the worker.
+    lease: Mutex<Option<LeaseId>>,
+}
+
+impl PresenceKeeper {
+    pub(super) fn new(kv: &Kv, key: String, ttl: Duration) -> Self {
+        Self { kv: kv.for_new_user(), key: key.into(), ttl, lease: Mutex::default() }
+    }
+
+    /// Keeps the node present while it does not drain, until the worker is stopped in order.
+    pub(super) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        tokio::select! {
+            biased;
+            () = stopped(&mut stop) => {}
+            () = self.follow_drains() => {}
+        }
+        self.leave().await;
+    }
+
+    async fn follow_drains(&self) {
+        let drain = self.kv.drain_signal();
+        loop {
+            drain.cancelled().await;
+            let hold = drain.hold("presence");
+            tokio::select! {
+                biased;
+                () = drain.begun() => {}
+                () = self.stay() => {}
+            }
+            self.leave().await;
+            drop(hold);
+        }
+    }
+
+    /// Deletes the key with its lease.
+    async fn leave(&self) {
+        let lease = *self.lease.lock();
+        if let Some(lease) = lease {
+            // A lease that is not revoked expires by itself.
+            drop(self.kv.timeout(LEAVE_WITHIN).revoke(lease).await);
+            *self.lease.lock() = None;
+        }
+    }
+
+    async fn stay(&self) {
+        let (interval, mut failures) = (self.ttl / RENEWALS, 0);
+        loop {
+            let pause = match self.renew().await {
+                Ok(()) => {
+                    failures = 0;
+                    interval
+                }
+                Err(error) => {
+                    if failures == 0 {
+                        tracing::warn!(
+                            key = %String::from_utf8_lossy(&self.key), %error,
+                            "other nodes may not see that this node is present, retrying"
+                        );
+                    }
+                    failures += 1;
+                    exponential_delay(RETRY, interval, failures)
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Renews the lease, and requests another one at the next call if it is lost.
+    async fn renew(&self) -> Result<(), Error> {
+        let renewed = self.renew_or_grant().await;
+        let is_lost = matches!(
+            renewed,
+            Err(Error::Refused(KvRejection::NoLease(_)) | Error::ClusterReplaced { .. })
+        );
+        if is_lost {
+            *self.lease.lock() = None;
+        }
+        renewed
+    }
+
+    async fn renew_or_grant(&self) -> Result<(), Error> {
+        let known = *self.lease.lock();
+        let lease = if let Some(lease) = known {
+            self.kv.keep_alive(lease).await?;
+            if self.is_shown(lease).await? {
+                return Ok(());
+            }
+            lease
+        } else {
+            let lease = self.kv.grant(self.ttl).await?.lease;
+            *self.lease.lock() = Some(lease);
+            lease
+        };
+        let value = TypedStore::encode(&PresenceRecord {})?;
+        self.kv.put_with_lease(self.key.clone(), value, Some(lease)).await?;
+        Ok(())
+    }
+
+    /// Returns whether the key is there, on this lease. An operator may have deleted it.
+    async fn is_shown(&self, lease: LeaseId) -> Result<bool, Error> {
+        let item = self.kv.get_at(self.key.clone(), Consistency::Stale).await?;
+        Ok(item.is_some_and(|item| item.lease == Some(lease)))
+    }
+}

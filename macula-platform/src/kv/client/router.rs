@@ -1,0 +1,316 @@
+//! Requests of a client: each is sent until a voter answers, or the time is over.
+//!
+//! The future of each request is allocated and copied, so its rare steps are boxed.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use macula_core::backoff::exponential_delay;
+use macula_core::identity::NodeId;
+
+use super::attempt::{AttemptSender, KvAttempt, KvAttemptResult};
+use super::discovery::{
+    FORMER_WITHIN, KvRequestTarget, PATIENCE, SEARCH_WITHIN, StoreClientParts, VoterDirectory,
+};
+use super::error::Error;
+use super::forwarder::Forwarder;
+use crate::kv::command::KvRejection;
+use crate::kv::voters::{NoVoter, furthest, no_majority};
+use crate::kv::wire::{KvRequest, KvResponse};
+use crate::raft::timer;
+use crate::raft::types::MemberId;
+
+/// Delay before a retry: the first one, and the longest.
+const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
+
+/// Sends the requests of a client to the voters.
+#[derive(Debug)]
+pub(in crate::kv) struct VoterRouter {
+    pub(super) voters: VoterDirectory,
+    /// Timeout of a request to one voter.
+    attempt: Duration,
+    /// Lock of the search for another leader, which one request makes for all.
+    looking: tokio::sync::Mutex<()>,
+    sender: AttemptSender,
+    forwarder: Forwarder,
+}
+
+/// Response of a voter.
+#[derive(Debug)]
+pub(in crate::kv) struct Answered {
+    pub(in crate::kv) reply: KvResponse,
+    /// True if an earlier attempt may have been applied, too.
+    pub(super) was_tried: bool,
+    /// The cluster that has answered, as far as is known.
+    pub(in crate::kv) group: Option<MemberId>,
+}
+
+/// Reason why no voter has answered a request so far.
+struct LastRefusal {
+    why: String,
+    /// Cluster that was used, and the only one that is found.
+    other: Option<(MemberId, MemberId)>,
+    /// True if the voters have no capacity for the request.
+    is_overload: bool,
+}
+
+impl LastRefusal {
+    const fn new(why: String) -> Self {
+        Self { why, other: None, is_overload: false }
+    }
+}
+
+/// State of a request between its attempts.
+struct PendingKvRequest {
+    last: LastRefusal,
+    /// True if an attempt may have been applied.
+    was_tried: bool,
+    /// Number of failed attempts.
+    tries: u32,
+    /// Voter that has not responded to an attempt.
+    silent: Option<NodeId>,
+}
+
+impl VoterRouter {
+    pub(in crate::kv) fn new(
+        parts: StoreClientParts,
+        founder: Option<NodeId>,
+        attempt: Duration,
+    ) -> Self {
+        let sender = AttemptSender::new(&parts.call, attempt);
+        let (voters, forwarder) = (VoterDirectory::new(parts, founder), Forwarder::default());
+        Self { voters, attempt, looking: tokio::sync::Mutex::new(()), sender, forwarder }
+    }
+
+    /// Sends a request until there is a response or the timeout has passed. `longer` extends the
+    /// usual timeout of one voter. `used` is the cluster that was used before, if any.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotDone`] if it is certain that no voter accepted the request, and
+    /// [`Error::Unknown`] if it is not. Also [`Error::ClusterReplaced`], [`Error::OtherCluster`],
+    /// and rejections by a voter.
+    pub(super) fn ask<'a>(
+        &'a self,
+        ask: &'a KvRequest,
+        target: KvRequestTarget,
+        until: Instant,
+        longer: Duration,
+        used: Option<MemberId>,
+    ) -> BoxFuture<'a, Result<Answered, Error>> {
+        // Boxed, so that programs do not compile it again.
+        Box::pin(self.exchange(ask, target, until, longer, used))
+    }
+
+    async fn exchange(
+        &self,
+        ask: &KvRequest,
+        target: KvRequestTarget,
+        until: Instant,
+        longer: Duration,
+        used: Option<MemberId>,
+    ) -> Result<Answered, Error> {
+        let voters = &self.voters;
+        let used = used.or_else(|| voters.used()).filter(|_| ask.is_of_cluster());
+        let last = LastRefusal::new(String::new());
+        let mut pending = PendingKvRequest { last, was_tried: false, tries: 0, silent: None };
+        let mut ask = ask.clone();
+        loop {
+            voters.check_cluster(used, pending.was_tried)?;
+            let left = until.saturating_duration_since(timer::now());
+            if left.is_zero() {
+                return Err(Box::pin(self.timed_out(&ask, target, pending)).await);
+            }
+            let within = left.min(self.attempt + longer);
+            let to = match voters.next(target, within.max(left.min(SEARCH_WITHIN))).await {
+                Ok(voter) => voter,
+                Err(none) => {
+                    let why = none.to_string();
+                    let other = match none {
+                        NoVoter::Others { used, found } => Some((used, found)),
+                        _ => pending.last.other,
+                    };
+                    pending.last = LastRefusal { other, ..LastRefusal::new(why) };
+                    self.back_off(&mut pending.tries, None, left).await;
+                    continue;
+                }
+            };
+            let group = voters.group();
+            if let Some(named) = ask.group() {
+                *named = group;
+            }
+            let may_forward = target == KvRequestTarget::Leader && ask.can_be_forwarded();
+            let via = may_forward.then(|| self.forwarder.to(to, voters)).flatten();
+            let attempt = KvAttempt {
+                ask: &ask,
+                group,
+                to,
+                via,
+                may_batch: pending.tries == 0,
+                within,
+                left,
+            };
+            match self.watched(attempt, target).await {
+                KvAttemptResult::Answered(reply) => {
+                    if target == KvRequestTarget::Leader {
+                        voters.note_leader(to, group);
+                    }
+                    return Ok(Answered { reply, was_tried: pending.was_tried, group });
+                }
+                failed => {
+                    Box::pin(self.after_failure(attempt, failed, &mut pending, until)).await?;
+                }
+            }
+        }
+    }
+
+    /// Prepares the next attempt of a request, or returns its error.
+    async fn after_failure(
+        &self,
+        KvAttempt { to, via, group, .. }: KvAttempt<'_>,
+        failed: KvAttemptResult,
+        pending: &mut PendingKvRequest,
+        until: Instant,
+    ) -> Result<(), Error> {
+        let (voters, was_tried) = (&self.voters, pending.was_tried);
+        let (failed, left) =
+            (self.checked(to, failed, group).await, until.saturating_duration_since(timer::now()));
+        let (why, hint, may_be_done, wait) = match failed {
+            KvAttemptResult::Answered(_) | KvAttemptResult::Repeat => {
+                (pending.was_tried, pending.tries) = (true, pending.tries + 1);
+                return Ok(());
+            }
+            // The change in progress may be that of this client's earlier attempt.
+            KvAttemptResult::Failed(Error::Changing) if was_tried => {
+                self.back_off(&mut pending.tries, Some(RETRY.1), left).await;
+                return Ok(());
+            }
+            // The voter did not apply the request, but an earlier attempt may have been applied.
+            KvAttemptResult::Failed(
+                error @ (Error::Forbidden(_) | Error::Refused(KvRejection::Full { .. })),
+            ) if was_tried => return Err(Error::Unknown(error.to_string())),
+            KvAttemptResult::Failed(error) => return Err(error),
+            KvAttemptResult::Elsewhere(found) => {
+                pending.last.why = format!("{} is in cluster {found}", to.short());
+                drop(tokio::time::timeout(left, voters.note_other_cluster(to, found)).await);
+                self.back_off(&mut pending.tries, None, left).await;
+                return Ok(());
+            }
+            KvAttemptResult::Silent { why, may_be_done } => {
+                pending.silent = Some(via.unwrap_or(to));
+                (why, None, may_be_done, None)
+            }
+            KvAttemptResult::Again { why, hint, may_be_done, wait } => {
+                if let Some(leader) =
+                    hint.filter(|hint| !may_be_done && pending.silent == Some(*hint))
+                {
+                    self.forwarder.set(leader, to, voters);
+                }
+                (why, hint, may_be_done, wait)
+            }
+        };
+        pending.last = LastRefusal::new(format!("{}: {why}", to.short()));
+        pending.last.is_overload = wait.is_some();
+        pending.was_tried |= may_be_done;
+        // An overloaded voter is asked again.
+        via.filter(|_| wait.is_none()).inspect(|via| self.forwarder.clear(*via));
+        let has_next = wait.is_none() && voters.note_failure(to, hint);
+        if has_next && pending.tries <= 3 {
+            pending.tries += 1;
+        } else {
+            self.back_off(&mut pending.tries, wait, left).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the error after a timeout.
+    async fn timed_out(
+        &self,
+        ask: &KvRequest,
+        target: KvRequestTarget,
+        pending: PendingKvRequest,
+    ) -> Error {
+        let (LastRefusal { mut why, other, is_overload }, may_be_done) =
+            (pending.last, pending.was_tried);
+        if why.is_empty() {
+            "no time was left for a request".clone_into(&mut why);
+        }
+        if let Some((used, found)) = other {
+            return Error::OtherCluster { used, found, may_be_done };
+        }
+        if is_overload && matches!(ask, KvRequest::Events { .. }) {
+            return Error::Overloaded(why);
+        }
+        if target == KvRequestTarget::Leader {
+            why = self.no_majority().await.unwrap_or(why);
+        }
+        if may_be_done { Error::Unknown(why) } else { Error::NotDone(why) }
+    }
+
+    /// Checks the cluster of a voter that does not know a lease or a revision. Voters of earlier
+    /// releases ignore which cluster a request names.
+    async fn checked(
+        &self,
+        voter: NodeId,
+        tried: KvAttemptResult,
+        asked: Option<MemberId>,
+    ) -> KvAttemptResult {
+        let is_unknown = matches!(
+            tried,
+            KvAttemptResult::Failed(Error::Refused(
+                KvRejection::NoLease(_) | KvRejection::NoRevision { .. }
+            ))
+        );
+        if !is_unknown || asked.is_none() {
+            return tried;
+        }
+        let status = Box::pin(self.voters.status_of(voter, FORMER_WITHIN)).await;
+        let group = status.and_then(|status| status.group);
+        group.filter(|group| Some(*group) != asked).map_or(tried, KvAttemptResult::Elsewhere)
+    }
+
+    async fn back_off(&self, tries: &mut u32, wait: Option<Duration>, left: Duration) {
+        *tries += 1;
+        let wait = exponential_delay(RETRY.0, RETRY.1, *tries).max(wait.unwrap_or_default());
+        // Half of it is random, so that clients do not come together.
+        let micros = u64::try_from(wait.as_micros()).unwrap_or(u64::MAX);
+        let wait = micros - micros / 2 + self.voters.random.lock().gen_range(micros / 2 + 1);
+        tokio::time::sleep(Duration::from_micros(wait).min(left)).await;
+    }
+
+    /// Makes an attempt. An attempt at the leader ends early when a voter reports another leader, or when there is a
+    /// better route. Only one of all waiting requests searches for these.
+    async fn watched(&self, attempt: KvAttempt<'_>, target: KvRequestTarget) -> KvAttemptResult {
+        let KvAttempt { ask, to, via, .. } = attempt;
+        let search = async || {
+            let _guard = self.looking.lock().await;
+            tokio::select! {
+                biased;
+                other = self.voters.other_leader(to) => KvAttemptResult::Again {
+                    why: "another voter leads".to_owned(),
+                    hint: Some(other),
+                    may_be_done: true,
+                    wait: None,
+                },
+                () = self.forwarder.better_route(to, via, &self.voters), if ask.can_be_forwarded() => KvAttemptResult::Repeat,
+            }
+        };
+        let interrupted = async {
+            tokio::time::sleep(PATIENCE).await;
+            Box::pin(search()).await
+        };
+        tokio::select! {
+            biased;
+            tried = self.sender.send(&self.voters, attempt) => tried,
+            result = interrupted, if target == KvRequestTarget::Leader => result,
+        }
+    }
+
+    /// Returns a message if the voters that answer are no majority.
+    async fn no_majority(&self) -> Option<String> {
+        let answered = self.voters.responding().await;
+        let voters = Some(&furthest(&answered)?.members.voters).filter(|all| !all.is_empty())?;
+        let there = answered.iter().filter(|status| voters.contains(&status.member)).count();
+        no_majority(there, voters.len())
+    }
+}

@@ -1,0 +1,309 @@
+//! Watch of some keys: their changes, one event after the other.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+
+use super::Kv;
+use super::discovery::KvRequestTarget;
+use super::error::{Error, WatchError};
+use crate::kv::command::{Event, KvRejection, Revision};
+use crate::kv::validate;
+use crate::kv::wire::{Consistency, KvRequest, KvResponse};
+use crate::raft::types::MemberId;
+
+/// Stream of events. Voters store no state of a watch: it requests the events after its last
+/// revision, from any voter. So a watch survives changes of the leader, and requests only what its
+/// user reads.
+///
+/// ```no_run
+/// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut watch = kv.watch("rooms/", None).await?;
+/// loop {
+///     let change = watch.next().await?;
+///     println!("{:?} is now {:?}", change.key, change.item.map(|item| item.value));
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Watch {
+    kv: Kv,
+    prefix: Bytes,
+    /// Revision up to which all events were requested.
+    requested: Revision,
+    /// Revision up to which all events were returned.
+    returned: Revision,
+    /// Revision of the last progress notice, or the first revision.
+    noticed: Revision,
+    /// True if more events have the revision of the last returned one.
+    is_within_revision: bool,
+    /// True once the user has asked for progress notices.
+    wants_progress: bool,
+    ready: VecDeque<Event>,
+    /// The cluster that is watched; none if that is not known yet.
+    cluster: Option<MemberId>,
+    /// True if the first revision is known to be one of the cluster's.
+    is_checked: bool,
+    /// True if the voters had no capacity for the last request.
+    is_overloaded: bool,
+    /// Reason why the access rules did not allow the last request, if they did not.
+    denial: Option<String>,
+    ended: Option<WatchError>,
+}
+
+/// Event of a watch, or a notice of its progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WatchUpdate {
+    /// A watched key has changed.
+    Event(Event),
+    /// All events up to this revision were returned. Another watch can continue from it.
+    Progress(Revision),
+}
+
+impl Kv {
+    /// Watches the keys with a prefix, after a revision: that of a [`KeyPage`](crate::kv::state::KeyPage) or a
+    /// [`KeyValue`](crate::kv::command::KeyValue), or [that of another watch](Watch::revision). Without a revision, the
+    /// watch reports all changes that are made after this method has returned.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] if the prefix is too long, or if the current revision cannot be read.
+    pub async fn watch(
+        &self,
+        prefix: impl Into<Bytes>,
+        after: Option<Revision>,
+    ) -> Result<Watch, Error> {
+        let prefix = prefix.into();
+        validate::prefix(&prefix)?;
+        if let Some(after) = after {
+            return Ok(self.watch_after(prefix, after));
+        }
+        let now = self.range(prefix.clone(), None, 0, Consistency::Linearizable).await?.revision;
+        Ok(self.watch_from(prefix, now))
+    }
+
+    /// As [`watch`](Self::watch), after a revision that a user has given.
+    pub(crate) fn watch_after(&self, prefix: Bytes, after: Revision) -> Watch {
+        Watch { is_checked: false, ..self.watch_from(prefix, after) }
+    }
+
+    /// As [`watch`](Self::watch), after a revision that was just read.
+    pub(crate) fn watch_from(&self, prefix: Bytes, read: Revision) -> Watch {
+        Watch {
+            kv: self.clone(),
+            prefix,
+            requested: read,
+            returned: read,
+            noticed: read,
+            is_within_revision: false,
+            wants_progress: false,
+            ready: VecDeque::new(),
+            cluster: self.used_cluster(),
+            is_checked: true,
+            is_overloaded: false,
+            denial: None,
+            ended: None,
+        }
+    }
+}
+
+impl Watch {
+    /// Waits for the next event. Events of one revision are returned one after the other.
+    ///
+    /// # Errors
+    ///
+    /// [`WatchError::Gap`], [`WatchError::ClusterReplaced`] and [`WatchError::Ahead`] if events may have been missed.
+    /// [`WatchError::NoAnswer`] if no voter has answered within a client's usual timeout, or none has
+    /// [capacity](Self::is_overloaded) for the watch: no event is missed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped no event is lost.
+    pub async fn next(&mut self) -> Result<Event, WatchError> {
+        loop {
+            if let Some(event) = self.step().await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Result<Event, WatchError>> {
+        Box::pin(
+            stream::try_unfold(self, |mut all| async { Ok(Some((all.next().await?, all))) }).fuse(),
+        )
+    }
+
+    /// Waits for the next event, or for a notice of the revision from which another watch can continue.
+    ///
+    /// A notice follows the last event of each revision. While only other keys change, a notice comes each second.
+    /// Store the revision of each notice. The revision of an event does not suffice: more events of that revision may
+    /// follow, and the history may soon end after it.
+    ///
+    /// # Errors
+    ///
+    /// As [`next`](Self::next).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped no event is lost.
+    pub async fn next_update(&mut self) -> Result<WatchUpdate, WatchError> {
+        self.wants_progress = true;
+        loop {
+            if self.returned > self.noticed && !self.is_within_revision {
+                self.noticed = self.returned;
+                return Ok(WatchUpdate::Progress(self.returned));
+            }
+            if let Some(event) = self.step().await? {
+                return Ok(WatchUpdate::Event(event));
+            }
+        }
+    }
+
+    /// Returns the next event that was received, or else requests more.
+    async fn step(&mut self) -> Result<Option<Event>, WatchError> {
+        if let Some(event) = self.ready.pop_front() {
+            let next = self.ready.front().map(|next| next.revision);
+            self.is_within_revision = next == Some(event.revision);
+            self.returned = event.revision.saturating_sub(u64::from(self.is_within_revision));
+            return Ok(Some(event));
+        }
+        if self.returned == self.requested {
+            if let Some(error) = &self.ended {
+                return Err(error.clone());
+            }
+            self.more(self.kv.inner.config.watch_wait_ms).await?;
+        }
+        if self.ready.is_empty() {
+            self.returned = self.requested;
+        }
+        Ok(None)
+    }
+
+    /// Returns all events that were received, or else requests more. `waits` is whether the voter waits for an event
+    /// if there is none. The result may be empty. Events of one revision are returned together.
+    ///
+    /// # Errors
+    ///
+    /// As [`next`](Self::next).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped no event is lost.
+    pub(in crate::kv) async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
+        if self.ready.is_empty() {
+            if let Some(error) = &self.ended {
+                return Err(error.clone());
+            }
+            let wait_ms = if waits { self.kv.inner.config.watch_wait_ms } else { 0 };
+            self.more(wait_ms).await?;
+        }
+        self.returned = self.requested;
+        Ok(std::mem::take(&mut self.ready).into())
+    }
+
+    /// Returns the revision up to which all events were returned. Another watch can continue from it.
+    #[must_use]
+    pub const fn revision(&self) -> Revision {
+        self.returned
+    }
+
+    /// Returns true if the last error means that the voters have no capacity for the watch: too many
+    /// others wait there.
+    #[must_use]
+    pub const fn is_overloaded(&self) -> bool {
+        self.is_overloaded
+    }
+
+    /// Returns the reason if the last error means that the access rules do not allow the watch.
+    #[must_use]
+    pub fn denial(&self) -> Option<String> {
+        self.denial.clone()
+    }
+
+    /// Checks that the cluster has issued the first revision. Otherwise the watch would silently
+    /// skip all events up to it.
+    async fn check(&mut self) -> Result<(), WatchError> {
+        let (after, level) = (self.requested, Consistency::Linearizable);
+        match self.kv.range(self.prefix.clone(), None, 0, level).await {
+            Ok(page) if page.revision < after => {
+                Err(self.end(WatchError::Ahead { after, newest: page.revision }))
+            }
+            Ok(_) => {
+                self.is_checked = true;
+                self.cluster = self.cluster.or_else(|| self.kv.used_cluster());
+                Ok(())
+            }
+            Err(error) => Err(self.failed(error)),
+        }
+    }
+
+    fn more(&mut self, wait_ms: u64) -> BoxFuture<'_, Result<(), WatchError>> {
+        // Boxed, so that programs do not compile it again.
+        Box::pin(self.request_events(wait_ms))
+    }
+
+    async fn request_events(&mut self, wait_ms: u64) -> Result<(), WatchError> {
+        if !self.is_checked {
+            self.check().await?;
+        }
+        let config = &self.kv.inner.config;
+        let ask = KvRequest::Events {
+            prefix: self.prefix.clone(),
+            after: self.requested,
+            max: validate::size(config.watch_events_max),
+            wait_ms,
+            wants_progress: self.wants_progress,
+            group: None,
+        };
+        let wait = Duration::from_millis(wait_ms);
+        let (router, until) = (&self.kv.inner.router, self.kv.until() + wait);
+        let answered = router.ask(&ask, KvRequestTarget::Any, until, wait, self.cluster).await;
+        let answered = answered.map_err(|error| self.failed(error))?;
+        self.cluster = self.cluster.or(answered.group);
+        let KvResponse::Events(found) = answered.reply else {
+            return Err(WatchError::NoAnswer(Error::unexpected(&answered.reply).to_string()));
+        };
+        self.requested = self.requested.max(found.upto);
+        self.ready = found.events.into();
+        Ok(())
+    }
+
+    /// Converts an error of a request, and ends the watch if it cannot continue.
+    fn failed(&mut self, error: Error) -> WatchError {
+        let after = self.requested;
+        self.is_overloaded = matches!(error, Error::Overloaded(_));
+        self.denial = match &error {
+            Error::Forbidden(why) => Some(why.clone()),
+            _ => None,
+        };
+        match error {
+            Error::Refused(KvRejection::NoRevision { revision, oldest, .. })
+                if revision < oldest =>
+            {
+                self.end(WatchError::Gap { after, oldest })
+            }
+            // The voter has not reached this revision yet, and no event is lost.
+            Error::Refused(KvRejection::NoRevision { .. }) => {
+                WatchError::NoAnswer(error.to_string())
+            }
+            Error::Refused(refusal) => self.end(WatchError::Refused(refusal)),
+            Error::ClusterReplaced { used, found, .. } => {
+                self.kv.set_used_cluster(found);
+                self.end(WatchError::ClusterReplaced { after, used, found })
+            }
+            error => WatchError::NoAnswer(error.to_string()),
+        }
+    }
+
+    fn end(&mut self, error: WatchError) -> WatchError {
+        self.ended = Some(error.clone());
+        error
+    }
+}

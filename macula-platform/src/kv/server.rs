@@ -1,0 +1,514 @@
+//! Answers requests of clients, at a voter.
+
+pub mod actor;
+pub(crate) mod audit;
+pub(super) mod availability;
+mod batches;
+mod forwarding;
+mod history;
+pub mod lease_timers;
+mod leases;
+pub(crate) mod permissions;
+mod quorum;
+mod rates;
+pub(super) mod reconfigure;
+mod shares;
+mod status;
+mod writes;
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::audit::ChangeRecorder;
+use macula_core::identity::NodeId;
+use macula_core::network::{BoxedFuture, Caller, RequestClient, RequestHandler, RequestRefusal};
+use macula_core::rate_limit::TokenRate;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::config::{Config, InvalidStoreConfig};
+use super::limits::{PAGE_MAX, SESSIONS_MAX};
+use super::metrics;
+use super::state::{Events, State};
+use super::validate::{self, event_len, item_len};
+use super::wire::{
+    self, ClusterMemberStatus, Consistency, ForeignVoter, KvErrorResponse, KvRequest, KvResponse,
+};
+use crate::kv::StoreSize;
+use crate::kv::wire::report::RETIRED;
+use crate::raft::actor::{RaftNodeStatus, RaftSlot};
+use crate::raft::types::MemberId;
+use crate::raft::{ConsensusNode, timer};
+use audit::{ChangeReporter, ResignationReader};
+use leases::LeaseKeeper;
+use rates::NodeRateLimiter;
+use reconfigure::{ClusterChanger, SNAPSHOT_WITHIN};
+use shares::{CapacityInUse, SharedCapacity};
+use status::VoterIntent;
+
+/// Interval at which a waiting watch checks its member's contact to the cluster.
+const CONTACT_EVERY: Duration = Duration::from_secs(1);
+
+/// Time after which a watch that wants progress gets a response, if other keys have changed.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// Maximum time for which a watch waits.
+const WATCH_MAX: Duration = Duration::from_secs(60);
+
+/// Rate limit of new sessions of one node: an eighth of all sessions at once. So a node that opens
+/// sessions without end evicts no session that is in use.
+const OPENED: TokenRate = TokenRate { per_s: 1, burst: 1_250 };
+const _: () = assert!(SESSIONS_MAX == 8 * 1_250, "a node opens an eighth of all sessions");
+
+/// Key-value service of this node's member. Clones share their state. The service survives restarts
+/// of the member, and rejects requests while no member runs.
+#[derive(Clone)]
+pub struct StoreServer(pub(super) Arc<Inner>);
+
+pub(super) struct Inner {
+    pub(super) group: RaftSlot<State>,
+    pub(super) node: NodeId,
+    /// Client for the services of other nodes.
+    pub(super) call: Arc<dyn RequestClient>,
+    requests: SharedCapacity,
+    watches: SharedCapacity,
+    in_flight_kib: SharedCapacity,
+    rates: Mutex<NodeRateLimiter>,
+    session_rates: Mutex<NodeRateLimiter>,
+    pub(super) leases: LeaseKeeper,
+    changer: ClusterChanger,
+    reporter: ChangeReporter,
+    /// Known voters of other clusters.
+    pub(super) foreign_voters: Mutex<Vec<ForeignVoter>>,
+    /// Members of the mesh, if the node knows them.
+    pub(super) mesh_members: OnceLock<watch::Receiver<BTreeSet<NodeId>>>,
+    intent: VoterIntent,
+    size: OnceLock<StoreSize>,
+}
+
+impl Debug for StoreServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StoreServer").field("group", &self.0.group).finish_non_exhaustive()
+    }
+}
+
+type KvMember = Arc<ConsensusNode<State>>;
+
+impl StoreServer {
+    /// Creates the service of a node's member. `call` is the client for the services of other nodes.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidStoreConfig`].
+    pub fn new(
+        config: &Config,
+        group: RaftSlot<State>,
+        node: NodeId,
+        call: Arc<dyn RequestClient>,
+    ) -> Result<Self, InvalidStoreConfig> {
+        config.check()?;
+        Ok(Self(Arc::new(Inner {
+            leases: LeaseKeeper::new(group.counters().clone()),
+            changer: ClusterChanger::new(Arc::clone(&call)),
+            group,
+            node,
+            call,
+            requests: SharedCapacity::new("requests", config.requests_max),
+            watches: SharedCapacity::new("watches", config.watches_max),
+            in_flight_kib: SharedCapacity::new("bytes in flight", config.in_flight_kib_max),
+            rates: Mutex::new(NodeRateLimiter::new(config.asks_per_s_max)),
+            session_rates: Mutex::new(NodeRateLimiter::with_rate(OPENED)),
+            reporter: ChangeReporter::default(),
+            foreign_voters: Mutex::default(),
+            mesh_members: OnceLock::new(),
+            intent: VoterIntent::default(),
+            size: OnceLock::new(),
+        })))
+    }
+
+    /// Reports changes of the cluster and requested resignations to the audit of the node.
+    pub(crate) fn report_to(&self, audit: Arc<dyn ChangeRecorder>, resignation: ResignationReader) {
+        self.0.reporter.connect(audit, resignation);
+    }
+
+    /// Sets the quota and the size of the history. Only the first call has an effect.
+    pub(crate) fn limit_size(&self, size: StoreSize) {
+        self.0.size.get_or_init(|| size);
+    }
+
+    fn size(&self) -> StoreSize {
+        self.0.size.get().copied().unwrap_or_default()
+    }
+
+    /// Returns whether the member is in a cluster and its data is current.
+    pub(super) fn is_in_touch(&self) -> bool {
+        let member = self.0.group.member();
+        member.is_some_and(|member| member.is_in_group() && member.is_healthy())
+    }
+
+    /// Returns the cluster of the member; `None` if it is in none, or does not run.
+    pub(super) fn group(&self) -> Option<MemberId> {
+        self.0.group.member().and_then(|member| member.group())
+    }
+
+    /// Returns the number of waiting watches.
+    pub(super) fn watches(&self) -> u64 {
+        validate::size(self.0.watches.used())
+    }
+
+    /// Returns the status of the member, or `None` while it does not run.
+    #[must_use]
+    pub fn status(&self) -> Option<ClusterMemberStatus> {
+        self.0.group.member().map(|member| self.status_of(&member))
+    }
+
+    /// Returns the leader that the member has contact with. `None` if there is none, or the member does not run.
+    #[must_use]
+    pub fn leader(&self) -> Option<MemberId> {
+        self.0.group.member().and_then(|member| member.leader_in_contact())
+    }
+
+    /// Revokes expired leases while the member leads. Ends with the member.
+    pub(super) async fn expire_leases(self, member: KvMember) {
+        self.0.leases.run(member, &self.0.changer).await;
+    }
+
+    /// Answers a request of this node itself.
+    pub(super) async fn answer_own(&self, ask: KvRequest) -> KvResponse {
+        let (node, rights) = (self.0.node, self.0.call.own_rights());
+        let caller =
+            rights.map_or_else(|| Caller::unrestricted(node), |rights| Caller::new(node, rights));
+        self.answer(&caller, ask).await
+    }
+
+    /// Answers a request of this node itself, or of another one.
+    pub(super) async fn answer(&self, caller: &Caller, ask: KvRequest) -> KvResponse {
+        let (word, waits) = (metrics::word(&ask), matches!(ask, KvRequest::Events { .. }));
+        let (began, change) = (timer::now(), self.0.reporter.change(&ask));
+        let count = batches::count(&ask).unwrap_or(1);
+        let reply = self.admitted(caller, ask).await.unwrap_or_else(KvResponse::Declined);
+        metrics::answered(word, &reply, count);
+        if let Some(change) = change {
+            self.0.reporter.report(caller.node(), change, &reply);
+        }
+        if !waits {
+            ::metrics::histogram!(metrics::REQUEST_DURATION, "ask" => word)
+                .record_many(timer::now() - began, count);
+        }
+        reply
+    }
+
+    /// Answers a request that another one contains.
+    fn answer_boxed<'a>(
+        &'a self,
+        caller: &'a Caller,
+        ask: KvRequest,
+    ) -> BoxedFuture<'a, KvResponse> {
+        Box::pin(self.answer(caller, ask))
+    }
+
+    async fn admitted(
+        &self,
+        caller: &Caller,
+        mut ask: KvRequest,
+    ) -> Result<KvResponse, KvErrorResponse> {
+        let (from, count) = (caller.node(), batches::count(&ask)?);
+        if from != self.0.node {
+            let mut rates = self.0.rates.lock();
+            if rates.exceeds_burst(count) {
+                return Ok(KvResponse::Deferred);
+            }
+            rates.ask(timer::now(), from, count).map_err(too_often)?;
+        }
+        permissions::check_keys(caller, &ask)?;
+        let member = match &*self.0.group.standing() {
+            RaftNodeStatus::Here(member) => Arc::clone(member),
+            RaftNodeStatus::Away => {
+                let why =
+                    if self.0.group.is_retired() { RETIRED } else { "the member is not running" };
+                return Err(KvErrorResponse::Away(why.to_owned()));
+            }
+            RaftNodeStatus::Damaged(error) => return Err(KvErrorResponse::Away(error.to_string())),
+        };
+        if let (Some(Some(asked)), Some(own)) = (ask.group(), member.group())
+            && *asked != own
+        {
+            return Err(KvErrorResponse::OtherGroup(own));
+        }
+        if ask.is_of_cluster()
+            && let Some(why) = self.awaited_voters(&member)
+        {
+            return Err(KvErrorResponse::Away(why));
+        }
+        if let KvRequest::Events { prefix, after, max, wait_ms, wants_progress, .. } = ask {
+            let place = self.0.watches.take(from, 1)?;
+            let idle = Duration::from_millis(wait_ms).min(WATCH_MAX);
+            let busy = if wants_progress { idle.min(PROGRESS_EVERY) } else { idle };
+            let wait = EventWait { idle, busy };
+            let found = events(&member, &prefix, (after, max), wait, &place).await;
+            return found.map(KvResponse::Events);
+        }
+        let _place = self.0.requests.take(from, count)?;
+        self.handle(&member, caller, ask).await
+    }
+
+    async fn handle(
+        &self,
+        member: &KvMember,
+        caller: &Caller,
+        ask: KvRequest,
+    ) -> Result<KvResponse, KvErrorResponse> {
+        match ask {
+            KvRequest::Apply(apply) => self.apply(member, caller, apply).await,
+            KvRequest::Get { key, level, .. } => {
+                read(member, level, |state| KvResponse::Got {
+                    item: state.get(&key).cloned(),
+                    revision: state.revision(),
+                })
+                .await
+            }
+            KvRequest::Range { from, to, max, level, .. } => {
+                let max = usize::try_from(max).unwrap_or(PAGE_MAX);
+                let look = |state: &State| KvResponse::Page(state.range(&from, to.as_ref(), max));
+                read(member, level, look).await
+            }
+            KvRequest::Leases { query, .. } => {
+                let all = read(member, query.level, |state| state.lease_map().clone()).await?;
+                Ok(self.0.leases.page(member, &all, query))
+            }
+            KvRequest::KeepAlive(lease) => {
+                permissions::check_lease(member, caller, lease).await?;
+                let ttl_ms = Box::pin(self.0.leases.keep_alive(member, lease)).await?;
+                Ok(KvResponse::Kept { ttl_ms, group: member.group() })
+            }
+            KvRequest::Writes { commands, .. } => {
+                Box::pin(self.apply_all(member, caller, commands)).await.map(batches::response)
+            }
+            KvRequest::Reads { keys, level, .. } => {
+                batches::read_all(member, caller, &keys, level).await.map(batches::response)
+            }
+            KvRequest::Forward { to, ask } => Box::pin(self.forward(member, caller, to, ask)).await,
+            KvRequest::Forwarded(forwarded) => {
+                self.answer_forwarded(member, caller, forwarded).await
+            }
+            KvRequest::Status => Ok(KvResponse::Status(Box::new(self.status_of(member)))),
+            KvRequest::Report => Ok(KvResponse::Report(Box::new(self.report(member)))),
+            KvRequest::Change(change) => {
+                permissions::check_change(member, caller, Some(&change))?;
+                Box::pin(self.0.changer.change(member, change, self.report(member))).await
+            }
+            KvRequest::Snapshot => {
+                permissions::check_change(member, caller, None)?;
+                // After an error, the client must not retry: that would take as long.
+                let made = Box::pin(member.snapshot(SNAPSHOT_WITHIN)).await;
+                made.map_err(|error| KvErrorResponse::NoChange(error.to_string()))?;
+                Ok(KvResponse::Changed)
+            }
+            // Answered before.
+            KvRequest::Events { .. } => {
+                Err(KvErrorResponse::NoChange("unexpected request for events".to_owned()))
+            }
+        }
+    }
+
+    /// Reserves capacity for `len` bytes to or from a node.
+    fn reserve(&self, node: NodeId, len: usize) -> Result<CapacityInUse<'_>, KvErrorResponse> {
+        self.0.in_flight_kib.take(node, len / 1024 + 1)
+    }
+}
+
+fn too_often(again: Duration) -> KvErrorResponse {
+    let again_in_ms = u64::try_from(again.as_millis()).unwrap_or(u64::MAX).max(1);
+    KvErrorResponse::TooOften { again_in_ms }
+}
+
+/// Reads the state with the requested consistency.
+pub(super) async fn read<T>(
+    member: &KvMember,
+    level: Consistency,
+    look: impl Fn(&State) -> T,
+) -> Result<T, KvErrorResponse> {
+    let look = || look(&member.state());
+    match level {
+        Consistency::Stale if member.is_in_group() => return Ok(look()),
+        Consistency::Stale => return Err(KvErrorResponse::NotLeader(None)),
+        Consistency::Lease => {
+            if let Some(until) = member.lease_until() {
+                let seen = look();
+                // If the process was suspended meanwhile, the data may be stale.
+                if member.now() < until {
+                    return Ok(seen);
+                }
+            }
+        }
+        Consistency::Linearizable => {}
+    }
+    member.read_index().await?;
+    Ok(look())
+}
+
+/// Time for which a watch waits for an event.
+struct EventWait {
+    /// The wait while no key changes.
+    idle: Duration,
+    /// The wait while only other keys change.
+    busy: Duration,
+}
+
+/// Returns at most `max` events after a revision, and waits for them. Only a member with contact to the
+/// cluster reports that there are none. The wait ends early if another node needs the place.
+async fn events(
+    member: &KvMember,
+    prefix: &[u8],
+    (after, max): (u64, u64),
+    wait: EventWait,
+    place: &CapacityInUse<'_>,
+) -> Result<Events, KvErrorResponse> {
+    let max = usize::try_from(max).unwrap_or(PAGE_MAX).clamp(1, PAGE_MAX);
+    let began = timer::now();
+    let (mut applied, mut upto) = (member.applied(), after);
+    loop {
+        applied.borrow_and_update();
+        if !member.is_in_group() || !member.is_healthy() {
+            return Err(KvErrorResponse::NotLeader(member.leader().map(Into::into)));
+        }
+        let found = {
+            let state = member.state();
+            // A client may know more than this member has yet.
+            (upto <= state.revision()).then(|| state.events_after(upto, prefix, max))
+        };
+        if let Some(found) = found {
+            let found = found?;
+            if !found.events.is_empty() || found.has_more {
+                return Ok(found);
+            }
+            upto = found.upto;
+        }
+        let now = timer::now();
+        let until = began + if upto > after { wait.busy } else { wait.idle };
+        if now >= until || place.must_yield() {
+            return Ok(Events { events: Vec::new(), upto, has_more: false });
+        }
+        let look = until.min(now + CONTACT_EVERY).saturating_duration_since(now);
+        if let Ok(Err(_gone)) = tokio::time::timeout(look, applied.changed()).await {
+            return Err(KvErrorResponse::Away("the member has stopped".to_owned()));
+        }
+    }
+}
+
+/// Returns the approximate size of a response, in bytes.
+fn len_of(reply: &KvResponse) -> usize {
+    match reply {
+        KvResponse::Applied(bytes) => bytes.len(),
+        KvResponse::Got { item, .. } => item.as_ref().map_or(0, |item| item.value.len()),
+        KvResponse::Page(page) => {
+            page.items.iter().map(|(key, item)| item_len(key, Some(item))).sum()
+        }
+        KvResponse::Events(found) => found.events.iter().map(event_len).sum(),
+        KvResponse::Leases { leases, .. } => {
+            leases.iter().flat_map(|lease| &lease.keys).map(Bytes::len).sum()
+        }
+        KvResponse::Batch(responses) => responses.iter().map(len_of).sum(),
+        KvResponse::Kept { .. }
+        | KvResponse::Deferred
+        | KvResponse::Status(_)
+        | KvResponse::Report(_)
+        | KvResponse::Changed
+        | KvResponse::Declined(_) => 0,
+    }
+}
+
+impl RequestHandler for StoreServer {
+    fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        unrestricted(self.clone(), from, request)
+    }
+
+    fn serve_caller(
+        &self,
+        caller: Caller,
+        request: Bytes,
+    ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
+        let service = self.clone();
+        Box::pin(async move {
+            let ask: KvRequest = wire::read(&request).map_err(RequestRefusal::Failed)?;
+            drop(request);
+            if ask.is_of_operators() {
+                // The access rules of this service do not cover membership changes.
+                let why = "membership changes have a service of their own".to_owned();
+                return encoded(&KvResponse::Declined(KvErrorResponse::NoChange(why)));
+            }
+            let reply = service.answer(&caller, ask).await;
+            let declined = match service.reserve(caller.node(), len_of(&reply)) {
+                Ok(_place) => return encoded(&reply),
+                // The command is applied, and a retry returns its result.
+                Err(_full) if matches!(reply, KvResponse::Applied(_) | KvResponse::Batch(_)) => {
+                    let why = "no capacity for the response".to_owned();
+                    KvErrorResponse::Unknown { why, leader: None }
+                }
+                Err(full) => full,
+            };
+            encoded(&KvResponse::Declined(declined))
+        })
+    }
+}
+
+/// Encodes a response. A denial by access rules is an error of the request, which all releases know.
+fn encoded(reply: &KvResponse) -> Result<Bytes, RequestRefusal> {
+    match reply {
+        KvResponse::Declined(KvErrorResponse::Forbidden(why)) => {
+            Err(RequestRefusal::Forbidden(why.clone()))
+        }
+        reply => wire::write(reply).map_err(RequestRefusal::Failed),
+    }
+}
+
+/// Serves a request without access rules.
+fn unrestricted(
+    service: impl RequestHandler + 'static,
+    from: NodeId,
+    request: Bytes,
+) -> BoxedFuture<'static, Result<Bytes, String>> {
+    Box::pin(async move {
+        let served = service.serve_caller(Caller::unrestricted(from), request).await;
+        served.map_err(|refusal| refusal.to_string())
+    })
+}
+
+/// Service for cluster administration only.
+#[derive(Debug, Clone)]
+struct ClusterAdminServer(StoreServer);
+
+impl StoreServer {
+    /// Returns the service for cluster administration. Its separate name lets access rules
+    /// distinguish administration from reads and writes.
+    #[must_use]
+    pub fn changes(&self) -> impl RequestHandler + use<> {
+        ClusterAdminServer(self.clone())
+    }
+}
+
+impl RequestHandler for ClusterAdminServer {
+    fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        unrestricted(self.clone(), from, request)
+    }
+
+    fn serve_caller(
+        &self,
+        caller: Caller,
+        request: Bytes,
+    ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
+        let Self(service) = self.clone();
+        Box::pin(async move {
+            let ask: KvRequest = wire::read(&request).map_err(RequestRefusal::Failed)?;
+            if !ask.is_of_operators() {
+                let why = "this service accepts only membership changes".to_owned();
+                return Err(RequestRefusal::Failed(why));
+            }
+            encoded(&service.answer(&caller, ask).await)
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! Reports of changes to the audit of the node: who changed the cluster, or asked a leader to resign.
+
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
+
+use macula_core::audit::{ChangeRecorder, RequestOrigin, RequestedChange};
+use macula_core::identity::NodeId;
+use macula_core::wire::decode;
+
+use crate::kv::command::{Command, KvCommandResult, Txn};
+use crate::kv::wire::{ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
+
+/// Returns the name of the election whose leader a transaction asks to resign.
+pub(crate) type ResignationReader = fn(&Txn) -> Option<String>;
+
+/// Connection to the audit. Without one, nothing is reported.
+#[derive(Debug, Default)]
+pub(super) struct ChangeReporter(OnceLock<(Arc<dyn ChangeRecorder>, ResignationReader)>);
+
+/// Change that a request asks for.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct AuditedRequest {
+    action: &'static str,
+    name: String,
+}
+
+fn id(node: RawNodeId) -> String {
+    node.node().map_or_else(|invalid| invalid.to_string(), |node| node.to_string())
+}
+
+impl AuditedRequest {
+    fn of(change: &ClusterChange) -> Self {
+        let (action, name) = match change {
+            ClusterChange::AddLearner(node) => ("raft_add_learner", id(*node)),
+            ClusterChange::AddVoter(node) => ("raft_add_voter", id(*node)),
+            ClusterChange::Remove(node) => ("raft_remove", id(*node)),
+            ClusterChange::Replace { old, new } => {
+                ("raft_replace", format!("{} by {}", id(*old), id(*new)))
+            }
+            ClusterChange::Transfer(node) => ("raft_transfer", id(*node)),
+            ClusterChange::Forced(change) => {
+                let Self { action, name } = Self::of(change);
+                (action, format!("{name}, forced"))
+            }
+        };
+        Self { action, name }
+    }
+}
+
+impl ChangeReporter {
+    /// Connects the audit. Only the first call has an effect.
+    pub(super) fn connect(&self, audit: Arc<dyn ChangeRecorder>, resignation: ResignationReader) {
+        drop(self.0.set((audit, resignation)));
+    }
+
+    /// Returns the change that a request asks for. `None` for requests that concern only data.
+    pub(in crate::kv) fn change(&self, ask: &KvRequest) -> Option<AuditedRequest> {
+        let (_, resignation) = self.0.get()?;
+        match ask {
+            KvRequest::Change(change) => Some(AuditedRequest::of(change)),
+            KvRequest::Apply(apply) => match apply.command() {
+                Command::Txn(txn) => {
+                    resignation(txn).map(|name| AuditedRequest { action: "election_resign", name })
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// Reports a change with its outcome, unless another voter has to decide.
+    pub(in crate::kv) fn report(&self, from: NodeId, change: AuditedRequest, reply: &KvResponse) {
+        if let (Some((audit, _)), Some(outcome)) = (self.0.get(), outcome(reply)) {
+            let AuditedRequest { action, name } = change;
+            let (origin, refusal) = (RequestOrigin::Node(from), outcome.err());
+            audit.record(RequestedChange { origin, action, name, refusal });
+        }
+    }
+}
+
+/// Returns whether a change was made, or the reason why not. `None` if the voter has not decided.
+fn outcome(reply: &KvResponse) -> Option<Result<(), String>> {
+    let declined = match reply {
+        KvResponse::Applied(result) => match decode(result) {
+            Ok(KvCommandResult::Done { held: true, .. }) => return Some(Ok(())),
+            Ok(KvCommandResult::Refused(rejection)) => return Some(Err(rejection.to_string())),
+            _ => return Some(Err("another node leads by now".to_owned())),
+        },
+        KvResponse::Declined(declined) => declined,
+        _ => return Some(Ok(())),
+    };
+    Some(Err(match declined {
+        KvErrorResponse::NotLeader(_)
+        | KvErrorResponse::Away(_)
+        | KvErrorResponse::OtherGroup(_)
+        // Voters that join at the same time ask again until it is their turn.
+        | KvErrorResponse::Changing => return None,
+        KvErrorResponse::Busy(why)
+        | KvErrorResponse::NoChange(why)
+        | KvErrorResponse::Forbidden(why) => why.clone(),
+        KvErrorResponse::TooOften { .. } => "the node exceeds its rate limit".to_owned(),
+        KvErrorResponse::Refused(rejection) => rejection.to_string(),
+        KvErrorResponse::Unknown { why, .. } => format!("unknown outcome: {why}"),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{KvErrorResponse, KvResponse, outcome};
+
+    #[test]
+    fn change_during_another_one_is_no_refusal() {
+        let declined = |why| outcome(&KvResponse::Declined(why));
+        assert_eq!(declined(KvErrorResponse::Changing), None);
+        let refused = KvErrorResponse::NoChange("is not a voter".to_owned());
+        assert_eq!(declined(refused), Some(Err("is not a voter".to_owned())));
+    }
+}

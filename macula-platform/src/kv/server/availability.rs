@@ -1,0 +1,192 @@
+//! Checks of a change against the state that it leads to: a majority of the voters has to stay available.
+//!
+//! A voter is available if it responds, is up to date, and does not prepare for its stop.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use macula_core::identity::NodeId;
+use macula_core::network::RequestClient;
+
+use crate::kv::wire::report::{VoterReport, report_of};
+use crate::kv::wire::{ClusterChange, RawNodeId};
+use crate::raft::timer;
+use crate::raft::types::MemberId;
+
+/// Timeout of a voter's report.
+const REPORT_WITHIN: Duration = Duration::from_secs(1);
+
+/// Time in which enough voters have to be available. A new leader needs a moment to reach them.
+const AVAILABLE_WITHIN: Duration = Duration::from_secs(2);
+
+/// Delay before the voters are asked again.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
+
+/// Reason why a voter does not count for a majority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum Unavailable {
+    #[error("does not respond")]
+    Silent,
+    #[error("is drained")]
+    Draining,
+    #[error("is not up to date")]
+    Behind,
+}
+
+/// Asks the voters of a cluster whether they are available.
+pub(in crate::kv) struct AvailabilityCheck<'a> {
+    pub(in crate::kv) call: &'a dyn RequestClient,
+    /// Report of this node's own member, if it has one.
+    pub(in crate::kv) own: Option<&'a VoterReport>,
+    pub(in crate::kv) voters: BTreeSet<MemberId>,
+}
+
+impl AvailabilityCheck<'_> {
+    /// Checks a change of the cluster.
+    ///
+    /// # Errors
+    ///
+    /// The reason for the refusal.
+    pub(in crate::kv) async fn change(&self, change: &ClusterChange) -> Result<(), String> {
+        let checked = async {
+            match *change {
+                ClusterChange::AddVoter(node) | ClusterChange::Transfer(node) => {
+                    self.stays(node).await
+                }
+                ClusterChange::Remove(node) => self.removal(node, 0).await,
+                ClusterChange::Replace { old, new } => {
+                    self.stays(new).await?;
+                    self.removal(old, 1).await
+                }
+                ClusterChange::AddLearner(_) | ClusterChange::Forced(_) => Ok(()),
+            }
+        };
+        checked
+            .await
+            .map_err(|why| format!("{why}. Nothing was changed. `--force` overrides this check"))
+    }
+
+    /// Checks that the other voters have a majority while one is stopped.
+    ///
+    /// # Errors
+    ///
+    /// The reason why they have none.
+    pub(in crate::kv) async fn stop(&self, voter: MemberId) -> Result<(), String> {
+        let others = self.without(voter.into());
+        if others.is_empty() {
+            return Ok(());
+        }
+        let (all, needed) = (self.voters.len(), self.voters.len() / 2 + 1);
+        let missing = self.unavailable(&others, needed).await;
+        let available = others.len() - missing.len();
+        if available >= needed {
+            return Ok(());
+        }
+        Err(no_quorum(available, all, &missing))
+    }
+
+    /// Returns the most advanced voter, except one, that can lead next. A drained voter is the last resort.
+    pub(in crate::kv) async fn successor(&self, of: MemberId) -> Option<VoterReport> {
+        let others = self.without(of.into());
+        let asked: FuturesUnordered<_> = others.iter().map(|voter| self.report(*voter)).collect();
+        let reports: Vec<_> = asked.collect().await;
+        let rank = |report: &VoterReport| {
+            (!report.is_draining, report.is_current, report.status.applied, report.status.member)
+        };
+        reports.into_iter().flatten().max_by_key(rank)
+    }
+
+    /// Checks that a node does not prepare for its stop.
+    async fn stays(&self, node: RawNodeId) -> Result<(), String> {
+        let Ok(node) = node.node() else { return Ok(()) };
+        if self.report_of_node(node).await.is_some_and(|report| report.is_draining) {
+            return Err(format!("{} is drained, and about to stop", node.short()));
+        }
+        Ok(())
+    }
+
+    /// Checks that a majority is available after a node has left, and `added` available voters have joined.
+    async fn removal(&self, node: RawNodeId, added: usize) -> Result<(), String> {
+        let remaining = self.without(node);
+        let Some(leaving) = self.voters.difference(&remaining).next() else { return Ok(()) };
+        let all = remaining.len() + added;
+        let needed = (all / 2 + 1 - added).min(remaining.len());
+        let missing = self.unavailable(&remaining, needed).await;
+        let available = remaining.len() - missing.len();
+        let silent = missing.values().filter(|why| **why == Unavailable::Silent).count();
+        // A voter that does not respond is no loss, if enough others do.
+        if available >= needed
+            || (remaining.len() - silent >= needed && self.report(*leaving).await.is_none())
+        {
+            return Ok(());
+        }
+        Err(no_quorum(available + added, all, &missing))
+    }
+
+    fn without(&self, node: RawNodeId) -> BTreeSet<MemberId> {
+        self.voters.iter().copied().filter(|voter| RawNodeId::from(*voter) != node).collect()
+    }
+
+    /// Returns the voters that are not known to be available, as soon as `needed` others are.
+    async fn unavailable(
+        &self,
+        voters: &BTreeSet<MemberId>,
+        needed: usize,
+    ) -> BTreeMap<MemberId, Unavailable> {
+        let until = timer::now() + AVAILABLE_WITHIN;
+        let mut missing: BTreeMap<_, _> =
+            voters.iter().map(|voter| (*voter, Unavailable::Silent)).collect();
+        while voters.len() - missing.len() < needed && timer::now() < until {
+            let ask = |voter: MemberId| async move { (voter, self.report(voter).await) };
+            let mut asked: FuturesUnordered<_> = missing.keys().copied().map(ask).collect();
+            while let Some((voter, report)) = asked.next().await {
+                match report {
+                    None => missing.insert(voter, Unavailable::Silent),
+                    Some(report) if report.is_draining => {
+                        missing.insert(voter, Unavailable::Draining)
+                    }
+                    Some(report) if !report.is_current => {
+                        missing.insert(voter, Unavailable::Behind)
+                    }
+                    Some(_available) => missing.remove(&voter),
+                };
+                if voters.len() - missing.len() >= needed {
+                    return missing;
+                }
+            }
+            tokio::time::sleep(ASK_AGAIN).await;
+        }
+        missing
+    }
+
+    /// Returns the report of a voter. After the loss of its files, the node is another member.
+    async fn report(&self, voter: MemberId) -> Option<VoterReport> {
+        self.report_of_node(voter.node().ok()?).await.filter(|report| report.status.member == voter)
+    }
+
+    async fn report_of_node(&self, node: NodeId) -> Option<VoterReport> {
+        match self.own.filter(|own| own.status.member.node() == Ok(node)) {
+            Some(own) => Some(own.clone()),
+            None => report_of(self.call, node, REPORT_WITHIN).await.ok(),
+        }
+    }
+}
+
+fn no_quorum(available: usize, all: usize, missing: &BTreeMap<MemberId, Unavailable>) -> String {
+    let reason = |(voter, why): (&MemberId, &Unavailable)| match voter.node() {
+        Ok(node) => format!(". {} {why}", node.short()),
+        Err(_invalid) => format!(". {voter} {why}"),
+    };
+    let advice = if missing.is_empty() {
+        "Add a voter first"
+    } else {
+        "Repair or remove these voters first"
+    };
+    format!(
+        "the store would lose its quorum: {available} of {all} voters would be available, and {} are needed{}. {advice}",
+        all / 2 + 1,
+        missing.iter().map(reason).collect::<String>()
+    )
+}

@@ -1,0 +1,95 @@
+//! Requests that a voter forwards to the leader, for a node that cannot reach it.
+//!
+//! The forwarding voter applies its own access rules to the node. The leader relies on that, and only for its voters:
+//! each of them could lead and decide the same.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::network::{Caller, CallerRights, RequestClientError, ReservedOperation};
+
+use super::{KvMember, StoreServer, permissions};
+use crate::kv::wire::{self, Forwarded, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
+
+/// Time limit of a forwarded request whose caller has none.
+const FORWARD_WITHIN: Duration = Duration::from_secs(5);
+
+/// Rights of a node whose keys another voter has checked.
+#[derive(Debug)]
+struct ForwardedRights {
+    may_change_leases: bool,
+}
+
+impl CallerRights for ForwardedRights {
+    fn has_part_rules(&self) -> bool {
+        false
+    }
+
+    fn check_part(&self, _part: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
+        let is_allowed = self.may_change_leases && operation.name == permissions::CHANGE_LEASE;
+        (!is_allowed)
+            .then(|| format!("the access rules of the forwarding voter deny {}", operation.name))
+    }
+
+    fn report(&self, operation: &str, why: &str) {
+        tracing::warn!(operation, why, "denied a forwarded request");
+    }
+}
+
+fn check_kind(ask: &KvRequest) -> Result<(), KvErrorResponse> {
+    let refusal = || KvErrorResponse::NoChange("such a request is not forwarded".to_owned());
+    ask.can_be_forwarded().then_some(()).ok_or_else(refusal)
+}
+
+impl StoreServer {
+    /// Sends the request of a caller to a node, if that leads, and returns its response.
+    pub(super) async fn forward(
+        &self,
+        member: &KvMember,
+        caller: &Caller,
+        to: RawNodeId,
+        ask: Box<KvRequest>,
+    ) -> Result<KvResponse, KvErrorResponse> {
+        check_kind(&ask)?;
+        permissions::check_keys(caller, &ask)?;
+        let leader = member.leader_in_contact().map(RawNodeId::from);
+        let is_other = |node: &_| leader == Some(to) && *node != self.0.node;
+        let to = to.node().ok().filter(is_other).ok_or(KvErrorResponse::NotLeader(leader))?;
+        let may_change_leases = caller.may(permissions::lease_change(member, caller));
+        let forwarded = Forwarded { origin: caller.node().into(), may_change_leases, ask };
+        let request =
+            wire::write(&KvRequest::Forwarded(forwarded)).map_err(KvErrorResponse::Away)?;
+        let _capacity = self.reserve(caller.node(), request.len())?;
+        let within = self.0.call.time_left().unwrap_or(FORWARD_WITHIN);
+        let unknown = |why| KvErrorResponse::Unknown { why, leader: None };
+        match self.0.call.call(to, request, within).await {
+            Ok(response) => wire::read(&response).map_err(unknown),
+            Err(RequestClientError::Forbidden(why)) => Err(KvErrorResponse::Forbidden(why)),
+            Err(
+                error @ (RequestClientError::Unreachable(_)
+                | RequestClientError::NotServed(_)
+                | RequestClientError::Refused(_)),
+            ) => Err(KvErrorResponse::Away(error.to_string())),
+            Err(error) => Err(unknown(error.to_string())),
+        }
+    }
+
+    /// Answers a request that the caller forwards, if the caller votes.
+    pub(super) async fn answer_forwarded(
+        &self,
+        member: &KvMember,
+        caller: &Caller,
+        Forwarded { origin, may_change_leases, ask }: Forwarded,
+    ) -> Result<KvResponse, KvErrorResponse> {
+        check_kind(&ask)?;
+        let origin = origin.node().ok().filter(|_| permissions::votes(member, caller.node()));
+        let origin = origin
+            .ok_or_else(|| KvErrorResponse::Away("only voters forward requests".to_owned()))?;
+        let origin = Caller::new(origin, Arc::new(ForwardedRights { may_change_leases }));
+        Ok(self.answer_boxed(&origin, *ask).await)
+    }
+}

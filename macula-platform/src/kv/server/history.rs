@@ -1,0 +1,31 @@
+//! Limit of the events that the store keeps for watches.
+//!
+//! Each snapshot has these events, so they would take more disk space than a small store itself. The state machine has a
+//! fixed limit, on which voters of all releases agree. The leader applies the configured one by an ordinary command.
+
+use std::time::Duration;
+
+use super::{KvMember, StoreServer, leases};
+use crate::kv::command::Command;
+
+/// Minimum interval of checks.
+const CHECK_EVERY: Duration = Duration::from_millis(10);
+
+impl StoreServer {
+    /// Deletes the oldest events while the member leads, whenever there are a quarter too many. Ends with the member.
+    pub(in crate::kv) async fn limit_history(self, member: KvMember) {
+        let mut applied = member.applied();
+        while applied.changed().await.is_ok() {
+            let kept_len = self.size().history_kib << 10;
+            let is_due = member.state().events_len() > kept_len + kept_len / 4;
+            if is_due && member.leader() == Some(member.id()) {
+                let revision = member.state().last_revision_beyond(kept_len);
+                if let Some(revision) = revision {
+                    // After a failure, the next entry leads to another attempt.
+                    drop(leases::propose(&member, Command::Compact { revision }).await);
+                }
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+}

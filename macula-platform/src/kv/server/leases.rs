@@ -1,0 +1,375 @@
+//! Leases at a voter: it renews and revokes them while it leads.
+//!
+//! A lease that was granted for the TTL of a key is revoked as soon as it has lost its last key.
+//!
+//! Lease-bound keys need more care. A cluster that was founded again, or that has lost most voters, does not know
+//! who holds the keys of the earlier cluster. No such key can be created until the longest of their leases has
+//! expired. So each voter stores the longest TTL of a lease-bound key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use macula_core::fair_shares::{FairShares, SHARES};
+use macula_core::identity::NodeId;
+use macula_core::machine::Machine as _;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use super::lease_timers::{Input, LeaseTimers, Output};
+use super::reconfigure::ClusterChanger;
+use crate::kv::command::{Command, KvRejection, KvSessionRequest, LeaseId, NOBODY, TxnOp};
+use crate::kv::limits::{CLAIMS, LEASES_MAX, PAGE_LEN_MAX, PAGE_MAX};
+use crate::kv::metrics;
+use crate::kv::state::{Lease, State};
+use crate::kv::validate::size;
+use crate::kv::wire::RawNodeId;
+use crate::kv::wire::{self, KvErrorResponse, KvResponse, LeaseQuery, ListedLease};
+use crate::raft::bootstrap::RaftCounters;
+use crate::raft::{ConsensusNode, ProposeError};
+
+/// Timeout of a command. If it passes, the leader has probably lost its leadership.
+pub(super) const APPLY_WITHIN: Duration = Duration::from_secs(5);
+
+/// Delay before a member that has begun to lead tries again to load the leases.
+const LOAD_AGAIN: Duration = Duration::from_millis(50);
+
+/// Size of a key on a page of leases beside its bytes, so that a page has a limited number of short keys.
+const KEY_OVERHEAD_LEN: usize = 16;
+
+/// Leases of this node's member.
+pub(in crate::kv) struct LeaseKeeper {
+    timers: Mutex<LeaseTimers>,
+    /// Notification of a new deadline.
+    changed: Notify,
+    counters: RaftCounters,
+    /// Number of leases of each node. Leaders of release 546fc10 record no owner.
+    shares: Mutex<FairShares<Option<RawNodeId>>>,
+}
+
+fn is_claim(key: &[u8]) -> bool {
+    key.starts_with(CLAIMS.as_bytes())
+}
+
+/// Returns the TTL of a lease with a lease-bound key.
+fn claim_ttl(lease: &Lease) -> Option<u64> {
+    lease.keys.iter().any(|key| is_claim(key)).then_some(lease.ttl_ms)
+}
+
+/// Returns the longest TTL of the leases with which a command creates lease-bound keys; none if it creates none.
+fn created_claim_ttl(state: &State, command: &Command) -> Option<u64> {
+    let Command::Txn(txn) = command else { return None };
+    let claims = txn.then.iter().chain(&txn.otherwise).filter_map(|op| match op {
+        TxnOp::Put { key, lease: Some(lease), .. } if is_claim(key) => {
+            let ttl_ms = state.lease(*lease).map_or(0, |lease| lease.ttl_ms);
+            state.get(key).is_none().then_some(ttl_ms)
+        }
+        TxnOp::Get(_) | TxnOp::Put { .. } | TxnOp::Delete(_) => None,
+    });
+    claims.max()
+}
+
+/// Commits a command that needs no session, because its repetition has no effect.
+pub(super) async fn propose(
+    member: &ConsensusNode<State>,
+    command: Command,
+) -> Result<(), ProposeError> {
+    let once = KvSessionRequest { session: NOBODY, opened: 0, serial: 0, done_below: 0, command };
+    let command = wire::write(&once).map_err(ProposeError::Failed)?;
+    match tokio::time::timeout(APPLY_WITHIN, member.propose(command)).await {
+        Ok(proposed) => proposed.map(drop),
+        Err(_elapsed) => {
+            Err(ProposeError::Failed("the entry was not committed in time".to_owned()))
+        }
+    }
+}
+
+impl LeaseKeeper {
+    pub(in crate::kv) fn new(counters: RaftCounters) -> Self {
+        let shares = Mutex::new(FairShares::new(LEASES_MAX));
+        Self { timers: Mutex::default(), changed: Notify::new(), counters, shares }
+    }
+
+    /// Returns the number of leases that are counted: 0 unless the member leads.
+    pub(in crate::kv) fn len(&self) -> usize {
+        self.timers.lock().len()
+    }
+
+    /// Renews a lease, and returns its TTL. The result is valid under any later leader: since the request, a
+    /// majority has confirmed this leader. So no other one has begun to count before that.
+    pub(in crate::kv) async fn keep_alive(
+        &self,
+        member: &ConsensusNode<State>,
+        lease: LeaseId,
+    ) -> Result<u64, KvErrorResponse> {
+        member.read_index().await?;
+        let no_lease = || KvErrorResponse::Refused(KvRejection::NoLease(lease));
+        let (kept, renewal) = {
+            let mut timers = self.timers.lock();
+            if !timers.leads() {
+                return Err(KvErrorResponse::Away(
+                    "the leader has not loaded the leases yet".to_owned(),
+                ));
+            }
+            // While the timers are locked, no lease expires. Earlier revocations that are committed are visible in
+            // the state.
+            let granted = member.state().lease(lease).map(|lease| lease.ttl_ms);
+            let (now, granted) = (member.now(), granted.ok_or_else(no_lease)?);
+            // The lease may have been granted a moment ago.
+            timers.handle(now, Input::Granted(lease, granted));
+            (timers.keep_alive(now, lease), timers.renewal(lease))
+        };
+        self.changed.notify_one();
+        if let (Some(_), Some(renewal)) = (kept, renewal) {
+            let number = renewal.number;
+            propose(member, Command::NoteLeft(renewal)).await?;
+            self.timers.lock().handle(member.now(), Input::Renewed(lease, number));
+        }
+        kept.ok_or_else(no_lease)
+    }
+
+    /// Returns a page of these leases, with the time that each has left.
+    pub(in crate::kv) fn page(
+        &self,
+        member: &ConsensusNode<State>,
+        all: &OrdMap<LeaseId, Lease>,
+        LeaseQuery { from, max, with_keys, .. }: LeaseQuery,
+    ) -> KvResponse {
+        let max = usize::try_from(max).unwrap_or(PAGE_MAX).min(PAGE_MAX);
+        let (timers, now) = (self.timers.lock(), member.now());
+        let (mut leases, mut len) = (Vec::new(), 0);
+        for (id, lease) in all.range(from..) {
+            if leases.len() >= max || len >= PAGE_LEN_MAX {
+                return KvResponse::Leases { leases, has_more: true };
+            }
+            let keys: Vec<_> =
+                if with_keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
+            len += keys.iter().map(|key| key.len() + KEY_OVERHEAD_LEN).sum::<usize>();
+            leases.push(ListedLease {
+                id: *id,
+                ttl_ms: lease.ttl_ms,
+                left_ms: timers.left_ms(now, *id).unwrap_or(lease.ttl_ms),
+                owner: lease.owner(),
+                is_for_key: lease.is_for_key(),
+                key_count: size(lease.keys.len()),
+                keys,
+            });
+        }
+        KvResponse::Leases { leases, has_more: false }
+    }
+
+    /// Rejects a command that creates a lease-bound key while an unknown client may still hold it.
+    pub(super) async fn check_claims(
+        &self,
+        member: &ConsensusNode<State>,
+        command: &Command,
+    ) -> Result<(), KvErrorResponse> {
+        let ttl_ms = {
+            let state = member.state();
+            let ttl_ms = created_claim_ttl(&state, command);
+            if ttl_ms.is_some() && state.has_unknown_leases() {
+                let why = "the cluster was founded again, and a leader of the earlier cluster may still hold its lease";
+                return Err(KvErrorResponse::Away(why.to_owned()));
+            }
+            ttl_ms
+        };
+        self.note_claim(ttl_ms).await;
+        Ok(())
+    }
+
+    /// Checks whether a node may have another lease. A node above its share, an eighth, leaves as many to
+    /// the others.
+    pub(super) fn check_share(&self, node: NodeId) -> Result<(), KvRejection> {
+        let (node, shares) = (Some(RawNodeId::from(node)), self.shares.lock());
+        if shares.is_fair(node, 1) || shares.has_capacity(node, 1) {
+            return Ok(());
+        }
+        let what = "leases of one node while most leases are in use".to_owned();
+        let len = size(shares.used_by(node) + 1);
+        Err(KvRejection::Full { what, len, max: size(LEASES_MAX / SHARES) })
+    }
+
+    /// Replaces the known leases, and counts those of each node.
+    pub(in crate::kv) fn replace_known(
+        &self,
+        known: &mut OrdMap<LeaseId, Lease>,
+        now: OrdMap<LeaseId, Lease>,
+    ) {
+        let mut shares = self.shares.lock();
+        for difference in known.diff(&now) {
+            match difference {
+                DiffItem::Add(_, lease) => {
+                    shares.take(lease.owner(), 1);
+                }
+                DiffItem::Remove(_, lease) => shares.release(lease.owner(), 1),
+                DiffItem::Update { .. } => {}
+            }
+        }
+        drop(shares);
+        *known = now;
+    }
+
+    /// Stores the TTL of a lease-bound key, if it is the longest so far.
+    async fn note_claim(&self, ttl_ms: Option<u64>) {
+        if let Some(ttl_ms) = ttl_ms.filter(|ttl_ms| self.counters.is_longest(*ttl_ms)) {
+            let counters = self.counters.clone();
+            // If the disk fails, the value is still in memory.
+            drop(tokio::task::spawn_blocking(move || counters.grants(ttl_ms)).await);
+        }
+    }
+
+    /// Revokes expired leases while the member leads. Ends with the member.
+    pub(super) async fn run(&self, member: Arc<ConsensusNode<State>>, changer: &ClusterChanger) {
+        *self.shares.lock() = FairShares::new(LEASES_MAX);
+        let mut task = LeaseExpiryTask {
+            leases: self,
+            changer,
+            member: Arc::clone(&member),
+            term: None,
+            known: OrdMap::new(),
+            revoking: JoinSet::new(),
+        };
+        let (mut applied, mut changes) = (member.applied(), member.changes());
+        loop {
+            applied.borrow_and_update();
+            drop(changes.borrow_and_update());
+            let is_settled = task.follow_leadership().await;
+            task.compare().await;
+            task.carry_out();
+            let deadline = self.timers.lock().poll_timeout();
+            let due = OptionFuture::from(deadline.map(|(at, _)| member.timer().until(at)));
+            tokio::select! {
+                changed = applied.changed() => if changed.is_err() { return },
+                changed = changes.changed() => if changed.is_err() { return },
+                Some(revoked) = task.revoking.join_next() => {
+                    if let Ok(Some(input)) = revoked {
+                        task.handle(input);
+                    }
+                }
+                () = self.changed.notified() => {}
+                Some(()) = due => self.timers.lock().handle_timeout(member.now()),
+                () = tokio::time::sleep(LOAD_AGAIN), if !is_settled => {}
+            }
+        }
+    }
+}
+
+struct LeaseExpiryTask<'a> {
+    leases: &'a LeaseKeeper,
+    changer: &'a ClusterChanger,
+    member: Arc<ConsensusNode<State>>,
+    /// Term in which the member leads and counts leases.
+    term: Option<u64>,
+    known: OrdMap<LeaseId, Lease>,
+    /// Tasks in flight. Each revocation returns its result.
+    revoking: JoinSet<Option<Input>>,
+}
+
+impl Drop for LeaseExpiryTask<'_> {
+    fn drop(&mut self) {
+        // The lease timers stop with this task.
+        self.handle(Input::Follows);
+    }
+}
+
+impl LeaseExpiryTask<'_> {
+    fn handle(&self, input: Input) {
+        self.leases.timers.lock().handle(self.member.now(), input);
+    }
+
+    /// Loads the leases when the member has begun to lead, and clears them when it leads no more. Returns false if the
+    /// state is not complete yet, and the caller has to try again soon.
+    async fn follow_leadership(&mut self) -> bool {
+        let member = &self.member;
+        let term = || (member.leader() == Some(member.id())).then(|| member.term());
+        let now_leads = term();
+        if now_leads == self.term {
+            return true;
+        }
+        self.handle(Input::Follows);
+        self.term = None;
+        self.leases.replace_known(&mut self.known, OrdMap::new());
+        if now_leads.is_none() {
+            return true;
+        }
+        if member.read_index().await.is_err() || term() != now_leads {
+            return false;
+        }
+        let now = member.state().lease_map().clone();
+        self.leases.replace_known(&mut self.known, now);
+        self.leases.note_claim(self.known.values().filter_map(claim_ttl).max()).await;
+        let leases = self.known.iter().map(|(id, lease)| (*id, lease.ttl_ms)).collect();
+        self.handle(Input::Leads(leases));
+        let left = member.state().left();
+        self.handle(Input::Left(left));
+        let unused = self.known.iter().filter(|(_, lease)| lease.is_unused());
+        self.handle(Input::Left(unused.map(|(id, _)| (*id, 0)).collect()));
+        self.term = now_leads;
+        if member.members().is_changing {
+            // A separate task, because it may take long to reach the other members.
+            let resumed = self.changer.clone().resume(Arc::clone(member));
+            self.revoking.spawn(async move {
+                resumed.await;
+                None
+            });
+        }
+        true
+    }
+
+    /// Reports new and deleted leases to the timers, if this member leads. Each voter records the
+    /// longest TTL of a lease-bound key, because it may have to continue alone.
+    async fn compare(&mut self) {
+        let now = self.member.state().lease_map().clone();
+        let (leads, mut longest_claim) = (self.term.is_some(), None);
+        for difference in self.known.diff(&now) {
+            let (input, lease) = match difference {
+                DiffItem::Add(id, lease) => {
+                    (Some(Input::Granted(*id, lease.ttl_ms)), Some((*id, lease)))
+                }
+                DiffItem::Remove(id, _) => (Some(Input::Gone(*id)), None),
+                DiffItem::Update { new: (id, lease), .. } => (None, Some((*id, lease))),
+            };
+            if let Some(input) = input.filter(|_| leads) {
+                self.handle(input);
+            }
+            let Some((id, lease)) = lease else { continue };
+            if leads && lease.is_unused() {
+                self.handle(Input::Left(vec![(id, 0)]));
+            }
+            longest_claim = longest_claim.max(claim_ttl(lease));
+        }
+        self.leases.replace_known(&mut self.known, now);
+        self.leases.note_claim(longest_claim).await;
+    }
+
+    fn carry_out(&mut self) {
+        while let Some(output) = {
+            let mut timers = self.leases.timers.lock();
+            timers.poll_output()
+        } {
+            let (member, term) = (Arc::clone(&self.member), self.term);
+            self.revoking.spawn(async move {
+                let lease = match output {
+                    Output::Revoke(lease) => lease,
+                    Output::Note(left) => {
+                        // A failed checkpoint is superseded by the next one.
+                        drop(propose(&member, Command::NoteLeft(left)).await);
+                        return None;
+                    }
+                };
+                let has_expired = !member.state().lease(lease).is_some_and(Lease::is_unused);
+                // In a new term, all leases are counted again.
+                if Some(member.term()) != term
+                    || propose(&member, Command::Revoke { lease }).await.is_err()
+                {
+                    return Some(Input::NotRevoked(lease));
+                }
+                ::metrics::counter!(metrics::EXPIRED).increment(u64::from(has_expired));
+                Some(Input::Gone(lease))
+            });
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! Changes of the cluster, one at a time, at the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::identity::NodeId;
+use macula_core::network::{RequestClient, RequestClientError};
+
+use super::availability::AvailabilityCheck;
+use crate::kv::state::State;
+use crate::kv::voters::{NO_MEMBER, status_of};
+use crate::kv::wire::{
+    self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,
+};
+use crate::raft::types::MemberId;
+use crate::raft::{ConsensusNode, timer};
+
+/// Time limit of a membership change: a new member has to copy all data.
+pub(in crate::kv) const CHANGE_WITHIN: Duration = Duration::from_secs(120);
+
+/// Time limit of a snapshot.
+pub(in crate::kv) const SNAPSHOT_WITHIN: Duration = Duration::from_secs(60);
+
+/// Time limit of a leadership transfer.
+const TRANSFER_WITHIN: Duration = Duration::from_secs(5);
+
+/// Time limit for a node to report its member id.
+const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
+
+/// Delay before a node is asked again for its member id.
+const LOOKUP_AGAIN: Duration = Duration::from_millis(50);
+
+/// Interval at which a member that copies the data is asked for its status.
+const LEARNER_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Time without such a status after which the member is not added.
+const LEARNER_SILENT_MAX: Duration = Duration::from_secs(15);
+
+type LeadingMember = Arc<ConsensusNode<State>>;
+
+fn no_change(why: impl Into<String>) -> KvErrorResponse {
+    KvErrorResponse::NoChange(why.into())
+}
+
+/// Makes changes of the cluster. Clones share the lock.
+#[derive(Clone)]
+pub(super) struct ClusterChanger {
+    /// Client for the services of other nodes.
+    call: Arc<dyn RequestClient>,
+    /// Lock that allows one change at a time.
+    lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl ClusterChanger {
+    pub(in crate::kv) fn new(call: Arc<dyn RequestClient>) -> Self {
+        Self { call, lock: Arc::default() }
+    }
+
+    /// Makes a change, and waits for its end. The change completes even if the caller stops
+    /// waiting. `own` is the report of this member.
+    pub(in crate::kv) async fn change(
+        &self,
+        member: &LeadingMember,
+        change: ClusterChange,
+        own: VoterReport,
+    ) -> Result<KvResponse, KvErrorResponse> {
+        let Ok(guard) = Arc::clone(&self.lock).try_lock_owned() else {
+            return Err(KvErrorResponse::Changing);
+        };
+        if member.leader() != Some(member.id()) {
+            return Err(KvErrorResponse::NotLeader(member.leader().map(Into::into)));
+        }
+        let (changer, member) = (self.clone(), Arc::clone(member));
+        let changed = tokio::spawn(async move {
+            let _guard = guard;
+            tokio::time::timeout(CHANGE_WITHIN, Box::pin(changer.make(&member, change, &own))).await
+        });
+        match changed.await {
+            Ok(Ok(made)) => made.map(|()| KvResponse::Changed),
+            Ok(Err(_elapsed)) => Err(no_change("the change was not completed in time; try again")),
+            Err(ended) => Err(no_change(ended.to_string())),
+        }
+    }
+
+    /// Completes a change that an earlier leader has begun. After a failure, the next leader or the next change
+    /// does it.
+    pub(in crate::kv) async fn resume(self, member: LeadingMember) {
+        let _guard = self.lock.lock().await;
+        drop(self.finish(&member).await);
+    }
+
+    fn voters<'a>(
+        &'a self,
+        member: &LeadingMember,
+        own: Option<&'a VoterReport>,
+    ) -> AvailabilityCheck<'a> {
+        AvailabilityCheck { call: &*self.call, own, voters: member.members().voters }
+    }
+
+    async fn make(
+        &self,
+        member: &LeadingMember,
+        change: ClusterChange,
+        own: &VoterReport,
+    ) -> Result<(), KvErrorResponse> {
+        self.finish(member).await?;
+        let check =
+            async || self.voters(member, Some(own)).change(&change).await.map_err(no_change);
+        check().await?;
+        check_expected(member, &change, own.expected_voters)?;
+        let unforced =
+            if let ClusterChange::Forced(change) = &change { &**change } else { &change };
+        match *unforced {
+            ClusterChange::AddLearner(node) => self.add_learner(member, node, None).await.map(drop),
+            ClusterChange::AddVoter(node) => {
+                let id = self.add_learner(member, node, None).await?;
+                let mut voters = member.members().voters;
+                if voters.insert(id) {
+                    member.set_voters(voters).await?;
+                }
+                Ok(())
+            }
+            ClusterChange::Remove(node) => self.remove(member, node).await,
+            ClusterChange::Replace { old, new } => {
+                let id = self.add_learner(member, new, Some(old)).await?;
+                // The copy of the data may have taken long.
+                check().await?;
+                self.replace(member, old, id).await
+            }
+            ClusterChange::Forced(_) => Err(no_change("the change is forced twice")),
+            ClusterChange::Transfer(node) => {
+                let voters = member.members().voters;
+                let to = voters.into_iter().find(|voter| RawNodeId::from(*voter) == node);
+                let to = to.ok_or_else(|| no_change("the node is not a voter"))?;
+                Ok(member.transfer(to, TRANSFER_WITHIN).await?)
+            }
+        }
+    }
+
+    /// Adds a node's member as a learner, unless it is in the cluster already. If an earlier member
+    /// of the node is a voter, that one has to be replaced instead.
+    async fn add_learner(
+        &self,
+        member: &LeadingMember,
+        node: RawNodeId,
+        replaced: Option<RawNodeId>,
+    ) -> Result<MemberId, KvErrorResponse> {
+        let (id, group) = self.member_of(member, node).await?;
+        if let (Some(theirs), Some(own)) = (group, member.group())
+            && theirs != own
+        {
+            return Err(no_change(format!(
+                "the node is in another cluster, founded by {theirs}, whose data on the node would be lost: if that is acceptable, remove the node's files first"
+            )));
+        }
+        let members = member.members();
+        if members.voters.contains(&id) {
+            return Ok(id);
+        }
+        let is_earlier = |other: &&MemberId| RawNodeId::from(**other) == node && **other != id;
+        if let Some(voter) = members.voters.iter().find(is_earlier)
+            && replaced != Some(node)
+        {
+            return Err(no_change(format!(
+                "the node was the voter {voter}, whose log is lost: run `macula raft replace` with the node as both nodes"
+            )));
+        }
+        for earlier in members.learners.iter().filter(is_earlier) {
+            member.remove_learner(*earlier).await?;
+        }
+        tokio::select! {
+            biased;
+            added = member.add_learner(id) => Ok(added.map(|()| id)?),
+            // Otherwise no other change could be made until the time limit.
+            () = self.lost(id, member.group()) => Err(no_change(format!("{id} was lost while it copied the data"))),
+        }
+    }
+
+    /// Waits until a new member has been silent for long, has lost its files, or is in another cluster.
+    async fn lost(&self, id: MemberId, group: Option<MemberId>) {
+        let Ok(node) = id.node() else { return };
+        let mut heard_at = timer::now();
+        while timer::now() < heard_at + LEARNER_SILENT_MAX {
+            tokio::time::sleep(LEARNER_CHECK_EVERY).await;
+            match status_of(&*self.call, node, LOOKUP_WITHIN).await {
+                Some(status) if status.member != id || status.group.or(group) != group => return,
+                Some(_copying) => heard_at = timer::now(),
+                None => {}
+            }
+        }
+    }
+
+    async fn replace(
+        &self,
+        member: &LeadingMember,
+        old: RawNodeId,
+        id: MemberId,
+    ) -> Result<(), KvErrorResponse> {
+        let mut voters = member.members().voters;
+        let leaves = |voter: &MemberId| RawNodeId::from(*voter) == old && *voter != id;
+        if !voters.contains(&id) && !voters.iter().any(leaves) {
+            return Err(no_change("the node to be replaced is not a voter"));
+        }
+        if voters.contains(&member.id()) && leaves(&member.id()) {
+            return Err(self.hand_over(member).await?);
+        }
+        voters.retain(|voter| !leaves(voter));
+        voters.insert(id);
+        Ok(member.set_voters(voters).await?)
+    }
+
+    /// Returns the current member id of a node, and its cluster.
+    async fn member_of(
+        &self,
+        member: &LeadingMember,
+        node: RawNodeId,
+    ) -> Result<(MemberId, Option<MemberId>), KvErrorResponse> {
+        let node = node.node().map_err(|error| no_change(error.to_string()))?;
+        if member.id().node() == Ok(node) {
+            return Ok((member.id(), member.group()));
+        }
+        let until = timer::now() + LOOKUP_WITHIN;
+        loop {
+            match self.look_up(node).await? {
+                Ok(found) => return Ok(found),
+                // A node that has just started has its member in a moment.
+                Err(_) if timer::now() < until => tokio::time::sleep(LOOKUP_AGAIN).await,
+                Err(why) => {
+                    return Err(no_change(format!("{} does not respond: {why}", node.short())));
+                }
+            }
+        }
+    }
+
+    /// Asks a node for its member id, and for the cluster. After the inner error, a retry may succeed.
+    async fn look_up(
+        &self,
+        node: NodeId,
+    ) -> Result<Result<(MemberId, Option<MemberId>), String>, KvErrorResponse> {
+        let failed = |why: String| no_change(format!("{}: {why}", node.short()));
+        let encoded = wire::write(&KvRequest::Status).map_err(failed)?;
+        let answer = match self.call.call(node, encoded, LOOKUP_WITHIN).await {
+            Ok(answer) => answer,
+            Err(RequestClientError::NotServed(_)) => return Err(failed(NO_MEMBER.to_owned())),
+            Err(other) => return Ok(Err(other.to_string())),
+        };
+        match wire::read(&answer) {
+            Ok(KvResponse::Status(status)) if status.member.node() == Ok(node) => {
+                Ok(Ok((status.member, status.group)))
+            }
+            Ok(KvResponse::Declined(KvErrorResponse::Away(why))) | Err(why) => Ok(Err(why)),
+            Ok(other) => Err(failed(format!("unexpected response {other:?}"))),
+        }
+    }
+
+    /// Completes a change that an earlier leader has begun.
+    async fn finish(&self, member: &LeadingMember) -> Result<(), KvErrorResponse> {
+        let members = member.members();
+        if members.is_changing {
+            // openraft has a leader that is not a voter lead on until its next tick, which never comes.
+            if !members.voters.contains(&member.id()) {
+                return Err(self.hand_over(member).await?);
+            }
+            member.set_voters(members.voters).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, member: &LeadingMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
+        let mut members = member.members();
+        let is_node = |other: &MemberId| RawNodeId::from(*other) == node;
+        for learner in members.learners.iter().filter(|learner| is_node(learner)) {
+            member.remove_learner(*learner).await?;
+        }
+        if !members.voters.iter().any(is_node) {
+            return Ok(());
+        }
+        members.voters.retain(|voter| !is_node(voter));
+        if members.voters.is_empty() {
+            return Err(no_change("the node is the last voter"));
+        }
+        if is_node(&member.id()) {
+            return Err(self.hand_over(member).await?);
+        }
+        Ok(member.set_voters(members.voters).await?)
+    }
+
+    /// Transfers leadership to another voter, which can then make the change. Returns the redirect for
+    /// the client.
+    async fn hand_over(&self, member: &LeadingMember) -> Result<KvErrorResponse, KvErrorResponse> {
+        let successor = self.voters(member, None).successor(member.id()).await;
+        let successor = successor
+            .ok_or_else(|| no_change("the node leads, and no other voter responds to take over"))?
+            .status
+            .member;
+        member.transfer(successor, TRANSFER_WITHIN).await?;
+        Ok(KvErrorResponse::NotLeader(Some(successor.into())))
+    }
+}
+
+/// Checks that a cluster without data keeps its expected voters. With fewer it would accept no request.
+fn check_expected(
+    member: &LeadingMember,
+    change: &ClusterChange,
+    expected: usize,
+) -> Result<(), KvErrorResponse> {
+    let ClusterChange::Remove(node) = *change else { return Ok(()) };
+    let voters = member.members().voters;
+    let is_voter = voters.iter().any(|voter| RawNodeId::from(*voter) == node);
+    if is_voter && expected > 1 && voters.len() == expected && member.state().is_unused() {
+        return Err(no_change(format!(
+            "a cluster without data needs its {expected} expected voters. Nothing was changed. Lower `consensus.expected_voters` first"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,132 @@
+//! Commands in the Raft log.
+
+use macula_core::identity::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::kv::command::{Command, KvSessionRequest};
+use crate::kv::wire::RawNodeId;
+
+/// Command of a log entry, with the node that has sent it.
+///
+/// Release 546fc10 writes entries without the node, and ignores it when it reads them. So the node must
+/// not have any effect on the result of a command: voters of both releases apply the same entries.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::kv) struct LoggedCommand {
+    session: u128,
+    opened: u64,
+    serial: u64,
+    done_below: u64,
+    command: Command,
+    /// Set only for commands whose effect has an owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    node: Option<RawNodeId>,
+    /// True if the granted lease ends with its last key. Release 0.1.0 ignores this, so no result depends on it either.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in crate::kv) is_for_key: bool,
+}
+
+impl LoggedCommand {
+    pub(in crate::kv) fn new(once: KvSessionRequest, node: NodeId) -> Self {
+        let KvSessionRequest { session, opened, serial, done_below, command } = once;
+        let node = matches!(command, Command::Grant { .. }).then(|| node.into());
+        Self { session, opened, serial, done_below, command, node, is_for_key: false }
+    }
+
+    /// Marks whether the granted lease ends with its last key.
+    pub(in crate::kv) fn for_key(self, is_for_key: bool) -> Self {
+        Self { is_for_key, ..self }
+    }
+}
+
+impl From<LoggedCommand> for (KvSessionRequest, Option<RawNodeId>) {
+    fn from(logged: LoggedCommand) -> Self {
+        let LoggedCommand { session, opened, serial, done_below, command, node, .. } = logged;
+        (KvSessionRequest { session, opened, serial, done_below, command }, node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use bytes::Bytes;
+    use macula_core::identity::Keypair;
+    use macula_core::wire::decode;
+    use serde::Deserialize;
+
+    use super::LoggedCommand;
+    use crate::kv::command::{Command, KvCommandResult, KvSessionRequest, LeaseId, NOBODY};
+    use crate::kv::state::{LeaseOwner, State};
+    use crate::kv::wire::write;
+    use crate::raft::ReplicatedState as _;
+
+    fn grant() -> KvSessionRequest {
+        let command = Command::Grant { ttl_ms: 1_000 };
+        KvSessionRequest { session: NOBODY, opened: 0, serial: 0, done_below: 0, command }
+    }
+
+    /// Lease as release 546fc10 stores it.
+    #[derive(Deserialize)]
+    struct OlderLease {
+        ttl_ms: u64,
+        keys: BTreeSet<Bytes>,
+    }
+
+    /// The chunks of a snapshot that release 546fc10 reads.
+    #[derive(Deserialize)]
+    enum OlderChunk {
+        Head { index: u64 },
+        Leases(Vec<(LeaseId, OlderLease)>),
+    }
+
+    #[test]
+    fn older_voters_apply_entries_and_read_snapshots_with_owners() {
+        let node = Keypair::from_seed([1; 32]).node_id();
+        let entry = write(&LoggedCommand::new(grant(), node).for_key(true)).unwrap();
+        // That release decodes an entry as this type.
+        let older: KvSessionRequest = decode(&entry).unwrap();
+        assert_eq!(older, grant());
+        let (mut new, mut old) = (State::default(), State::default());
+        let results = [new.apply(1, &entry), old.apply(1, &write(&older).unwrap())];
+        for result in &results {
+            assert_eq!(decode(result), Ok(KvCommandResult::Granted(1)));
+        }
+        assert_eq!(new.lease_owner(1), LeaseOwner::Node(node.into()));
+        assert_eq!(old.lease_owner(1), LeaseOwner::Unrecorded);
+        let chunks: Vec<Bytes> = new.chunks().collect();
+        let mut leases = Vec::new();
+        for chunk in &chunks {
+            match decode(chunk).unwrap() {
+                OlderChunk::Head { index } => assert_eq!(index, 1),
+                OlderChunk::Leases(found) => leases.extend(found),
+            }
+        }
+        assert!(
+            leases
+                .iter()
+                .all(|(id, lease)| { (*id, lease.ttl_ms) == (1, 1_000) && lease.keys.is_empty() })
+        );
+        assert_eq!(leases.len(), 1);
+        assert_eq!(State::restore(&mut chunks.into_iter()), Ok(new));
+        // A snapshot without owners is read too.
+        let chunks: Vec<Bytes> = old.chunks().collect();
+        assert_eq!(State::restore(&mut chunks.into_iter()), Ok(old));
+    }
+
+    #[test]
+    fn commands_have_same_result_whoever_sent_them() {
+        let mut states = [State::default(), State::default()];
+        let [one, other] = [1, 2].map(|seed| Keypair::from_seed([seed; 32]).node_id());
+        let revoke = KvSessionRequest { command: Command::Revoke { lease: 1 }, ..grant() };
+        for (index, (once, node)) in (1..).zip([(grant(), one), (revoke, other)]) {
+            let entry = write(&LoggedCommand::new(once.clone(), node)).unwrap();
+            let [new, old] = &mut states;
+            assert_eq!(new.apply(index, &entry), old.apply(index, &write(&once).unwrap()));
+        }
+        assert_eq!(states[0], states[1]);
+        assert_eq!(
+            (states[0].lease_owner(1), states[0].lease_owner(3)),
+            (LeaseOwner::Ended, LeaseOwner::NotGranted)
+        );
+    }
+}

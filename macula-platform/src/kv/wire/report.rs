@@ -1,0 +1,64 @@
+//! Reports of voters about themselves, on which changes of the cluster depend.
+
+use std::time::Duration;
+
+use macula_core::identity::NodeId;
+use macula_core::network::{RequestClient, RequestClientError};
+
+pub(crate) use super::VoterReport;
+use super::{ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse, read, write};
+
+impl VoterReport {
+    /// Returns the report of a member of release 0.1.0.
+    pub(crate) const fn legacy(status: ClusterMemberStatus) -> Self {
+        let is_current = status.is_in_touch;
+        let (is_draining, is_forming) = (false, false);
+        Self { status, is_current, is_draining, expected_voters: 0, is_forming, is_legacy: true }
+    }
+
+    /// Returns true if the member leads, and a majority has acknowledged that.
+    pub(crate) fn leads(&self) -> bool {
+        self.status.is_in_touch && self.status.leader == Some(self.status.member)
+    }
+}
+
+/// Response of a node whose voter was retired.
+pub(in crate::kv) const RETIRED: &str = "the node is a client, and its voter was retired";
+
+/// Reason why a node has sent no report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NoReport {
+    /// The node has no voter that this node may ask.
+    NoVoter,
+    /// The node does not respond, or its voter does not run.
+    Silent,
+}
+
+/// Asks a node for the report of its member.
+pub(crate) async fn report_of(
+    call: &dyn RequestClient,
+    node: NodeId,
+    within: Duration,
+) -> Result<VoterReport, NoReport> {
+    let ask = async |request| {
+        let encoded = write(&request).map_err(RequestClientError::Refused)?;
+        Ok(read(&call.call(node, encoded, within + crate::raft::round_trips(call, node)).await?)
+            .ok())
+    };
+    let response = match ask(KvRequest::Report).await {
+        Err(RequestClientError::Refused(_unknown_request)) => ask(KvRequest::Status).await,
+        response => response,
+    };
+    let report = match response {
+        Ok(Some(KvResponse::Report(report))) => *report,
+        Ok(Some(KvResponse::Status(status))) => VoterReport::legacy(*status),
+        Err(RequestClientError::NotServed(_) | RequestClientError::Forbidden(_)) => {
+            return Err(NoReport::NoVoter);
+        }
+        Ok(Some(KvResponse::Declined(KvErrorResponse::Away(why)))) if why == RETIRED => {
+            return Err(NoReport::NoVoter);
+        }
+        _ => return Err(NoReport::Silent),
+    };
+    if report.status.member.node() == Ok(node) { Ok(report) } else { Err(NoReport::NoVoter) }
+}

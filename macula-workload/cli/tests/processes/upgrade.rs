@@ -1,0 +1,182 @@
+//! Rolling upgrade of the voters, and the features that begin with it.
+//!
+//! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade -- --ignored` needs the command of release 0.1.0.
+
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use serde_json::{Value, json};
+
+use super::agreement::{run, until_done};
+use super::nat::lab::until;
+use super::{Folders, Running, macula, text, told};
+
+const VOTERS: [&str; 3] = ["a", "b", "c"];
+
+/// Settings by which a voter that was down needs a snapshot.
+const SHORT_LOG: [&str; 2] = ["consensus.snapshot_entries=10", "consensus.kept_entries=0"];
+
+fn ask(folders: &Folders, through: &str, words: &[&str]) -> Value {
+    serde_json::from_slice(&run(folders, through, &[words, &["--json"]].concat()).stdout)
+        .unwrap_or_default()
+}
+
+/// Waits until a node shows these states of its features.
+fn until_features(folders: &Folders, through: &str, expected: [&str; 2]) {
+    until(&format!("{expected:?} at {through}"), || {
+        let features = &ask(folders, through, &["status"])["features"];
+        [&features[0]["state"], &features[1]["state"]] == expected
+    });
+}
+
+#[test]
+fn status_shows_feature_that_a_voter_holds_back() {
+    let folders = Folders::new("features");
+    let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
+    let a = Running::start_with(&folders, "a", a, &["node.held_features=kv-batches"]);
+    let b = Running::start_with(&folders, "b", b, &[&format!("mesh.seeds={}", a.address)]);
+    until_done(&folders, "b", &["kv", "put", "key", "1"]);
+    until_features(&folders, "a", ["held", "active"]);
+    until_features(&folders, "b", ["waiting", "active"]);
+    let shown = until_done(&folders, "b", &["status"]);
+    assert!(shown.contains("kv-batches (waits for a), kv-forwarding"), "{shown}");
+    let config = folders.configuration("a");
+    let unknown =
+        macula(&["run", "--check", "--config", &config, "--set", "node.held_features=batches"])
+            .output()
+            .unwrap();
+    assert!(text(&unknown.stderr).contains("kv-batches"), "{}", text(&unknown.stderr));
+    [b, a].into_iter().for_each(Running::stop);
+}
+
+/// Voters of both releases, and a client of this one.
+struct MixedCluster<'a> {
+    folders: &'a Folders,
+    old: String,
+    ids: [String; 3],
+    voters: [Option<Running>; 3],
+    /// Number of acknowledged writes.
+    written: &'a AtomicU64,
+}
+
+impl MixedCluster<'_> {
+    fn start(&mut self, number: usize, is_old: bool) {
+        let mut command = if is_old { Command::new(&self.old) } else { macula(&[]) };
+        command.args(["run", "--config", &self.folders.configuration(VOTERS[number])]);
+        let others: Vec<_> =
+            self.voters.iter().flatten().map(|voter| voter.address.to_string()).collect();
+        let seeds = format!("mesh.seeds={}", json!(others));
+        let sets = [&seeds, "consensus.role=voter", "admin.listen=none"];
+        command.args(sets.iter().chain(&SHORT_LOG).flat_map(|set| ["--set", set]));
+        self.voters[number] = Some(Running::run(command, self.ids[number].clone()));
+    }
+
+    /// Waits for more writes than a log keeps.
+    fn await_writes(&self) {
+        let wanted = self.written.load(Ordering::Relaxed) + 40;
+        until("writes", || self.written.load(Ordering::Relaxed) >= wanted);
+    }
+
+    /// Kills a voter, and starts it once it needs a snapshot. Waits until it has caught up.
+    fn replace(&mut self, number: usize, is_old: bool) {
+        self.voters[number] = None;
+        self.await_writes();
+        let applied = |id: &str| {
+            ask(self.folders, "client", &["raft", "status", "--node", id])["applied"].as_u64()
+        };
+        let wanted = applied(&self.ids[(number + 1) % 3]).unwrap();
+        let id = self.ids[number].clone();
+        self.start(number, is_old);
+        let status = ["raft", "status", "--node", &id];
+        until("catch-up", || {
+            ask(self.folders, "client", &status)["applied"].as_u64() >= Some(wanted)
+        });
+    }
+
+    fn transfer(&self, number: usize) {
+        until_done(self.folders, "client", &["raft", "transfer", &self.ids[number]]);
+        self.await_writes();
+    }
+
+    fn upgrade(&mut self) {
+        // An old leader sends a snapshot to a new voter, and a new leader to an old one.
+        self.transfer(0);
+        self.replace(2, false);
+        self.transfer(2);
+        self.replace(1, true);
+        // The new leader fails, and only old voters remain.
+        self.replace(2, false);
+        until_features(self.folders, "client", ["waiting"; 2]);
+        self.replace(1, false);
+        // The old leader fails, and only new voters remain.
+        self.transfer(0);
+        self.replace(0, false);
+        until_features(self.folders, "client", ["active"; 2]);
+        // One voter is rolled back.
+        self.replace(1, true);
+        self.transfer(1);
+    }
+}
+
+/// Sets a flag when it is dropped, also by a failed assertion.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn voters_are_upgraded_one_after_the_other_under_load() {
+    let (folders, written, is_over) =
+        (Folders::new("upgrade"), AtomicU64::new(0), AtomicBool::new(false));
+    let Ok(old) = std::env::var("MACULA_OLD") else {
+        return eprintln!(
+            "did not run: MACULA_OLD has no path to the command of an earlier release"
+        );
+    };
+    let ids = VOTERS.map(|name| {
+        let (folder, first) = (folders.at(name), folders.at("a"));
+        let mut init = Command::new(&old);
+        init.args(["init", &folder, "--listen", "127.0.0.1:0", "--role", "operator"]);
+        assert!(
+            init.args(["--join", &first].iter().filter(|_| name != "a"))
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+        told(&["identity", "show", "--dir", &folder, "--json"])["node"].as_str().unwrap().to_owned()
+    });
+    let mut cluster =
+        MixedCluster { folders: &folders, old, ids, voters: [None, None, None], written: &written };
+    (0..3).for_each(|number| cluster.start(number, true));
+    let seeds: Vec<_> =
+        cluster.voters.iter().flatten().map(|voter| voter.address.to_string()).collect();
+    let (id, seeds) = (folders.init("client", Some("a")), format!("mesh.seeds={}", json!(seeds)));
+    let _client = Running::start_with(&folders, "client", id, &[&seeds]);
+    for id in &cluster.ids[1..] {
+        until_done(&folders, "client", &["raft", "add-voter", id]);
+    }
+    let write = |writer: usize| {
+        let keys = (0..).map(|number| format!("key/{writer}/{number}"));
+        let keys = keys.take_while(|_| !is_over.load(Ordering::Relaxed)).inspect(|key| {
+            let output = run(&folders, "client", &["kv", "put", key, "1"]);
+            assert!(output.status.success(), "{key}: {}", text(&output.stderr));
+            written.fetch_add(1, Ordering::Relaxed);
+        });
+        keys.collect::<Vec<_>>()
+    };
+    let keys = std::thread::scope(|scope| {
+        let (end, writers) =
+            (SetOnDrop(&is_over), [0, 1, 2].map(|writer| scope.spawn(move || write(writer))));
+        cluster.upgrade();
+        drop(end);
+        writers.map(|writer| writer.join().unwrap()).concat()
+    });
+    let listed = until_done(&folders, "client", &["kv", "range", "key/", "--max", "100000"]);
+    let listed: Vec<_> = listed.lines().filter_map(|line| line.split_whitespace().next()).collect();
+    let lost: Vec<_> = keys.iter().filter(|key| !listed.contains(&key.as_str())).collect();
+    assert!(lost.is_empty(), "{} of {} writes are lost: {lost:?}", lost.len(), keys.len());
+}

@@ -1,0 +1,171 @@
+//! Steps that all admin requests share: rights, names of nodes, and the audit.
+
+use futures_util::future::BoxFuture;
+use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::error_code::ErrorCode;
+use macula_infra::access::DenialRecord;
+use macula_infra::mesh::Mesh;
+use serde_json::{Map, Value};
+use tokio::io::AsyncRead;
+
+use super::context::NodeContext;
+use super::download::BackupDownload;
+use super::failure::RequestFailure;
+use super::limits::StreamPermit;
+use super::naming;
+use super::operation::{Handler, OperationEntry, StreamHandler};
+use super::scope::{AdminScope, DataResource, Grant};
+use super::stream::{EventStream, Resumption};
+
+/// Request of a client, without its fields.
+pub(crate) struct AdminCall<'a> {
+    pub(super) node: &'a NodeContext,
+    pub(super) entry: &'static OperationEntry,
+    /// Description of the client, for the audit.
+    pub(super) client: String,
+    pub(super) grant: &'a Grant,
+    /// Bytes that follow the request at the socket.
+    pub(super) upload: Option<Box<dyn AsyncRead + Unpin + Send + Sync>>,
+    /// Bytes that follow the response at the socket.
+    pub(super) download: Option<BackupDownload>,
+}
+
+impl AdminCall<'_> {
+    /// Checks that the client may use some data. A denial is audited.
+    pub(super) fn check_data(&self, resources: &[DataResource<'_>]) -> Result<(), RequestFailure> {
+        if self.entry.scope != AdminScope::Data {
+            return Ok(());
+        }
+        let mesh = &self.node.mesh;
+        let changes = self.entry.route.as_ref().is_none_or(|(method, _)| !method.is_safe());
+        let checked = self.grant.check_data(mesh.access(), changes, resources);
+        checked.inspect_err(|denial| deny(mesh, self.entry.command, &self.client, &denial.message))
+    }
+}
+
+/// Fields of any request.
+pub(super) enum ParsedRequest {
+    Single(Box<dyn SingleRequest>),
+    Stream(Box<dyn StreamingRequest>),
+}
+
+/// Response to a request, with [what it lacks](Handler::shortfall).
+pub(super) struct AdminResponse {
+    pub(super) json: Value,
+    pub(super) shortfall: Option<RequestFailure>,
+}
+
+/// Request with a single response.
+pub(super) trait SingleRequest: Send {
+    fn respond<'a>(
+        self: Box<Self>,
+        call: &'a mut AdminCall<'_>,
+    ) -> BoxFuture<'a, Result<AdminResponse, RequestFailure>>;
+}
+
+impl<O: Handler> SingleRequest for O {
+    fn respond<'a>(
+        mut self: Box<Self>,
+        call: &'a mut AdminCall<'_>,
+    ) -> BoxFuture<'a, Result<AdminResponse, RequestFailure>> {
+        Box::pin(async move {
+            call.check_data(&self.resources())?;
+            Box::pin(naming::resolve_all(call.node, O::COMMAND, self.nodes())).await?;
+            let action =
+                self.is_audited(call.entry.scope).then(|| begin_action(call, fields_of(&*self)));
+            let response = self.handle(call).await;
+            if let Some(fields) = action {
+                end_action(call, fields, response.as_ref().err());
+            }
+            let response = response?;
+            let mut json = serde_json::to_value(&response)
+                .map_err(|error| RequestFailure::new(ErrorCode::Failed, error))?;
+            if !O::HAS_USER_DATA {
+                naming::add_names(call.node, &mut json);
+            }
+            Ok(AdminResponse { json, shortfall: O::shortfall(&response) })
+        })
+    }
+}
+
+/// Request that opens a stream.
+pub(super) trait StreamingRequest: Send {
+    /// Returns the first response with the stream.
+    fn follow<'a>(
+        self: Box<Self>,
+        call: &'a mut AdminCall<'_>,
+        resumption: Resumption,
+        permit: StreamPermit,
+    ) -> BoxFuture<'a, Result<(Value, EventStream), RequestFailure>>;
+}
+
+impl<O: StreamHandler> StreamingRequest for O {
+    fn follow<'a>(
+        self: Box<Self>,
+        call: &'a mut AdminCall<'_>,
+        resumption: Resumption,
+        permit: StreamPermit,
+    ) -> BoxFuture<'a, Result<(Value, EventStream), RequestFailure>> {
+        Box::pin(async move {
+            call.check_data(&self.resources())?;
+            let (first, source) = self.open(call.node, &resumption).await?;
+            Ok(resumption.begin(first, O::GAP, source, permit))
+        })
+    }
+}
+
+/// Returns the fields of a request.
+pub(super) fn fields_of(request: &impl serde::Serialize) -> Map<String, Value> {
+    match serde_json::to_value(request) {
+        Ok(Value::Object(fields)) => fields,
+        // Each request is a struct.
+        _ => Map::new(),
+    }
+}
+
+/// Records an action in the log and the events. Returns its fields with the command.
+fn begin_action(call: &AdminCall<'_>, mut fields: Map<String, Value>) -> Map<String, Value> {
+    fields.insert("command".to_owned(), call.entry.command.into());
+    let action = Value::Object(fields.clone());
+    tracing::info!(%action, "operator requested an action");
+    call.node.events.push("action", action);
+    fields
+}
+
+/// Records an action in the audit, and its failure in the events.
+fn end_action(
+    call: &AdminCall<'_>,
+    mut fields: Map<String, Value>,
+    failure: Option<&RequestFailure>,
+) {
+    let parameters = fields.iter().filter(|(name, value)| *name != "command" && !value.is_null());
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let name = parameters
+        .map(|(name, value)| format!("{name}={}", text(value)))
+        .collect::<Vec<_>>()
+        .join(" ");
+    let refusal = failure.map(|failure| failure.message.clone());
+    if let Some(why) = &refusal {
+        fields.insert("error".to_owned(), why.as_str().into());
+        call.node.events.push("action", Value::Object(fields));
+    }
+    let origin = RequestOrigin::Operator(call.client.clone());
+    call.node.mesh.access().audit().record(RequestedChange {
+        origin,
+        action: call.entry.command,
+        name,
+        refusal,
+    });
+}
+
+/// Records in the audit that a client of an admin interface was refused.
+pub(super) fn deny(mesh: &Mesh, action: &'static str, client: &str, why: &str) {
+    mesh.access().audit().record_denial(DenialRecord {
+        at: TokioClock.since_epoch(),
+        node: None,
+        action,
+        name: client.to_owned(),
+        why: why.to_owned(),
+    });
+}

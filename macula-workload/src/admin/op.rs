@@ -1,0 +1,41 @@
+//! Requests of all admin operations, each beside its response and its handler.
+//!
+//! The comments of requests, responses and their fields are the text of the OpenAPI document. Nodes of earlier releases
+//! refuse unknown fields, so a new field is left out while it has its default.
+
+mod crdt;
+mod dht;
+mod election;
+mod fields;
+mod kv;
+mod mesh;
+mod node;
+mod raft;
+mod rpc;
+mod topics;
+mod tree;
+
+use fields::{
+    NodeReference, ValueText, count, is_false, majority, millis, number, parse_node, timeout,
+    value_bytes, variant_name,
+};
+
+pub use crdt::{CrdtChange, CrdtGet, CrdtKeys, CrdtRelease, CrdtRetire, CrdtUpdate, CrdtWatch};
+pub use dht::{DhtGet, DhtLookup, DhtProviders, DhtPut, DhtTable};
+pub use election::{ElectionCampaign, ElectionList, ElectionObserve, ElectionResign};
+pub use kv::backup::{KvBackup, KvRestore};
+pub use kv::leases::{KvGrant, KvKeepAlive, KvLeases, KvRevoke};
+pub use kv::ranges::{KvDeletePrefix, KvRange};
+pub use kv::txn::KvTxn;
+pub use kv::watch::KvWatch;
+pub use kv::{KvDelete, KvGet, KvPut};
+pub use mesh::{Connections, Peers};
+pub use node::{Config, LogLevel, Metrics, NodeAudit, NodeEvents, RecentEvents, Status};
+pub(super) use node::{Readiness, render_metrics};
+pub use raft::{
+    RaftAddLearner, RaftAddVoter, RaftRebuild, RaftRecover, RaftRemove, RaftReplace, RaftSnapshot,
+    RaftStatus, RaftTransfer,
+};
+pub use rpc::{RpcCall, RpcList, RpcProviders};
+pub use topics::{Publish, Subscribe, Topics};
+pub use tree::{CancelDrain, Drain, RestartActor, StopActor, Tree};

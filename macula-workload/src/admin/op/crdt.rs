@@ -1,0 +1,338 @@
+//! Operations on replicated data types.
+
+mod buckets;
+mod json;
+mod update;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::error_code::ErrorCode;
+use macula_platform::crdt::tree::number_of;
+use macula_platform::crdt::{Crdts, Error, KeySubscription, KeySubscriptionUpdate, UpdateFailure};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{majority, parse_node};
+use crate::admin::context::NodeContext;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::{Handler, StreamHandler};
+use crate::admin::scope::DataResource;
+use crate::admin::stream::{EventSource, NO_POSITION, Resumption, StreamItem};
+use buckets::{
+    ReplicationLevel, TemporaryBucket, bucket_of, fetch, hold, holding, is_held, kinds_of,
+};
+use json::value_of;
+
+pub use update::{CrdtChange, CrdtUpdate};
+
+/// Default timeout for other members when a bucket is released.
+const RELEASED_WITHIN: Duration = Duration::from_secs(30);
+
+fn local() -> String {
+    "local".to_owned()
+}
+
+fn bucket_resource(key: &str) -> DataResource<'_> {
+    DataResource::Bucket(key.split('/').next())
+}
+
+/// Read a replicated key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CrdtGet {
+    /// The key.
+    pub key: String,
+    /// Members that take part: `local`, `majority`, `all` or a number.
+    #[serde(default = "local")]
+    pub level: String,
+    /// Timeout in milliseconds, at most 50000.
+    pub within_ms: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct CrdtValues {
+    key: String,
+    /// The value of each type. A key has several types only after concurrent writes of different types.
+    found: Vec<CrdtTypedValue>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct CrdtTypedValue {
+    #[serde(rename = "type")]
+    kind: String,
+    value: Option<Value>,
+}
+
+impl Handler for CrdtGet {
+    type Response = CrdtValues;
+
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (crdts, level) =
+            (&call.node.crdts, ReplicationLevel::parse(&self.level, self.within_ms)?);
+        let key = &self.key;
+        crdts.check(key)?;
+        let read = async {
+            fetch(crdts, key, level).await?;
+            let mut found = Vec::new();
+            for kind in kinds_of(crdts, key).await? {
+                found.push(CrdtTypedValue {
+                    value: value_of(crdts, key, &kind).await?,
+                    kind: kind.as_str().to_owned(),
+                });
+            }
+            Ok(found)
+        };
+        let found = holding(crdts, bucket_of(key)?, read).await?;
+        Ok(CrdtValues { key: self.key, found })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![bucket_resource(&self.key)]
+    }
+}
+
+/// Buckets of this node, or the keys of one bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CrdtKeys {
+    /// The bucket.
+    pub bucket: Option<String>,
+    /// The prefix of the keys.
+    #[serde(default)]
+    pub prefix: String,
+}
+
+/// Buckets if the request names none, and keys otherwise.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct CrdtListing {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    buckets: Option<Vec<BucketStatus>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<Vec<CrdtKeyType>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct BucketStatus {
+    bucket: Arc<str>,
+    keys: usize,
+    members: usize,
+    /// Number of members that this node has contact with.
+    in_touch: usize,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct CrdtKeyType {
+    key: Arc<str>,
+    #[serde(rename = "type")]
+    kind: String,
+}
+
+impl Handler for CrdtKeys {
+    type Response = CrdtListing;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let crdts = &call.node.crdts;
+        let Some(bucket) = self.bucket else {
+            let mut buckets = Vec::new();
+            for bucket in crdts.buckets() {
+                let stats = crdts.stats(&bucket).await?;
+                buckets.push(BucketStatus {
+                    bucket,
+                    keys: stats.keys,
+                    members: stats.members,
+                    in_touch: stats.in_touch,
+                });
+            }
+            return Ok(CrdtListing { buckets: Some(buckets), keys: None });
+        };
+        let keys =
+            holding(crdts, &bucket, async { Ok(crdts.keys(&bucket, &self.prefix).await?) }).await?;
+        let keys =
+            keys.into_iter().map(|(key, kind)| CrdtKeyType { key, kind: kind.as_str().to_owned() });
+        Ok(CrdtListing { buckets: None, keys: Some(keys.collect()) })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Bucket(self.bucket.as_deref())]
+    }
+}
+
+/// Release this node's replica of a bucket, once enough members have all of its data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CrdtRelease {
+    /// The bucket.
+    pub bucket: String,
+    /// Members that must have all data first: `local`, `majority`, `all` or a number.
+    #[serde(default = "majority")]
+    pub level: String,
+    /// Timeout in milliseconds, at most 50000.
+    pub within_ms: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ReleasedBucket {
+    bucket: String,
+    was_held: bool,
+}
+
+impl Handler for CrdtRelease {
+    type Response = ReleasedBucket;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let ReplicationLevel { level, within } =
+            ReplicationLevel::parse(&self.level, self.within_ms)?;
+        let was_held = is_held(&call.node.crdts, &self.bucket);
+        match call
+            .node
+            .crdts
+            .leave_bucket(&self.bucket, level, within.unwrap_or(RELEASED_WITHIN))
+            .await
+        {
+            Ok(()) => Ok(ReleasedBucket { bucket: self.bucket, was_held }),
+            Err(Error::Failed(UpdateFailure::NotReached { members: ..=1, .. })) => {
+                Err(RequestFailure::new(
+                    ErrorCode::Conflict,
+                    "the bucket was not released: no other node has its data (--level local releases the bucket and discards the data)",
+                ))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Evict a member of a bucket that is lost for good, so that no node waits for it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CrdtRetire {
+    /// The bucket.
+    pub bucket: String,
+    /// Node id, a unique prefix of one, or a node name.
+    pub node: String,
+    /// Evict the member even if the node is alive.
+    #[serde(default)]
+    pub even_if_alive: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EvictedMember {
+    bucket: String,
+    was_member: bool,
+    /// Number of remaining members.
+    members: usize,
+}
+
+impl Handler for CrdtRetire {
+    type Response = EvictedMember;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let NodeContext { mesh, crdts, .. } = call.node;
+        let (bucket, node) = (self.bucket, parse_node(&self.node)?);
+        if !is_held(crdts, &bucket) {
+            return Err(RequestFailure::new(
+                ErrorCode::NotFound,
+                "the node does not hold the bucket",
+            ));
+        }
+        if !self.even_if_alive && mesh.membership().is_member(node) {
+            return Err(RequestFailure::new(
+                ErrorCode::Conflict,
+                "the member is alive and would join the bucket again: release the bucket on that node (macula crdt release), or use --alive",
+            ));
+        }
+        let member = number_of(node);
+        let was_member = crdts.members(&bucket).await?.contains(&member);
+        crdts.evict_member(&bucket, member).await?;
+        let members = crdts.members(&bucket).await?;
+        if members.contains(&member) {
+            return Err(RequestFailure::invalid(
+                "a node cannot evict itself: use macula crdt release",
+            ));
+        }
+        Ok(EvictedMember { bucket, was_member, members: members.len() })
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        vec![&mut self.node]
+    }
+}
+
+/// Changes of replicated keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CrdtWatch {
+    /// The bucket.
+    pub bucket: String,
+    /// The prefix of the keys.
+    #[serde(default)]
+    pub prefix: String,
+}
+
+/// Key that has changed, with its current value.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct CrdtEvent {
+    key: Arc<str>,
+    #[serde(flatten)]
+    value: CrdtTypedValue,
+    /// True if this node has made the change.
+    local: bool,
+    /// Number of earlier changes that the client has missed.
+    lost: u64,
+}
+
+/// Changes of a bucket for one client. Fields drop in order.
+pub(crate) struct BucketChangeStream {
+    crdts: Crdts,
+    subscription: KeySubscription,
+    _temporary: Option<TemporaryBucket>,
+}
+
+impl StreamHandler for CrdtWatch {
+    type Begin = Self;
+    type Source = BucketChangeStream;
+
+    const GAP: Option<&'static str> =
+        Some("changes since the last connection may have been missed: read the keys again");
+
+    async fn open(
+        self,
+        node: &NodeContext,
+        _resumption: &Resumption,
+    ) -> Result<(StreamItem<Self>, Self::Source), RequestFailure> {
+        let crdts = node.crdts.clone();
+        let temporary = || TemporaryBucket { crdts: crdts.clone(), bucket: self.bucket.clone() };
+        let temporary = (!is_held(&crdts, &self.bucket)).then(temporary);
+        hold(&crdts, &self.bucket).await?;
+        let subscription = crdts.subscribe(&self.bucket, &self.prefix).await?;
+        Ok((
+            StreamItem::event(&self).with_id(NO_POSITION),
+            BucketChangeStream { crdts, subscription, _temporary: temporary },
+        ))
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Bucket(Some(&self.bucket))]
+    }
+}
+
+impl EventSource for BucketChangeStream {
+    type Event = CrdtEvent;
+
+    async fn next_item(&mut self) -> Option<Result<StreamItem<Self::Event>, RequestFailure>> {
+        let KeySubscriptionUpdate::Change(event) = self.subscription.next_update().await? else {
+            let why =
+                "the client reads too slowly, and may have missed changes: read the keys again";
+            return Some(Ok(StreamItem::gap(why)));
+        };
+        let (key, kind) = (Arc::clone(&event.change.key), event.change.delta.state.kind());
+        Some(value_of(&self.crdts, &key, &kind).await.map_err(Into::into).map(|value| {
+            let value = CrdtTypedValue { kind: kind.as_str().to_owned(), value };
+            StreamItem::event(&CrdtEvent { key, value, local: event.is_local, lost: event.lost })
+        }))
+    }
+}

@@ -1,0 +1,252 @@
+//! Updates of replicated keys of all types.
+
+use macula_core::error_code::ErrorCode;
+use macula_platform::crdt::kind::Kind;
+use macula_platform::crdt::proto::UpdateOutcome;
+use macula_platform::crdt::types::{
+    DwFlag, EwFlag, GCounter, GSet, LwwElementSet, LwwRegister, MvRegister, OrSet,
+};
+use macula_platform::crdt::{ConsistencyLevel, Crdt, Crdts, Error, ReplicatedKey, UpdateFailure};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::buckets::{ReplicationLevel, bucket_of, fetch, holding, kinds_of};
+use super::{bucket_resource, local};
+use crate::admin::dispatch::AdminCall;
+use crate::admin::exact_value::ExactValue;
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::Handler;
+use crate::admin::scope::DataResource;
+
+/// Change a replicated key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CrdtChange {
+    /// The key.
+    pub key: String,
+    /// Type of a new key, such as `or-set`.
+    pub kind: Option<String>,
+    /// The change, such as `{"do": "add", "value": "ada"}`.
+    #[serde(rename = "deed")]
+    pub update: CrdtUpdate,
+    /// Members that take part: `local`, `majority`, `all` or a number.
+    #[serde(default = "local")]
+    pub level: String,
+    /// Timeout in milliseconds, at most 50000.
+    pub within_ms: Option<u64>,
+}
+
+/// Update of a CRDT key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
+pub enum CrdtUpdate {
+    /// Adds to a counter.
+    Count {
+        /// Increment, which may be negative.
+        by: i64,
+    },
+    /// Adds an element to a set.
+    Add {
+        /// The element.
+        value: Value,
+    },
+    /// Sets a register or a flag.
+    Set {
+        /// The value.
+        value: Value,
+    },
+    /// Removes an element from a set.
+    Take {
+        /// The element.
+        value: Value,
+    },
+    /// Removes the key.
+    Remove {},
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct CrdtChangeResult {
+    /// Number of members that have the change.
+    reached: usize,
+    members: usize,
+    /// Number of members that were requested, if fewer were reached. The change is stored all the same.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    wanted: Option<usize>,
+    /// For a removal: true if the key or the element existed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    was_there: Option<bool>,
+}
+
+impl Handler for CrdtChange {
+    type Response = CrdtChangeResult;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (crdts, level) =
+            (&call.node.crdts, ReplicationLevel::parse(&self.level, self.within_ms)?);
+        crdts.check(&self.key)?;
+        let key = UntypedKey { crdts, key: &self.key, level };
+        holding(crdts, bucket_of(&self.key)?, key.apply(self.kind.as_deref(), self.update)).await
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![bucket_resource(&self.key)]
+    }
+
+    fn shortfall(
+        CrdtChangeResult { reached, members, wanted, .. }: &CrdtChangeResult,
+    ) -> Option<RequestFailure> {
+        let why = format!(
+            "{reached} of {members} members were reached in time, and {} were requested. The change is stored on this node and will reach the others: do not repeat the request",
+            (*wanted)?
+        );
+        Some(RequestFailure::new(ErrorCode::Failed, why))
+    }
+}
+
+impl CrdtUpdate {
+    /// Returns the types that support the update. The first is the default.
+    const fn kinds(&self) -> &'static [&'static str] {
+        match self {
+            Self::Count { .. } => &["pn-counter", "g-counter"],
+            Self::Add { .. } => &["or-set", "g-set", "lww-element-set"],
+            Self::Set { .. } => &["lww-register", "mv-register", "ew-flag", "dw-flag"],
+            Self::Take { .. } => &["or-set", "lww-element-set"],
+            Self::Remove {} => &[],
+        }
+    }
+
+    /// Returns the type to update: the given one, or that of the existing key.
+    fn kind(
+        &self,
+        requested: Option<&str>,
+        existing: &[Kind],
+    ) -> Result<&'static str, RequestFailure> {
+        let kinds = self.kinds();
+        let known = |name: &str| kinds.iter().find(|kind| **kind == name).copied();
+        let (name, exists) = match (requested, existing.first()) {
+            (Some(name), _) => (name, false),
+            (None, Some(kind)) => (kind.as_str(), true),
+            (None, None) => (kinds.first().copied().unwrap_or_default(), false),
+        };
+        known(name).ok_or_else(|| match exists {
+            true => RequestFailure::new(
+                ErrorCode::Conflict,
+                format!("the key has type {name}; this change supports only {}", kinds.join(", ")),
+            ),
+            false => RequestFailure::invalid(format!(
+                "invalid type for this change: use one of {}",
+                kinds.join(", ")
+            )),
+        })
+    }
+}
+
+/// Returns true if a set contains an element.
+async fn has(crdts: &Crdts, key: &str, kinds: &[Kind], value: &Value) -> Result<bool, Error> {
+    let value = &ExactValue(value.clone());
+    match kinds.first().map(Kind::as_str) {
+        Some("or-set") => crdts.or_set(key).contains(value).await,
+        Some("lww-element-set") => crdts.lww_set(key).contains(value).await,
+        _ => Ok(false),
+    }
+}
+
+/// A key, whatever its type.
+struct UntypedKey<'a> {
+    crdts: &'a Crdts,
+    key: &'a str,
+    level: ReplicationLevel,
+}
+
+impl UntypedKey<'_> {
+    async fn apply(
+        &self,
+        kind: Option<&str>,
+        update: CrdtUpdate,
+    ) -> Result<CrdtChangeResult, RequestFailure> {
+        let Self { crdts, key, level } = *self;
+        if matches!(update, CrdtUpdate::Remove {} | CrdtUpdate::Take { .. }) {
+            fetch(crdts, key, ReplicationLevel { level: ConsistencyLevel::Local, ..level }).await?;
+        }
+        let existing = kinds_of(crdts, key).await?;
+        let kind = update.kind(kind, &existing);
+        let (done, was_there) = match update {
+            CrdtUpdate::Count { by } => (self.count(kind?, by).await?, None),
+            CrdtUpdate::Add { value } => (self.add(kind?, &ExactValue(value)).await, None),
+            CrdtUpdate::Set { value } => (self.set(kind?, &ExactValue(value)).await?, None),
+            CrdtUpdate::Take { value } => {
+                let was_there = has(crdts, key, &existing, &value).await?;
+                (self.take(kind?, &ExactValue(value)).await, Some(was_there))
+            }
+            CrdtUpdate::Remove {} => {
+                (self.of::<EwFlag>().remove().await, Some(!existing.is_empty()))
+            }
+        };
+        match done {
+            Ok(UpdateOutcome { reached, members, .. }) => {
+                Ok(CrdtChangeResult { reached, members, wanted: None, was_there })
+            }
+            Err(Error::Failed(UpdateFailure::NotReached { reached, wanted, members })) => {
+                Ok(CrdtChangeResult { reached, members, wanted: Some(wanted), was_there })
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn of<C: Crdt>(&self) -> ReplicatedKey<C, ExactValue> {
+        self.level.of(self.crdts.key(self.key))
+    }
+
+    async fn count(
+        &self,
+        kind: &str,
+        by: i64,
+    ) -> Result<Result<UpdateOutcome, Error>, RequestFailure> {
+        if kind == "pn-counter" {
+            return Ok(self.level.of(self.crdts.counter(self.key)).increment(by).await);
+        }
+        let grown = u64::try_from(by);
+        let by = grown.map_err(|_less| RequestFailure::invalid("a g-counter cannot decrease"))?;
+        let key = self.of::<GCounter>();
+        Ok(key.update(move |counter, write| counter.increment(by, write)).await)
+    }
+
+    async fn add(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
+        match kind {
+            "g-set" => self.of::<GSet>().insert(value).await,
+            "lww-element-set" => self.of::<LwwElementSet>().insert(value).await,
+            _ => self.of::<OrSet>().insert(value).await,
+        }
+    }
+
+    async fn take(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
+        match kind {
+            "lww-element-set" => self.of::<LwwElementSet>().remove_element(value).await,
+            _ => self.of::<OrSet>().remove_element(value).await,
+        }
+    }
+
+    async fn set(
+        &self,
+        kind: &str,
+        value: &ExactValue,
+    ) -> Result<Result<UpdateOutcome, Error>, RequestFailure> {
+        match kind {
+            "mv-register" => return Ok(self.of::<MvRegister>().set(value).await),
+            "lww-register" => return Ok(self.of::<LwwRegister>().set(value).await),
+            _ => {}
+        }
+        let on = match &value.0 {
+            Value::Bool(on) => Some(*on),
+            value => value.as_str().and_then(|text| text.parse().ok()),
+        };
+        let on = on.ok_or_else(|| RequestFailure::invalid("a flag must be true or false"))?;
+        Ok(match (kind, on) {
+            ("dw-flag", true) => self.of::<DwFlag>().update(|flag, _| Ok(flag.enable())).await,
+            ("dw-flag", false) => self.of::<DwFlag>().update(DwFlag::disable).await,
+            (_, true) => self.of::<EwFlag>().update(EwFlag::enable).await,
+            (_, false) => self.of::<EwFlag>().update(|flag, _| Ok(flag.disable())).await,
+        })
+    }
+}

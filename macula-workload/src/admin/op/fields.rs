@@ -1,0 +1,91 @@
+//! Fields that the requests and responses of several operations share.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use macula_core::identity::NodeId;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::WITHIN_MAX;
+
+/// Node of the mesh.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodeReference {
+    pub(super) node: String,
+}
+
+impl From<NodeId> for NodeReference {
+    fn from(node: NodeId) -> Self {
+        Self { node: node.to_string() }
+    }
+}
+
+/// Bytes of a program, in exactly one of the two fields.
+#[derive(Serialize, JsonSchema, Default)]
+pub(super) struct ValueText {
+    /// The value, if it is text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) value: Option<String>,
+    /// The value in hexadecimal, if it is no text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) value_hex: Option<String>,
+}
+
+impl ValueText {
+    pub(super) fn of(bytes: &[u8]) -> Self {
+        let value = std::str::from_utf8(bytes).ok().map(str::to_owned);
+        Self { value_hex: value.is_none().then(|| HEXLOWER.encode(bytes)), value }
+    }
+}
+
+/// Returns the bytes of a request that has them as text, or in hexadecimal.
+pub(super) fn value_bytes(text: String, hex: Option<&str>) -> Result<Bytes, RequestFailure> {
+    let Some(hex) = hex else { return Ok(text.into()) };
+    let bytes = HEXLOWER_PERMISSIVE.decode(hex.as_bytes());
+    bytes
+        .map(Bytes::from)
+        .map_err(|error| RequestFailure::invalid(format!("invalid hexadecimal: {error}")))
+}
+
+/// Converts the timeout of a request, unless it is longer than the client waits.
+pub(super) fn timeout(within_ms: u64) -> Result<Duration, RequestFailure> {
+    let within = Some(Duration::from_millis(within_ms)).filter(|within| *within <= WITHIN_MAX);
+    within.ok_or_else(|| {
+        RequestFailure::invalid(format!("the timeout must be at most {WITHIN_MAX:?}"))
+    })
+}
+
+pub(super) fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(super) fn parse_node(text: &str) -> Result<NodeId, RequestFailure> {
+    text.parse()
+        .map_err(|error| RequestFailure::invalid(format!("invalid node id {text:?}: {error}")))
+}
+
+/// Returns the name of a variant in lower case.
+pub(super) fn variant_name(variant: impl std::fmt::Debug) -> String {
+    format!("{variant:?}").to_lowercase()
+}
+
+/// Default of a field that is a number.
+pub(super) const fn number<const N: u64>() -> u64 {
+    N
+}
+
+/// Default of a field that is a count.
+pub(super) const fn count<const N: usize>() -> usize {
+    N
+}
+
+pub(super) fn majority() -> String {
+    "majority".to_owned()
+}
+
+pub(super) const fn is_false(flag: &bool) -> bool {
+    !*flag
+}

@@ -1,0 +1,104 @@
+//! Backups for a client of the socket. The bytes pass through the socket, so the node needs no access to the file.
+
+use std::time::Duration;
+
+use macula_core::error_code::ErrorCode;
+use macula_platform::kv::Backup;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
+
+use super::client;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::download::{BackupDownload, TRANSFER_WITHIN};
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::Handler;
+
+/// Maximum size of a backup, in bytes: the largest store, with the overhead of many short keys.
+const BACKUP_LEN_MAX: u64 = 4 << 30;
+
+/// Time for which a request waits for the end of another backup or restore.
+const TURN_WITHIN: Duration = Duration::from_secs(10);
+
+/// Permission for one backup or restore in this process, because each holds the whole store in memory.
+static TURN: Semaphore = Semaphore::const_new(1);
+
+/// Waits until no other backup or restore is in progress.
+async fn turn() -> Result<SemaphorePermit<'static>, RequestFailure> {
+    let busy = "another backup or restore is in progress on this node: try again after its end";
+    let permit = timeout(TURN_WITHIN, TURN.acquire()).await.ok().and_then(Result::ok);
+    permit.ok_or_else(|| RequestFailure::new(ErrorCode::Overloaded, busy))
+}
+
+/// Make a backup, whose bytes follow the response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KvBackup {}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct BackupLength {
+    len: usize,
+}
+
+impl Handler for KvBackup {
+    type Response = BackupLength;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let turn = turn().await?;
+        let backup = client(call.node, None)?.backup().await?;
+        let len = backup.as_bytes().len();
+        call.download = Some(BackupDownload { backup, _turn: turn });
+        Ok(BackupLength { len })
+    }
+}
+
+/// Restore a backup, whose bytes follow the request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KvRestore {
+    /// Length of the backup, in bytes.
+    pub len: u64,
+    /// Delete all keys of the store first.
+    pub force: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct RestoreResult {
+    keys: u64,
+    leases: u64,
+    deleted: u64,
+    revision: u64,
+    backup_revision: u64,
+}
+
+impl Handler for KvRestore {
+    type Response = RestoreResult;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let Some(upload) = call.upload.take().filter(|_| self.len <= BACKUP_LEN_MAX) else {
+            return Err(RequestFailure::invalid(format!(
+                "a backup has at most {BACKUP_LEN_MAX} bytes"
+            )));
+        };
+        let (_turn, mut bytes) = (turn().await?, Vec::new());
+        let received =
+            timeout(TRANSFER_WITHIN, upload.take(self.len).read_to_end(&mut bytes)).await;
+        let late =
+            |_elapsed| RequestFailure::unavailable("the client did not send the backup in time");
+        received.map_err(late)?.map_err(RequestFailure::unavailable)?;
+        let verified = tokio::task::spawn_blocking(move || Backup::from_bytes(bytes)).await;
+        let (kv, backup) =
+            (client(call.node, None)?, verified.map_err(RequestFailure::unavailable)??);
+        let restore = kv.restore(&backup);
+        let report = if self.force { restore.force() } else { restore }.await?;
+        Ok(RestoreResult {
+            keys: backup.keys(),
+            leases: backup.leases(),
+            deleted: report.deleted,
+            revision: report.revision,
+            backup_revision: backup.revision(),
+        })
+    }
+}

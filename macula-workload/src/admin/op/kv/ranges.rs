@@ -1,0 +1,147 @@
+//! Operations on all keys with a prefix.
+
+use bytes::Bytes;
+use macula_platform::kv::limits::PAGE_MAX;
+use macula_platform::kv::state::{KeyPage, after_prefix};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{KeyFields, client, linearizable, parse_consistency};
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::op::{count, is_false};
+use crate::admin::operation::Handler;
+use crate::admin::scope::{AdminScope, DataResource};
+
+/// Keys and values. A page has at least one key after `from`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KvRange {
+    /// The prefix of the keys.
+    #[serde(default)]
+    pub prefix: String,
+    /// First key.
+    pub from: Option<String>,
+    /// Last key of the previous page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after: Option<String>,
+    /// Leave out the values.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub keys_only: bool,
+    /// Maximum number of keys.
+    #[serde(default = "count::<100>")]
+    pub max: usize,
+    /// Read consistency: `linearizable`, `lease` or `stale`.
+    #[serde(default = "linearizable")]
+    pub level: String,
+    /// Timeout in milliseconds, at most 50000.
+    pub within_ms: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct KvRangePage {
+    items: Vec<KeyFields>,
+    has_more: bool,
+    revision: u64,
+    /// Value of `after` for the next page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_after: Option<String>,
+}
+
+impl Handler for KvRange {
+    type Response = KvRangePage;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let Self { prefix, from, after, keys_only, max, level, within_ms } = self;
+        let (kv, level, prefix) =
+            (client(call.node, within_ms)?, parse_consistency(&level)?, Bytes::from(prefix));
+        let to = after_prefix(&prefix);
+        let first = match (after, from) {
+            (Some(after), _) => next_key(after.as_bytes()),
+            (None, Some(from)) => from.into(),
+            (None, None) => prefix.clone(),
+        };
+        if first < prefix {
+            return Err(RequestFailure::invalid("the key does not begin with the prefix"));
+        }
+        let mut page = kv.range(first.clone(), to.clone(), max, level).await?;
+        while let Some(next) = missing(&page, max, keys_only, &first) {
+            let more = kv.range(next, to.clone(), max - page.items.len(), level).await?;
+            page.has_more = more.has_more;
+            page.items.extend(more.items);
+            if keys_only {
+                page.items.iter_mut().for_each(|(_, item)| item.value = Bytes::new());
+            }
+        }
+        let items =
+            page.items.iter().map(|(key, item)| KeyFields::new(key, (!keys_only).then_some(item)));
+        let last = page.items.last().filter(|_last| page.has_more);
+        let next_after = last.and_then(|(key, _)| std::str::from_utf8(key).ok()).map(str::to_owned);
+        Ok(KvRangePage {
+            items: items.collect(),
+            has_more: page.has_more,
+            revision: page.revision,
+            next_after,
+        })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Prefix(&self.prefix)]
+    }
+}
+
+/// Returns the least key after another one.
+fn next_key(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// Returns the key to continue from if a page has too few keys. Keys alone take few bytes, and a
+/// page that ends with its first key would repeat itself.
+fn missing(page: &KeyPage, max: usize, keys_only: bool, first: &Bytes) -> Option<Bytes> {
+    let (last, _) = page.items.last().filter(|_last| page.has_more && page.items.len() < max)?;
+    let is_short = page.items.len() == 1 && last == first;
+    let has_room = keys_only && page.items.len() < max.min(100 * PAGE_MAX);
+    (is_short || has_room).then(|| next_key(last))
+}
+
+/// Delete all keys with a prefix.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KvDeletePrefix {
+    /// The prefix of the keys.
+    pub prefix: String,
+    /// Allow the empty prefix, which all keys have.
+    #[serde(default)]
+    pub force: bool,
+    /// Timeout in milliseconds, at most 50000.
+    pub within_ms: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct KvDeletePrefixResult {
+    prefix: String,
+    /// Number of deleted keys.
+    deleted: u64,
+}
+
+impl Handler for KvDeletePrefix {
+    type Response = KvDeletePrefixResult;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        if self.prefix.is_empty() && !self.force {
+            return Err(RequestFailure::invalid(
+                "the prefix is empty, and nothing was deleted: force the deletion (--force) to delete all keys",
+            ));
+        }
+        let deleted = client(call.node, self.within_ms)?.delete_prefix(self.prefix.clone()).await?;
+        Ok(KvDeletePrefixResult { prefix: self.prefix, deleted })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Prefix(&self.prefix)]
+    }
+
+    fn is_audited(&self, _scope: AdminScope) -> bool {
+        true
+    }
+}

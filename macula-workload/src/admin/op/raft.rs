@@ -1,0 +1,436 @@
+//! Operations on the voters of the cluster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::error_code::ErrorCode;
+use macula_core::identity::NodeId;
+use macula_platform::kv::{ClusterAdmin, Kv, VoterHealth};
+use macula_platform::raft::types::MemberId;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{is_false, millis, parse_node};
+use crate::admin::context::NodeContext;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::Handler;
+use crate::admin::scope::AdminScope;
+
+/// Time limit for finding the voters that do not respond: a second for a leader that is gone, and then one for
+/// all voters.
+const HEALTH_WITHIN: Duration = Duration::from_secs(3);
+
+/// Number of voters, and those that do not respond.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct VoterSummary {
+    total: usize,
+    responding: usize,
+    /// Size of a majority.
+    required: usize,
+    lost: Vec<SilentVoter>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct SilentVoter {
+    node: String,
+    silent_s: Option<u64>,
+}
+
+/// Returns the summary of the voters, or `None` if no voter is found.
+pub(super) async fn voter_summary(kv: &Kv) -> Option<VoterSummary> {
+    let health = tokio::time::timeout(HEALTH_WITHIN, async { kv.operator().health().await });
+    let VoterHealth { voters, lost } = health.await.ok()??;
+    let silent = lost.iter().map(|(voter, silent)| SilentVoter {
+        node: node_of(voter),
+        silent_s: silent.map(|silent| silent.as_secs()),
+    });
+    Some(VoterSummary {
+        total: voters,
+        responding: voters.saturating_sub(lost.len()),
+        required: voters / 2 + 1,
+        lost: silent.collect(),
+    })
+}
+
+/// Returns the node id of a member, or the member id if it contains none.
+fn node_of(member: &MemberId) -> String {
+    member.node().map_or_else(|_none| member.to_string(), |node| node.to_string())
+}
+
+/// State of the voters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftStatus {
+    /// The voter to query; by default the leader.
+    pub node: Option<String>,
+}
+
+/// State of the cluster as one member sees it.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ClusterStatus {
+    /// Node that has reported this state.
+    member: String,
+    /// Id of the cluster.
+    #[serde(rename = "group")]
+    cluster: Option<String>,
+    leader: Option<String>,
+    term: u64,
+    last_term: Option<u64>,
+    last_index: Option<u64>,
+    applied: u64,
+    revision: u64,
+    /// Index of the last entry in the snapshot.
+    snapshot: Option<u64>,
+    /// True if the member has contact with a leader.
+    in_touch: bool,
+    silent_voters: usize,
+    /// `null` if the member is in no cluster yet.
+    has_majority: Option<bool>,
+    /// True during a change of the voters.
+    changing: bool,
+    members: Vec<ClusterMemberFields>,
+    /// Voters of other clusters in the realm.
+    #[serde(rename = "other_groups")]
+    other_clusters: Vec<ForeignVoterFields>,
+}
+
+/// Voter or learner, with the state that it reports.
+#[derive(Serialize, JsonSchema)]
+struct ClusterMemberFields {
+    node: String,
+    /// Incarnation of the member.
+    #[serde(rename = "life")]
+    incarnation: u64,
+    /// `voter` or `learner`.
+    role: &'static str,
+    version: Option<Arc<str>>,
+    leads: bool,
+    answers: bool,
+    in_touch: Option<bool>,
+    last_term: Option<u64>,
+    last_index: Option<u64>,
+    applied: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ForeignVoterFields {
+    node: String,
+    #[serde(rename = "group")]
+    cluster: String,
+}
+
+impl Handler for RaftStatus {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        status(call.node, self.node.as_deref().map(parse_node).transpose()?).await
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        self.node.iter_mut().collect()
+    }
+}
+
+/// Returns the status of the cluster as one member or the leader sees it.
+async fn status(
+    context: &NodeContext,
+    of: Option<NodeId>,
+) -> Result<ClusterStatus, RequestFailure> {
+    let operator = context.consensus.kv.operator();
+    let status = operator.status(of).await?;
+    let reports = operator.status_all(&status.members).await;
+    let voters = &status.members.voters;
+    let silent =
+        reports.iter().filter(|(of, report)| report.is_none() && voters.contains(of)).count();
+    let has_majority =
+        (!voters.is_empty()).then(|| voters.len().saturating_sub(silent) > voters.len() / 2);
+    // Without a majority there is no leader, whichever node led last.
+    let leader = status.leader.filter(|_last| has_majority != Some(false));
+    let members = |members: &BTreeSet<MemberId>, role| {
+        let fields = |member: &MemberId| {
+            let report = reports.get(member).and_then(Option::as_ref);
+            ClusterMemberFields {
+                node: node_of(member),
+                incarnation: member.life(),
+                role,
+                version: member
+                    .node()
+                    .ok()
+                    .and_then(|node| context.mesh.membership().version_of(node)),
+                leads: leader == Some(*member),
+                answers: report.is_some(),
+                in_touch: report.map(|report| report.is_in_touch),
+                last_term: report.and_then(|report| report.last_term),
+                last_index: report.and_then(|report| report.last_index),
+                applied: report.map(|report| report.applied),
+            }
+        };
+        members.iter().map(fields).collect::<Vec<_>>()
+    };
+    let others = status.strangers.iter().map(|other| ForeignVoterFields {
+        node: other.node().map_or_else(|_none| "?".to_owned(), |node| node.to_string()),
+        cluster: other.group.to_string(),
+    });
+    Ok(ClusterStatus {
+        member: node_of(&status.member),
+        cluster: status.group.map(|cluster| cluster.to_string()),
+        leader: leader.as_ref().map(node_of),
+        term: status.term,
+        last_term: status.last_term,
+        last_index: status.last_index,
+        applied: status.applied,
+        revision: status.revision,
+        snapshot: status.snapshot,
+        in_touch: status.is_in_touch,
+        silent_voters: silent,
+        has_majority,
+        changing: status.members.is_changing,
+        members: members(voters, "voter")
+            .into_iter()
+            .chain(members(&status.members.learners, "learner"))
+            .collect(),
+        other_clusters: others.collect(),
+    })
+}
+
+/// Returns the status after a change, or a failure that says that the change was made.
+async fn status_after_change(
+    context: &NodeContext,
+    of: Option<NodeId>,
+) -> Result<ClusterStatus, RequestFailure> {
+    status(context, of).await.map_err(|failure| {
+        RequestFailure::new(
+            ErrorCode::Failed,
+            format!("the change was made, but its result is not known: {}", failure.message),
+        )
+    })
+}
+
+fn operator(call: &AdminCall<'_>, is_forced: bool) -> ClusterAdmin {
+    let operator = call.node.consensus.kv.operator();
+    if is_forced { operator.force() } else { operator }
+}
+
+/// Add a voter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftAddVoter {
+    /// Node id, a unique prefix of one, or a node name.
+    pub node: String,
+    /// Continue even if that costs the quorum, or favours a drained node.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
+}
+
+impl Handler for RaftAddVoter {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        operator(call, self.force).add_voter(parse_node(&self.node)?).await?;
+        status_after_change(call.node, None).await
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        vec![&mut self.node]
+    }
+}
+
+/// Add a learner, which replicates all data and does not vote.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftAddLearner {
+    /// Node id, a unique prefix of one, or a node name.
+    pub node: String,
+}
+
+impl Handler for RaftAddLearner {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        operator(call, false).add_learner(parse_node(&self.node)?).await?;
+        status_after_change(call.node, None).await
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        vec![&mut self.node]
+    }
+}
+
+/// Remove a voter or a learner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftRemove {
+    /// Node id, a unique prefix of one, or a node name.
+    pub node: String,
+    /// Continue even if that costs the quorum, or favours a drained node.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
+}
+
+impl Handler for RaftRemove {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        operator(call, self.force).remove(parse_node(&self.node)?).await?;
+        status_after_change(call.node, None).await
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        vec![&mut self.node]
+    }
+}
+
+/// Transfer the leadership of the voters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftTransfer {
+    /// Node id, a unique prefix of one, or a node name.
+    pub node: String,
+    /// Continue even if that costs the quorum, or favours a drained node.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
+}
+
+impl Handler for RaftTransfer {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        operator(call, self.force).transfer(parse_node(&self.node)?).await?;
+        status_after_change(call.node, None).await
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        vec![&mut self.node]
+    }
+}
+
+/// Replace a voter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftReplace {
+    /// The voter that leaves.
+    pub old: String,
+    /// The node that replaces the old voter: the same one, if its files were lost.
+    pub new: String,
+    /// Continue even if that costs the quorum, or favours a drained node.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
+}
+
+impl Handler for RaftReplace {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        operator(call, self.force).replace(parse_node(&self.old)?, parse_node(&self.new)?).await?;
+        status_after_change(call.node, None).await
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        vec![&mut self.old, &mut self.new]
+    }
+}
+
+/// Write a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftSnapshot {
+    /// The voter; by default this node.
+    pub node: Option<String>,
+}
+
+impl Handler for RaftSnapshot {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let voter = self.node.as_deref().map_or(Ok(call.node.consensus.node), parse_node)?;
+        operator(call, false).snapshot(Some(voter)).await?;
+        status_after_change(call.node, Some(voter)).await
+    }
+
+    fn nodes(&mut self) -> Vec<&mut String> {
+        self.node.iter_mut().collect()
+    }
+}
+
+/// Rebuild the damaged files of this voter from the other voters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftRebuild {}
+
+impl Handler for RaftRebuild {
+    type Response = ClusterStatus;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        call.node.consensus.rebuild().await?;
+        status_after_change(call.node, Some(call.node.consensus.node)).await
+    }
+}
+
+/// Continue with this voter alone after the quorum is lost for good.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftRecover {
+    /// Apply the change; otherwise only report the state that the voter would continue with.
+    #[serde(default)]
+    pub confirmed: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+pub(crate) enum RecoveryResult {
+    Recovered(Box<ClusterStatus>),
+    Planned(RecoveryPlan),
+}
+
+/// State that a voter would continue with.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct RecoveryPlan {
+    #[serde(rename = "group")]
+    cluster: Option<String>,
+    last_index: u64,
+    last_term: u64,
+    applied: u64,
+    heard_leader_ago_ms: Option<u64>,
+    voters: Vec<FormerVoter>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct FormerVoter {
+    node: String,
+    #[serde(rename = "life")]
+    incarnation: u64,
+    answers: bool,
+}
+
+impl Handler for RaftRecover {
+    type Response = RecoveryResult;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let consensus = &call.node.consensus;
+        if self.confirmed {
+            consensus.recover().await?;
+            let status = status_after_change(call.node, Some(consensus.node)).await?;
+            return Ok(RecoveryResult::Recovered(Box::new(status)));
+        }
+        let found = consensus.recovery().await?;
+        let voters = found.voters.iter().map(|(voter, answers)| FormerVoter {
+            node: node_of(voter),
+            incarnation: voter.life(),
+            answers: *answers,
+        });
+        Ok(RecoveryResult::Planned(RecoveryPlan {
+            cluster: found.group.map(|cluster| cluster.to_string()),
+            last_index: found.last_index,
+            last_term: found.last_term,
+            applied: found.applied,
+            heard_leader_ago_ms: found.heard_ago.map(millis),
+            voters: voters.collect(),
+        }))
+    }
+
+    fn is_audited(&self, _scope: AdminScope) -> bool {
+        self.confirmed
+    }
+}

@@ -1,0 +1,211 @@
+//! Operations on procedures.
+
+use macula_core::identity::NodeId;
+use macula_core::topic::Topic;
+use macula_infra::access::Action;
+use macula_infra::mesh::Mesh;
+use macula_infra::rpc::CallOptions;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{number, timeout, variant_name};
+use crate::admin::any_value::AnyValue;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::{RequestFailure, shortened};
+use crate::admin::operation::Handler;
+use crate::admin::scope::DataResource;
+
+/// Procedures that this node provides.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RpcList {}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ProcedureList {
+    node: String,
+    procedures: Vec<String>,
+    served: Vec<ServedStatus>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ServedStatus {
+    name: String,
+    /// `procedure` or `actor`.
+    kind: &'static str,
+    /// Number of calls so far.
+    calls: u64,
+}
+
+impl Handler for RpcList {
+    type Response = ProcedureList;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let mesh = &call.node.mesh;
+        let served = mesh.served().into_iter().map(|served| ServedStatus {
+            kind: if served.is_procedure { "procedure" } else { "actor" },
+            name: served.name.to_string(),
+            calls: served.calls,
+        });
+        Ok(ProcedureList {
+            node: mesh.node().to_string(),
+            procedures: mesh.rpc().procedures().iter().map(ToString::to_string).collect(),
+            served: served.collect(),
+        })
+    }
+}
+
+/// Nodes that provide a procedure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RpcProviders {
+    /// The name of the procedure.
+    pub procedure: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ProcedureProviderList {
+    procedure: String,
+    providers: Vec<ProviderStatus>,
+    /// Reason why other providers may exist.
+    #[serde(rename = "doubt")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    uncertainty: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ProviderStatus {
+    node: String,
+    /// `here`, `unknown`, or the status of the member.
+    status: String,
+    metadata: String,
+}
+
+impl Handler for RpcProviders {
+    type Response = ProcedureProviderList;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let mesh = &call.node.mesh;
+        let (found, lookup_error) = mesh.rpc().known_providers(&parse(&self.procedure)?).await;
+        if let Some(error) = lookup_error.as_ref().filter(|_| found.is_empty()) {
+            return Err(RequestFailure::unavailable(error));
+        }
+        let members = mesh.membership().members();
+        let status = |node: NodeId| match members.iter().find(|member| member.contact.node == node)
+        {
+            Some(member) => variant_name(member.status),
+            None if node == mesh.node() => "here".to_owned(),
+            None => "unknown".to_owned(),
+        };
+        let providers = found.iter().map(|provider| ProviderStatus {
+            node: provider.node.to_string(),
+            status: status(provider.node),
+            metadata: String::from_utf8_lossy(&provider.metadata).into_owned(),
+        });
+        let uncertainty = lookup_error.map(|error| error.to_string()).or_else(|| {
+            let is_known = *mesh.membership().is_known().borrow();
+            (!is_known).then(|| "this node has not found its mesh yet".to_owned())
+        });
+        Ok(ProcedureProviderList {
+            procedure: self.procedure,
+            providers: providers.collect(),
+            uncertainty,
+        })
+    }
+}
+
+/// Call a procedure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RpcCall {
+    /// The name of the procedure.
+    pub procedure: String,
+    /// The argument of the call.
+    #[serde(default, rename = "question")]
+    pub argument: Value,
+    /// Timeout in milliseconds, at most 50000.
+    #[serde(default = "number::<10_000>")]
+    pub within_ms: u64,
+}
+
+impl RpcCall {
+    async fn send(self, mesh: &Mesh) -> Result<Value, RequestFailure> {
+        let options = CallOptions { within: timeout(self.within_ms)?, ..CallOptions::default() };
+        let AnyValue(response) = mesh
+            .rpc()
+            .request(&parse(&self.procedure)?, &AnyValue(self.argument))
+            .options(options.clone())
+            .await?;
+        Ok(response)
+    }
+}
+
+impl Handler for RpcCall {
+    type Response = Value;
+
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        self.send(&call.node.mesh).await
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Name(Action::Call, &self.procedure)]
+    }
+}
+
+fn parse(procedure: &str) -> Result<Topic, RequestFailure> {
+    let invalid = |error| format!("invalid procedure name {:?}: {error}", shortened(procedure));
+    procedure.parse().map_err(|error| RequestFailure::invalid(invalid(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use macula_core::identity::NodeId;
+    use serde::{Deserialize, Serialize};
+    use serde_json::{Value, json};
+
+    use super::RpcCall;
+    use crate::admin::failure::RequestFailure;
+    use crate::{Error, Node};
+
+    async fn call(node: &Node, procedure: &str, argument: Value) -> Result<Value, RequestFailure> {
+        RpcCall { procedure: procedure.to_owned(), argument, within_ms: 30_000 }
+            .send(node.mesh())
+            .await
+    }
+
+    #[tokio::test]
+    async fn rpc_call_shows_node_id_in_response_as_text() {
+        let node = Node::builder().start().await.unwrap();
+        let id = node.id();
+        let who = move |_question: Value| async move { Ok::<_, Error>((id, 7_u8)) };
+        node.rpc().serve("who", who).await.unwrap();
+        let answer = call(&node, "who", Value::Null).await;
+        assert_eq!(answer.unwrap(), json!([id.to_string(), 7]));
+        node.stop().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn rpc_call_passes_node_id_and_bytes_in_argument() {
+        #[derive(Serialize, Deserialize)]
+        struct Seat {
+            player: NodeId,
+            token: Bytes,
+            scores: Vec<u128>,
+        }
+
+        let node = Node::builder().start().await.unwrap();
+        let same = |seat: Seat| async move { Ok::<_, Error>(seat) };
+        node.rpc().serve("same", same).await.unwrap();
+        let player = node.id().to_string();
+        let seat = json!({ "player": player, "token": { "$bytes": "00ff" }, "scores": [3] });
+        let answer = call(&node, "same", seat).await.unwrap();
+        assert_eq!(answer, json!({ "player": player, "token": "00ff", "scores": [3] }));
+        let wrong = json!({ "player": player, "token": { "$bytes": "north" }, "scores": [] });
+        let why = call(&node, "same", wrong).await.unwrap_err();
+        assert!(format!("{why:?}").contains("hexadecimal digits"), "{why:?}");
+        node.stop().await.unwrap();
+    }
+}

@@ -1,0 +1,242 @@
+//! Operations on the supervision tree, and the drain of the node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::error_code::ErrorCode;
+use macula_core::path::{ChildId, Path};
+use macula_core::supervision::{AdminError, ChildState, SupervisorHandle, TreeNode};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{is_false, number, timeout};
+use crate::admin::context::NodeContext;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::Handler;
+use crate::drain::OpenWork;
+
+/// Time limit for a restarted actor to run again.
+const START_WITHIN: Duration = Duration::from_secs(10);
+
+/// Interval at which the actor's state is read meanwhile.
+const POLL_EVERY: Duration = Duration::from_millis(10);
+
+/// Supervisor of the admin endpoint and the socket: a request that stopped them would have no response.
+const ADMIN_PATH: &str = "infrastructure/telemetry";
+
+/// Hint in errors about unknown paths.
+const HINT: &str = "`macula tree` lists the paths";
+
+/// The supervision tree with the state of each actor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Tree {}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(transparent)]
+pub(crate) struct TreeRoot(#[schemars(with = "ActorStatus")] TreeNode);
+
+/// Actor with its children.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "the schema of `TreeNode`, whose crate has no schemas")]
+struct ActorStatus {
+    path: String,
+    /// `worker` or `supervisor`.
+    kind: String,
+    /// `down`, `starting`, `running`, `restarting` or `stopping`.
+    state: String,
+    restart: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    strategy: Option<String>,
+    dynamic: bool,
+    incarnation: u64,
+    restarts: u64,
+    /// Exit reason of the last incarnation, with its `kind`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_exit: Option<serde_json::Map<String, serde_json::Value>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    up_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    children: Vec<Self>,
+}
+
+impl Handler for Tree {
+    type Response = TreeRoot;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let tree = call.node.snapshot().await;
+        tree.map(TreeRoot)
+            .ok_or_else(|| RequestFailure::unavailable("the node is starting or stopping"))
+    }
+}
+
+/// Stop an actor gracefully and start it again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestartActor {
+    /// The actor's path in the tree.
+    pub path: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct RestartedActor {
+    path: String,
+    incarnation: u64,
+}
+
+impl Handler for RestartActor {
+    type Response = RestartedActor;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let Self { path } = self;
+        let (supervisor, id) = child(call.node, &path)?;
+        let before = supervisor.which_child(id.clone()).await.map_err(with_hint)?.incarnation;
+        supervisor.restart_running(id.clone()).await.map_err(with_hint)?;
+        let deadline = TokioClock.now() + START_WITHIN;
+        loop {
+            let now = supervisor.which_child(id.clone()).await;
+            let now = now.map_err(|error| RequestFailure::new(ErrorCode::Unknown, error))?;
+            if now.state == ChildState::Running && now.incarnation > before {
+                return Ok(RestartedActor { path, incarnation: now.incarnation });
+            }
+            if TokioClock.now() >= deadline {
+                let why = now.last_exit.map(|reason| format!(": {reason}")).unwrap_or_default();
+                let why = format!(
+                    "{path} was stopped, but is not running again after {} s{why}",
+                    START_WITHIN.as_secs()
+                );
+                return Err(RequestFailure::new(ErrorCode::Failed, why));
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+}
+
+/// Stop an actor until a restart is requested.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct StopActor {
+    /// The actor's path in the tree.
+    pub path: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct StoppedActor {
+    path: String,
+    stopped: bool,
+}
+
+impl Handler for StopActor {
+    type Response = StoppedActor;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (supervisor, id) = child(call.node, &self.path)?;
+        supervisor.terminate_child(id).await.map_err(with_hint)?;
+        Ok(StoppedActor { path: self.path, stopped: true })
+    }
+}
+
+fn with_hint(error: AdminError) -> RequestFailure {
+    match error {
+        AdminError::NotFound(_) => RequestFailure::invalid(format!("{error}: {HINT}")),
+        error => error.into(),
+    }
+}
+
+/// Returns the supervisor of an actor, and the actor's id.
+fn child(node: &NodeContext, text: &str) -> Result<(SupervisorHandle, ChildId), RequestFailure> {
+    let parse = |text| {
+        Path::parse(text).map_err(|error| RequestFailure::invalid(format!("{text:?}: {error}")))
+    };
+    let path = parse(text)?;
+    let (parent, id) = text.rsplit_once('/').unwrap_or(("", text));
+    let id = ChildId::new(id).ok().filter(|_| path != Path::root());
+    let id = id.ok_or_else(|| {
+        RequestFailure::invalid("the root cannot be stopped alone: stop the process")
+    })?;
+    let admin = parse(ADMIN_PATH)?;
+    if path.contains(&admin) || admin.contains(&path) {
+        let why = format!("{text} serves this request and cannot stop itself: restart the process");
+        return Err(RequestFailure::invalid(why));
+    }
+    let parent = parse(parent)?;
+    let supervisor = node.tree.get().and_then(|tree| tree.supervisor(&parent));
+    let unknown =
+        || RequestFailure::invalid(format!("no supervisor has the path {parent}: {HINT}"));
+    Ok((supervisor.ok_or_else(unknown)?, id))
+}
+
+/// Drain the node: resign leaderships, refuse new work, finish open work.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Drain {
+    /// Timeout for open work, in milliseconds, at most 50000.
+    #[serde(default = "number::<10_000>")]
+    pub within_ms: u64,
+    /// Continue even if that costs the quorum, or favours a drained node.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
+}
+
+/// Work that was not finished in time.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct DrainResult {
+    complete: bool,
+    calls: u64,
+    messages: u64,
+    /// Numbers of the holds of the program, by name.
+    holds: BTreeMap<Arc<str>, u64>,
+}
+
+impl Handler for Drain {
+    type Response = DrainResult;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (node, within) = (call.node, timeout(self.within_ms)?);
+        if node.tree.get().is_none() {
+            return Err(RequestFailure::unavailable("the node is starting"));
+        }
+        if !self.force {
+            node.consensus.try_begin_drain().await.map_err(|why| {
+                let why =
+                    format!("{why}. The node was not drained. `--force` overrides this check");
+                RequestFailure::new(ErrorCode::Conflict, why)
+            })?;
+        }
+        let OpenWork { left, holds } = node.drain.run(within).await;
+        if !node.mesh.is_draining() {
+            return Err(RequestFailure::new(
+                ErrorCode::Failed,
+                "the drain was cancelled, and the node takes work again",
+            ));
+        }
+        Ok(DrainResult {
+            complete: left.is_complete(),
+            calls: left.calls,
+            messages: left.messages,
+            holds,
+        })
+    }
+}
+
+/// Undo the drain: the node takes work again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CancelDrain {}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct CancelledDrain {
+    /// False if the node was not drained.
+    cancelled: bool,
+}
+
+impl Handler for CancelDrain {
+    type Response = CancelledDrain;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        Ok(CancelledDrain { cancelled: call.node.drain.cancel().await? })
+    }
+}

@@ -1,0 +1,176 @@
+//! Rights of the clients of the admin interfaces.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::error_code::ErrorCode;
+use macula_infra::access::{Action, Authorizer};
+use macula_platform::kv::command::LeaseId;
+use macula_platform::kv::{access_name, access_pattern};
+
+use super::failure::{RequestFailure, shortened};
+
+use super::token_leases::TokenLeases;
+
+/// First segment of the names and keys of Macula itself.
+const INTERNAL: &str = "macula";
+
+/// Group of admin operations that a token may allow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AdminScope {
+    /// Reading the state of the node and the mesh.
+    Read,
+    /// Reading and changing the data of programs: keys, leases, buckets, messages and calls.
+    Data,
+    /// Changing the node, the voters and the elections.
+    Operate,
+}
+
+impl AdminScope {
+    pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Data, Self::Operate];
+
+    /// Returns the name in the configuration.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Data => "data",
+            Self::Operate => "operate",
+        }
+    }
+}
+
+/// Data that a request uses.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum DataResource<'a> {
+    /// Procedure, topic or pattern.
+    Name(Action, &'a str),
+    /// The key-value store, without a key.
+    Store,
+    Key(&'a str),
+    Lease(LeaseId),
+    /// All keys with a prefix.
+    Prefix(&'a str),
+    /// Bucket; `None` for the list of buckets.
+    Bucket(Option<&'a str>),
+}
+
+/// Rights of a client.
+#[derive(Debug, Clone)]
+pub(super) enum Grant {
+    /// All that the node itself may do.
+    All,
+    /// Operations of some scopes, on the data that the access rules allow to some roles.
+    Limited { scopes: Vec<AdminScope>, roles: Vec<String>, leases: Arc<TokenLeases> },
+}
+
+impl Grant {
+    /// Checks that the client has a scope.
+    pub(super) fn check_scope(&self, scope: AdminScope) -> Result<(), RequestFailure> {
+        match self {
+            Self::Limited { scopes, .. } if !scopes.contains(&scope) => Err(forbidden(format!(
+                "the token lacks the scope {:?}: add the scope in admin.tokens, or use another token",
+                scope.name()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that a lease was granted to the client, or renewed by it.
+    pub(super) fn lease_granted(&self, lease: LeaseId, ttl: Duration) {
+        if let Self::Limited { leases, .. } = self {
+            leases.insert(lease, ttl, TokioClock.now());
+        }
+    }
+
+    /// Records that the client has revoked a lease.
+    pub(super) fn lease_revoked(&self, lease: LeaseId) {
+        if let Self::Limited { leases, .. } = self {
+            leases.remove(lease);
+        }
+    }
+
+    /// Checks that the client may use the data of a request.
+    pub(super) fn check_data(
+        &self,
+        access: &Authorizer,
+        changes: bool,
+        resources: &[DataResource<'_>],
+    ) -> Result<(), RequestFailure> {
+        let Self::Limited { roles, leases, .. } = self else {
+            return Ok(());
+        };
+        if resources.is_empty() {
+            return Err(forbidden("this request needs the token in admin.token_file".to_owned()));
+        }
+
+        let check = |action: Action, name: &str| {
+            access.check_roles(roles, action, name).map_err(|why| {
+                forbidden(format!(
+                    "the roles of the token may not {action} {:?}: {why}",
+                    shortened(name)
+                ))
+            })
+        };
+        let check_part = |service: &str, part: Option<String>| {
+            check(Action::Call, service)?;
+            let part = part.filter(|_| access.has_part_rules(service));
+            part.map_or(Ok(()), |part| check(Action::Call, &format!("{service}.{part}")))
+        };
+        resources.iter().try_for_each(|resource| match *resource {
+            // The node itself may do more with these than any role.
+            resource if changes && resource.is_internal() => Err(forbidden(format!(
+                "only the token in admin.token_file may change data below {INTERNAL:?}"
+            ))),
+            DataResource::Name(action, name) => check(action, name),
+            DataResource::Store => check_part("macula.kv", None),
+            DataResource::Lease(lease) if leases.contains(lease) => check_part("macula.kv", None),
+            DataResource::Lease(lease) => Err(forbidden(format!(
+                "lease {lease} has ended, or was not granted to this token since the node's start: request a new one"
+            ))),
+            DataResource::Key(key) => check_part("macula.kv", Some(access_name(key.as_bytes()))),
+            DataResource::Prefix(prefix) => {
+                check_part("macula.kv", Some(access_pattern(prefix.as_bytes())))
+            }
+            DataResource::Bucket(bucket) => {
+                check_part("macula.crdt", bucket.map(|name| name.replace('/', ".")))
+            }
+        })
+    }
+}
+
+impl DataResource<'_> {
+    /// Returns true if the resource may include data of Macula itself.
+    fn is_internal(self) -> bool {
+        match self {
+            Self::Prefix(prefix) if INTERNAL.starts_with(prefix) => true,
+            Self::Name(_, name)
+            | Self::Key(name)
+            | Self::Prefix(name)
+            | Self::Bucket(Some(name)) => name.split(['.', '/']).next() == Some(INTERNAL),
+            Self::Store | Self::Lease(_) | Self::Bucket(None) => false,
+        }
+    }
+}
+
+fn forbidden(message: String) -> RequestFailure {
+    RequestFailure::new(ErrorCode::Forbidden, message)
+}
+
+macula_core::settings! {
+    /// Token with limited rights for clients of the admin endpoint.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct AdminToken {
+        /// File of the token, which the node creates with mode 0600 if it is missing. Required.
+        pub file: Option<PathBuf> = None;
+        /// Operations that the token allows: "read" (the state of the node and the mesh), "data" (keys, leases,
+        /// buckets, messages and calls) and "operate" (changes of the node, the voters and the elections).
+        pub scopes: Vec<AdminScope> = Vec::new();
+        /// Roles by which the access rules limit the scope "data".
+        pub roles: Vec<String> = Vec::new();
+    }
+}

@@ -1,0 +1,150 @@
+//! Streams of events that clients follow over the socket and over HTTP.
+//!
+//! A client that asks for notices gets an id with the events, and continues after the last one when it connects again.
+//! If the stream cannot continue there, it reports a gap.
+
+use std::fmt::Display;
+use std::future::ready;
+use std::marker::PhantomData;
+
+use futures_util::stream::{BoxStream, StreamExt as _, iter, unfold};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::failure::{RequestFailure, shortened};
+use super::limits::StreamPermit;
+
+/// Field of a request for a stream that names the last event of an earlier connection.
+pub(super) const LAST_EVENT_ID: &str = "last_event_id";
+
+/// Field of a request at the socket that asks for ids and notices.
+pub(super) const NOTICES: &str = "notices";
+
+/// First id of a stream that cannot continue. A client that names it has been connected before.
+pub(super) const NO_POSITION: &str = "0";
+
+/// Events and notices as JSON. The source ends when the stream is dropped.
+pub(super) type EventStream = BoxStream<'static, Result<Value, RequestFailure>>;
+
+/// Source of the events of a stream.
+pub(super) trait EventSource: Send + 'static {
+    type Event: Serialize + JsonSchema;
+
+    /// Returns the next event or notice, or `None` if there will be none.
+    fn next_item(
+        &mut self,
+    ) -> impl Future<Output = Option<Result<StreamItem<Self::Event>, RequestFailure>>> + Send;
+}
+
+/// Position at which a client wants a stream to begin.
+#[derive(Debug)]
+pub(crate) struct Resumption {
+    /// Id of the last event that the client has.
+    pub(super) last_id: Option<String>,
+    /// True if the client gets ids and notices.
+    pub(super) has_notices: bool,
+}
+
+impl Resumption {
+    pub(super) fn new(last_id: Option<&str>, has_notices: bool) -> Self {
+        Self { last_id: last_id.filter(|id| !id.is_empty()).map(str::to_owned), has_notices }
+    }
+
+    /// Returns the last id of a stream whose ids are numbers.
+    pub(super) fn last_number(&self) -> Result<Option<u64>, RequestFailure> {
+        self.last_id
+            .as_deref()
+            .map(|id| id.parse().map_err(|_no_number| invalid_event_id(id)))
+            .transpose()
+    }
+
+    /// Returns the first response, and all that follows. `gap` is what a client misses between two connections.
+    pub(super) fn begin<B, S: EventSource>(
+        self,
+        first: StreamItem<B>,
+        gap: Option<&str>,
+        source: S,
+        permit: StreamPermit,
+    ) -> (Value, EventStream) {
+        let has_notices = self.has_notices;
+        let gap = gap.filter(|_| self.last_id.is_some()).map(|why| Ok(StreamItem::gap(why)));
+        let items = unfold((source, permit), |(mut source, permit)| async move {
+            Some((source.next_item().await?, (source, permit)))
+        });
+        let events = iter(gap)
+            .chain(items)
+            .filter(move |item| {
+                ready(has_notices || !item.as_ref().is_ok_and(|item| item.notice.is_some()))
+            })
+            .map(move |item| item.map(|item| item.into_json(has_notices)));
+        (first.into_json(has_notices), events.boxed())
+    }
+}
+
+/// Event of a stream, or a notice about the stream.
+#[derive(Debug)]
+pub(crate) struct StreamItem<E> {
+    /// Name of the notice; `None` for an event.
+    notice: Option<&'static str>,
+    /// Id with which a client continues after this item; `None` if the previous id stays valid.
+    id: Option<String>,
+    data: Value,
+    event: PhantomData<fn() -> E>,
+}
+
+impl<E> StreamItem<E> {
+    pub(super) fn event(event: &E) -> Self
+    where
+        E: Serialize,
+    {
+        Self { notice: None, id: None, data: json!(event), event: PhantomData }
+    }
+
+    /// Returns the notice that the client has all events up to a revision.
+    pub(super) fn progress(revision: u64) -> Self {
+        Self::notice("progress", json!({ "after": revision })).with_id(revision)
+    }
+
+    /// Returns the notice that the client may have missed events.
+    pub(super) fn gap(why: impl Display) -> Self {
+        Self::notice("gap", json!({ "why": why.to_string() }))
+    }
+
+    /// Returns the notice that an error keeps a candidate from being elected.
+    pub(super) fn blocked(why: impl Display) -> Self {
+        Self::notice("blocked", json!({ "why": why.to_string() }))
+    }
+
+    pub(super) fn with_id(self, id: impl Display) -> Self {
+        Self { id: Some(id.to_string()), ..self }
+    }
+
+    const fn notice(name: &'static str, data: Value) -> Self {
+        Self { notice: Some(name), id: None, data, event: PhantomData }
+    }
+
+    /// Returns the data, with the fields `notice` and `event_id` if the client gets these.
+    fn into_json(mut self, has_notices: bool) -> Value {
+        if let Some(fields) = self.data.as_object_mut().filter(|_| has_notices) {
+            fields.extend(self.notice.map(|notice| ("notice".to_owned(), notice.into())));
+            fields.extend(self.id.map(|id| ("event_id".to_owned(), id.into())));
+        }
+        self.data
+    }
+}
+
+/// First response of a stream whose events have numbers.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct StreamPosition {
+    /// Number or revision after which the events begin.
+    pub(super) after: u64,
+}
+
+/// Returns the error for an id that no event of the stream has.
+pub(super) fn invalid_event_id(id: &str) -> RequestFailure {
+    RequestFailure::invalid(format!(
+        "invalid event id {:?}: use the id of an event of this stream",
+        shortened(id)
+    ))
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::supervision::Handle;
-use macula_core::topic::Topic;
+use macula_core::topic::{Pattern, Topic};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -18,7 +18,7 @@ use crate::dht::{self, Dht};
 use crate::mesh::Mesh;
 use crate::names::{LocateError, NamedHandle};
 use crate::pool::ProtectReason;
-use crate::pubsub::{DeliveryReport, PubSub};
+use crate::pubsub::{ActorSubscription, DeliveryReport, Event, PubSub, PublishError, PublishOptions, PublishOutcome, SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription};
 use crate::remote::{CallError, Context, Remote, RemoteHandle, ReplyTo, ServeError};
 use crate::rpc::{
     Advertisement, Broadcast, CallOptions, Options, RequestBuilder, Rpc, StreamReceiver,
@@ -108,6 +108,37 @@ impl PubSub {
     #[deprecated(note = "renamed to `flush`")]
     pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
         self.flush(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `uncertainty`")]
+    #[must_use]
+    pub fn doubt(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
+        self.uncertainty(topic)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `send_bytes(..).outcome()`")]
+    pub async fn publish(&self, topic: &Topic, payload: impl Into<Bytes>, options: PublishOptions) -> Result<PublishOutcome, PublishError> {
+        self.send_bytes(topic, payload).options(options).outcome().await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `send_bytes(..).try_send()`")]
+    pub fn try_publish(&self, topic: &Topic, payload: impl Into<Bytes>, options: PublishOptions) -> Result<PublishOutcome, PublishError> {
+        self.send_bytes(topic, payload).options(options).try_send()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `receive`, with `acknowledge_on_arrival` for the same guarantee")]
+    pub fn subscribe(&self, pattern: &Pattern, options: &SubscribeOptions) -> Result<Subscription, SubscribeError> {
+        self.receive(pattern.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `receive(..).to_actor(..)`")]
+    pub fn subscribe_actor<M: Send + 'static>(&self, pattern: &Pattern, options: &SubscribeOptions, handle: &Handle<M>, message: impl Fn(Event) -> M + Send + Sync + 'static) -> Result<ActorSubscription, SubscribeError> {
+        self.receive(pattern.as_str()).options(options.clone()).to_actor(handle, message)
     }
 }
 

@@ -32,7 +32,7 @@ macula_core::error_codes! {
         Self::Full { .. } => Overloaded,
         Self::NoAddress | Self::BackingOff { .. } | Self::Failed { .. } | Self::NotReady(_) => Unavailable,
     }
-    pubsub::Doubt { _ => Unavailable }
+    pubsub::SubscriberUncertainty { _ => Unavailable }
     pubsub::InvalidPayload { _ => Undecodable }
     pubsub::PublishError + may_have_run {
         Self::InvalidTopic(_) | Self::Encode { .. } | Self::TooLarge { .. } => Invalid,

@@ -3,20 +3,25 @@
 //! Each name that a node serves is published in the directory for as long as it is served.
 //! [`Resolver`] finds the nodes that serve a name, and caches them for half a minute. Procedures in
 //! use are refreshed every second, and actors before they expire. A call that the known nodes do not
-//! take repeats the lookup. A [`NamedHandle`] sends a request to the nodes that serve its name, one
-//! after the other until one accepts it.
+//! take repeats the lookup. Calls of actors and of procedures share `caller`, with the load balancer and the circuit
+//! breakers of `proto`.
 
+mod caller;
+mod description;
 mod error;
 mod found;
 mod handle;
 pub(crate) mod metrics;
+mod proto;
 mod search;
 #[expect(clippy::module_name_repetitions, reason = "programs import the types without the module")]
 pub mod service;
 
 pub use error::{LocateError, NODES_MAX};
 pub use handle::NamedHandle;
-pub(crate) use search::{ProviderSearch, ProviderShortage};
+pub use proto::balance::Balance;
+pub(crate) use caller::{CallPolicy, CallTarget, NamedCall};
+pub(crate) use description::Description;
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -27,6 +32,7 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, NameStoreError};
+use macula_core::random::SeededRng;
 use parking_lot::Mutex;
 
 use crate::dht::{ACTOR, Dht, PROCEDURE};
@@ -37,6 +43,8 @@ use crate::remote::{
     is_peer_draining,
 };
 use found::{CachedNodes, FoundNodes, FoundReceiver, Freshness, NameLookup, ResolverCache};
+use proto::load_balancer::LoadBalancer;
+use search::{ProviderSearch, ProviderShortage};
 
 /// Maximum age of a result on which all callers should agree.
 const RECENT: Duration = Duration::from_millis(1_500);
@@ -53,6 +61,7 @@ pub struct Resolver(Arc<Shared>);
 
 struct Shared {
     announced: RegisteredNames,
+    balancer: Mutex<LoadBalancer>,
     calling: CallContext,
     directory: Dht,
     membership: Membership,
@@ -77,7 +86,7 @@ impl Debug for Resolver {
 }
 
 impl Resolver {
-    pub(crate) fn new(calling: CallContext, directory: Dht, membership: Membership) -> Self {
+    pub(crate) fn new(calling: CallContext, directory: Dht, membership: Membership, rng: SeededRng) -> Self {
         let (served, registry) = (calling.served.clone(), calling.served.clone());
         let current = move || served.names();
         let metadata = move |name: &str| registry.metadata(name).unwrap_or_default();
@@ -86,6 +95,7 @@ impl Resolver {
         calling.served.listen(announced.listener());
         Self(Arc::new(Shared {
             announced,
+            balancer: Mutex::new(LoadBalancer::new(calling.node(), rng)),
             calling,
             directory,
             membership,
@@ -156,16 +166,14 @@ impl Resolver {
                 providers = self.listed(name, Freshness::Within(RECENT)).await.0;
             }
             let none = || search.failure().unwrap_or_else(|| LocateError::Nobody(name.to_owned()));
-            self.by_preference(providers).first().copied().ok_or_else(none)
+            let nodes = providers.iter().map(|provider| provider.node);
+            nodes.min_by_key(|node| self.preference(*node)).ok_or_else(none)
         })
     }
 
-    /// Returns the nodes of an actor in the order in which they are tried: this node, members, others.
-    fn by_preference(&self, providers: Vec<AnnouncedProvider>) -> Vec<NodeId> {
-        let mut nodes: Vec<NodeId> = providers.into_iter().map(|provider| provider.node).collect();
-        let own = self.0.calling.node();
-        nodes.sort_by_key(|node| (*node != own, !self.0.membership.is_member(*node)));
-        nodes
+    /// Returns the rank of a node, by which [`Balance::First`] selects: this node, members, others.
+    fn preference(&self, node: NodeId) -> (bool, bool) {
+        (node != self.0.calling.node(), !self.0.membership.is_member(node))
     }
 
     /// Returns the providers of a name in the order of their ids, and the reason why there may be more.
@@ -326,15 +334,16 @@ impl Resolver {
     /// the name.
     pub(crate) fn invalidate_on(&self, name: &str, node: NodeId, error: &CallError) {
         if let CallError::Unavailable(why) = error
-            && proves_wrong(why)
+            && invalidates_cache(why)
         {
             ::metrics::counter!(metrics::FORGOTTEN).increment(1);
             self.0.found.lock().forget(name, node);
         }
     }
 
-    /// Removes a node that has left the mesh from the cache.
+    /// Removes a node that has left the mesh from the cache and from the load balancer.
     pub(crate) fn gone(&self, node: NodeId) {
+        self.0.balancer.lock().gone(node);
         self.0.found.lock().gone(node);
     }
 
@@ -368,12 +377,12 @@ fn slow_directory() -> LocateError {
 }
 
 /// Returns true if another node may be tried after this error.
-pub(crate) const fn passes(why: &Unavailability) -> bool {
-    proves_wrong(why) || matches!(why, Unavailability::Absent(_) | Unavailability::NotFound(_))
+const fn allows_failover(why: &Unavailability) -> bool {
+    invalidates_cache(why) || matches!(why, Unavailability::Absent(_) | Unavailability::NotFound(_))
 }
 
 /// Returns true if a node with this error does not serve the name, as far as is known.
-pub(crate) const fn proves_wrong(why: &Unavailability) -> bool {
+const fn invalidates_cache(why: &Unavailability) -> bool {
     matches!(
         why,
         Unavailability::NotServed(_)

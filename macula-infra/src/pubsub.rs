@@ -106,6 +106,7 @@ mod session;
 mod shared;
 mod subscriber;
 mod subscription;
+mod to_actor;
 mod wire;
 
 pub(crate) use actor::{PubSubParts, worker};
@@ -114,7 +115,7 @@ pub use client::{PubSub, QUEUE_LEN_MAX, SUBSCRIPTIONS_MAX};
 pub use error::{InvalidPayload, PublishError, SubscribeError};
 pub use handler::{HandlerBuilder, HandlerSubscription};
 pub use message::{
-    DeadLetter, DeliveryReport, Doubt, DropReason, Event, GROUP_LEN_MAX, Gap, GapReason, Message,
+    DeadLetter, DeliveryReport, SubscriberUncertainty, DropReason, Event, GROUP_LEN_MAX, Gap, GapReason, Message,
     PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
 };
 pub use proto::{Config, config};

@@ -2,7 +2,7 @@
 //!
 //! A node [advertises](Rpc::serve) a procedure in the directory. A [call](Rpc::request) looks up
 //! the providers, selects one, and sends it a request as `remote` does for actors. Load balancing,
-//! retries and hedged requests are decided in `proto`, without IO.
+//! retries and hedged requests are decided in `names`.
 //!
 //! No provider handles the same request twice. A second provider gets it only if the first has
 //! certainly not handled it, or allows repetition ([`Options::idempotent`]). For each target,
@@ -18,13 +18,12 @@
 //! the call that it answers, and end with it.
 
 mod broadcast;
-mod call;
 mod calling;
 mod client;
 mod handler;
 pub(crate) mod metrics;
 mod options;
-pub(crate) mod proto;
+mod proto;
 mod serving;
 mod stream;
 
@@ -32,7 +31,7 @@ pub use broadcast::Broadcast;
 pub use calling::{RequestBuilder, StreamBuilder};
 pub use client::{Advertisement, ProcedureProvider, Rpc, TASKS_MAX};
 pub use options::{CallOptions, METADATA_LEN_MAX, Options};
-pub use proto::balance::Balance;
+pub use crate::names::Balance;
 pub use serving::ProcedureBuilder;
 pub(crate) use stream::StreamService;
 pub use stream::{StreamReceiver, StreamSender};

@@ -366,8 +366,8 @@ fn build(
     let metrics = CallMetrics::new(remote::metrics::CALLS, remote::metrics::CALL_DURATION);
     let (metrics, members) = (Arc::new(metrics), membership.clone());
     let calling = CallContext { pool, served, policy: handle, membership: members, metrics };
-    let names = Resolver::new(calling.clone(), dht.clone(), membership.clone());
-    let rpc = Rpc::new(names.clone(), tasks, entropy());
+    let names = Resolver::new(calling.clone(), dht.clone(), membership.clone(), entropy());
+    let rpc = Rpc::new(names.clone(), tasks);
     let mesh =
         Mesh { calling, credentials, sockets, membership, dht, names, nat, relay, rpc, pubsub };
     let mut services =

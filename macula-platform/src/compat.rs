@@ -1,5 +1,9 @@
 //! Methods of release 0.1.0 that others have replaced.
 
+mod typed;
+
+pub use typed::TypedStore;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -48,7 +48,7 @@ pub use client::map::{Entries, Entry, ForEachLive, LiveMap, Map};
 pub use client::operator::{ClusterAdmin, VoterHealth};
 pub use client::presence::Presence;
 pub use client::ttl::TtlPutResponse;
-pub use client::typed::TypedStore;
+pub use client::value::encode_value;
 pub use client::watch::{Watch, WatchUpdate};
 pub use client::{Kv, LeaseGrant, Pages, TxnResponse};
 pub use config::{Config, InvalidStoreConfig, StoreSize};

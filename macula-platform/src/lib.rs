@@ -18,7 +18,8 @@ macro_rules! planted {
     }};
 }
 
-mod compat;
+#[doc(hidden)]
+pub mod compat;
 pub mod consensus;
 pub mod crdt;
 pub mod election;

@@ -100,7 +100,7 @@ fn churn_detects_planted_leak_of_subscriptions() -> Result<()> {
     let grown = churn(size, |stays| {
         for _ in 0..100 {
             std::mem::forget(
-                stays.pubsub().subscribe(&"leak".parse()?, &SubscribeOptions::default())?,
+                stays.pubsub().receive("leak").acknowledge_on_arrival().into_future().into_inner()?,
             );
         }
         Ok(())

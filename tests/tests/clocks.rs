@@ -70,7 +70,7 @@ impl Scenario for Taking {
     async fn live(&self, life: Life<Seen>) {
         let pattern: Pattern = "clocks.*".parse().unwrap();
         let pubsub = life.node.mesh().pubsub();
-        let subscription = pubsub.subscribe(&pattern, &SubscribeOptions::default()).unwrap();
+        let subscription = pubsub.receive(pattern.as_str()).acknowledge_on_arrival().into_future().into_inner().unwrap();
         life.spawn(listen(life.clone(), subscription));
         life.spawn(publish(life.clone()));
         life.spawn(put(life.clone()));
@@ -121,7 +121,7 @@ async fn publish(life: Life<Seen>) {
     let topic: Topic = format!("clocks.{}", life.index).parse().unwrap();
     loop {
         let options = PublishOptions::default();
-        drop(life.node.mesh().pubsub().publish(&topic, Bytes::new(), options).await);
+        drop(life.node.mesh().pubsub().send_bytes(&topic, Bytes::new()).options(options).outcome().await);
         tokio::time::sleep(ROUND).await;
     }
 }

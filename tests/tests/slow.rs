@@ -59,7 +59,7 @@ async fn node(realm: &EphemeralRealm, through: Option<&Node>) -> Node {
 
 fn subscribe(node: &Node, options: &SubscribeOptions) -> Subscription {
     let pattern: Pattern = "feed".parse().unwrap();
-    node.mesh().pubsub().subscribe(&pattern, options).unwrap()
+    node.mesh().pubsub().receive(pattern.as_str()).options(options.clone()).acknowledge_on_arrival().into_future().into_inner().unwrap()
 }
 
 async fn within<T>(waiting: impl Future<Output = T>, what: &str) -> T {
@@ -91,7 +91,7 @@ async fn publish_all(node: &Node, count: u64, subscribers: usize) {
     let (topic, payload) = (topic(), Bytes::from(vec![7; LEN]));
     for _ in 0..count {
         let options = PublishOptions::default();
-        let publishing = node.mesh().pubsub().publish(&topic, payload.clone(), options);
+        let publishing = node.mesh().pubsub().send_bytes(&topic, payload.clone()).options(options).outcome();
         let published = within(publishing, "there is no room").await;
         assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers }));
     }
@@ -139,7 +139,7 @@ async fn promises_wait(one: &Node, mut slow: Subscription) {
     let mut accepted = 0_u64;
     let full = async {
         loop {
-            match one.mesh().pubsub().try_publish(&topic(), payload.clone(), promised).unwrap() {
+            match one.mesh().pubsub().send_bytes(&topic(), payload.clone()).options(promised).try_send().unwrap() {
                 PublishOutcome::Accepted { .. } => accepted += 1,
                 PublishOutcome::WouldBlock => break,
                 PublishOutcome::NoSubscribers => panic!("it subscribes"),
@@ -159,7 +159,7 @@ async fn promises_wait(one: &Node, mut slow: Subscription) {
         }
     }
     let topic = topic();
-    let again = one.mesh().pubsub().publish(&topic, payload, promised);
+    let again = one.mesh().pubsub().send_bytes(&topic, payload).options(promised).outcome();
     let again = within(again, "there is no room").await;
     assert_eq!(again, Ok(PublishOutcome::Accepted { subscribers: 1 }));
 }

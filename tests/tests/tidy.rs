@@ -41,6 +41,7 @@ const PURE_MODULES: [&str; 40] = [
     "macula-infra/src/relay/server.rs",
     "macula-infra/src/retry_throttle.rs",
     "macula-infra/src/round_trip.rs",
+    "macula-infra/src/names/proto",
     "macula-infra/src/rpc/proto",
     "macula-infra/src/transport/admission/handshakes.rs",
     "macula-infra/src/transport/tls/name.rs",

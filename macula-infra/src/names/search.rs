@@ -7,6 +7,7 @@ use macula_core::network::AnnouncedProvider;
 
 use super::error::LocateError;
 use super::found::{Freshness, TTL};
+use super::proto::balance::Balance;
 use super::{RECENT, Resolver, slow_directory};
 use crate::remote::{CallError, Interruption, Unavailability};
 
@@ -19,7 +20,7 @@ const REFUSED_AGE_MAX: Duration = Duration::from_millis(500);
 
 /// Reason why a call needs further providers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProviderShortage {
+pub(super) enum ProviderShortage {
     /// No provider is known, or the known ones are gone.
     Missing,
     /// The providers cannot decode the request.
@@ -30,7 +31,7 @@ pub(crate) enum ProviderShortage {
 
 impl ProviderShortage {
     /// Returns the shortage after the error of a call so far.
-    pub(crate) const fn after(error: Option<&CallError>) -> Self {
+    pub(super) const fn after(error: Option<&CallError>) -> Self {
         match error {
             Some(CallError::Unavailable(Unavailability::CircuitOpen { .. })) => Self::Failing,
             None
@@ -45,7 +46,7 @@ impl ProviderShortage {
 
 /// Search of one call for the nodes that serve a name.
 #[derive(Debug)]
-pub(crate) struct ProviderSearch<'a> {
+pub(super) struct ProviderSearch<'a> {
     names: &'a Resolver,
     name: &'a str,
     /// Earliest beginning of the next lookup that can tell the call anything new.
@@ -60,16 +61,26 @@ pub(crate) struct ProviderSearch<'a> {
 }
 
 impl<'a> ProviderSearch<'a> {
-    pub(crate) fn new(names: &'a Resolver, name: &'a str, deadline: Instant) -> Self {
+    pub(super) fn new(names: &'a Resolver, name: &'a str, deadline: Instant) -> Self {
         let since = TokioClock.now();
         let until = deadline - deadline.saturating_duration_since(since) / 8;
         Self { names, name, since, until, published_at: None, outcome: None, is_over: false }
     }
 
-    /// Returns the providers for the first attempt. `is_recent` is true if all callers should have the same ones.
+    /// Returns the providers for the first attempt.
     ///
     /// A draining node is its own provider only if it knows no other.
-    pub(crate) async fn first(&self, is_recent: bool) -> Vec<AnnouncedProvider> {
+    pub(super) async fn first(&self, balance: &Balance) -> Vec<AnnouncedProvider> {
+        let is_draining = self.names.calling().served.is_draining();
+        if *balance == Balance::First && !is_draining {
+            // A node that serves the name itself needs no directory, unless it does not take the request.
+            let own = self.names.with_own(self.name, &[]);
+            if !own.is_empty() {
+                return own;
+            }
+        }
+        // All callers should have the same providers for a key.
+        let is_recent = matches!(balance, Balance::Sticky(_));
         let needed = Freshness::Within(if is_recent { RECENT } else { TTL });
         let mut found = self.names.lookup(self.name, needed, Some(self.until)).await;
         if is_recent && found.checked_at.is_none() {
@@ -78,14 +89,14 @@ impl<'a> ProviderSearch<'a> {
             found = self.names.lookup(self.name, needed, Some(self.until)).await;
         }
         let mut providers = self.names.with_own(self.name, &found.nodes);
-        if providers.len() > 1 && self.names.calling().served.is_draining() {
+        if providers.len() > 1 && is_draining {
             providers.retain(|provider| provider.node != self.names.calling().node());
         }
         providers
     }
 
     /// Looks up the providers again. Returns `None` if no further lookup can help the call.
-    pub(crate) async fn again(
+    pub(super) async fn again(
         &mut self,
         shortage: ProviderShortage,
     ) -> Option<Vec<AnnouncedProvider>> {
@@ -116,18 +127,18 @@ impl<'a> ProviderSearch<'a> {
     }
 
     /// Returns true if the call has repeated its lookup.
-    pub(crate) const fn is_repeated(&self) -> bool {
+    pub(super) const fn is_repeated(&self) -> bool {
         self.published_at.is_some()
     }
 
     /// Returns the error of a call that has found no provider: `none` if the directory has none.
-    pub(crate) fn unavailable(&self, none: Unavailability) -> CallError {
+    pub(super) fn unavailable(&self, none: Unavailability) -> CallError {
         let failure = self.failure().map(|error| Unavailability::NotFound(error.to_string()));
         CallError::Unavailable(failure.unwrap_or(none))
     }
 
     /// Returns the reason why the search could not find out whether the name has providers.
-    pub(crate) fn failure(&self) -> Option<LocateError> {
+    pub(super) fn failure(&self) -> Option<LocateError> {
         self.outcome.clone().map_or_else(|| Some(slow_directory()), Result::err)
     }
 }

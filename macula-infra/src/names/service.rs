@@ -13,7 +13,7 @@ use ractor::Actor;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::{NamedHandle, Resolver};
+use super::{Balance, NamedHandle, Resolver};
 use crate::remote::{CallError, InboundRequest, ReplyTo, ServiceRegistry, converting_actor};
 
 /// Maximum length of an unknown request's name in an error, in characters.
@@ -124,6 +124,12 @@ impl ServiceClient {
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self(self.0.timeout(timeout))
+    }
+
+    /// Returns a client that selects among the nodes of the name by another rule than [`Balance::First`].
+    #[must_use]
+    pub fn balance(&self, balance: Balance) -> Self {
+        Self(self.0.balance(balance))
     }
 
     /// Returns a client whose calls wait until a node serves the name, within their time limit.

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::client::PubSub;
 use super::error::{PublishError, SubscribeError};
 use super::message::{
-    Doubt, PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
+    SubscriberUncertainty, PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
 };
 use super::subscription::Subscription;
 
@@ -28,7 +28,7 @@ impl PubSub {
     /// ```
     ///
     /// A message without subscribers is dropped, unless its options store it.
-    /// [`publish`](Self::publish) reports the number of subscribers, and takes any bytes.
+    /// [`outcome`](PublishBuilder::outcome) reports the number of subscribers.
     ///
     /// # Errors
     ///
@@ -43,7 +43,16 @@ impl PubSub {
         PublishBuilder { pubsub: self, message, options: PublishOptions::default() }
     }
 
+    /// Publishes bytes without encoding them. Otherwise the same as [`send`](Self::send).
+    pub fn send_bytes(&self, topic: &str, payload: impl Into<Bytes>) -> PublishBuilder<'_> {
+        let message = Topic::new(topic).map(|topic| (topic, payload.into())).map_err(PublishError::from);
+        PublishBuilder { pubsub: self, message, options: PublishOptions::default() }
+    }
+
     /// Subscribes to all topics that a pattern matches. Await the result to subscribe.
+    ///
+    /// Connected publishers learn of the subscription at once, others at their next lookup, within half a minute. A
+    /// publisher whose access rules forbid the subscription refuses it with [`Event::Refused`](super::Event::Refused).
     ///
     /// ```no_run
     /// # async fn example(pubsub: macula_infra::pubsub::PubSub) -> Result<(), Box<dyn std::error::Error>> {
@@ -58,10 +67,10 @@ impl PubSub {
     ///
     /// # Errors
     ///
-    /// As [`subscribe`](Self::subscribe).
+    /// [`SubscribeError`]; nothing changed.
     pub fn receive(&self, pattern: &str) -> SubscribeBuilder<'_> {
         let pattern = Pattern::new(pattern).map_err(SubscribeError::from);
-        SubscribeBuilder { pubsub: self, pattern, options: SubscribeOptions::default() }
+        SubscribeBuilder { pubsub: self, pattern, options: SubscribeOptions::default(), acknowledges: true }
     }
 }
 
@@ -121,6 +130,37 @@ impl PublishBuilder<'_> {
         self.options.keep |= keep;
         self
     }
+
+    /// Publishes the message, and returns whether it has subscribers.
+    ///
+    /// The future waits until the subscribers are known. An at-least-once message also waits until the queues to all
+    /// nodes with subscribers have capacity. Any other message waits until one of the nodes would be idle, and is dropped
+    /// for the nodes without capacity. An expiry limits the wait.
+    ///
+    /// The result is [`PublishOutcome::WouldBlock`] if no subscriber is known and the search stays incomplete for some
+    /// seconds. Examples are a node that has found no other yet, or an announced subscriber that does not answer.
+    ///
+    /// # Errors
+    ///
+    /// [`PublishError`]; the message is not delivered.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped before it is ready, the message is not delivered.
+    pub async fn outcome(self) -> Result<PublishOutcome, PublishError> {
+        let (topic, payload) = self.message?;
+        self.pubsub.publish_waiting(&topic, payload, self.options).await
+    }
+
+    /// Publishes the message if its subscribers are known and the queue has capacity, without waiting.
+    ///
+    /// # Errors
+    ///
+    /// [`PublishError`]; the message is not delivered.
+    pub fn try_send(self) -> Result<PublishOutcome, PublishError> {
+        let (topic, payload) = self.message?;
+        self.pubsub.publish_now(&topic, payload, self.options)
+    }
 }
 
 impl<'a> IntoFuture for PublishBuilder<'a> {
@@ -131,15 +171,15 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
         let Self { pubsub, message, options } = self;
         Box::pin(async move {
             let (topic, payload) = message?;
-            let doubt = match pubsub.publish(&topic, payload, options).await? {
+            let uncertainty = match pubsub.publish_waiting(&topic, payload, options).await? {
                 _ if options.qos == Qos::AtMostOnce => None,
                 PublishOutcome::Accepted { .. } => None,
-                PublishOutcome::NoSubscribers => pubsub.doubt(&topic),
+                PublishOutcome::NoSubscribers => pubsub.uncertainty(&topic),
                 PublishOutcome::WouldBlock => {
-                    Some(pubsub.doubt(&topic).unwrap_or(Doubt::Unsearched))
+                    Some(pubsub.uncertainty(&topic).unwrap_or(SubscriberUncertainty::Unsearched))
                 }
             };
-            doubt.map_or(Ok(()), |doubt| Err(PublishError::SubscribersUnknown(doubt)))
+            uncertainty.map_or(Ok(()), |uncertainty| Err(PublishError::SubscribersUnknown(uncertainty)))
         })
     }
 }
@@ -151,6 +191,8 @@ pub struct SubscribeBuilder<'a> {
     pubsub: &'a PubSub,
     pattern: Result<Pattern, SubscribeError>,
     options: SubscribeOptions,
+    /// False if messages outside of queue groups count as delivered when they are queued.
+    acknowledges: bool,
 }
 
 impl SubscribeBuilder<'_> {
@@ -178,6 +220,14 @@ impl SubscribeBuilder<'_> {
         self
     }
 
+    /// Counts a message as delivered when it is queued, until the first call of [`Subscription::next_message`].
+    ///
+    /// A publisher then never waits for the reader, only for capacity. The option has no effect in a queue group.
+    pub const fn acknowledge_on_arrival(mut self) -> Self {
+        self.acknowledges = false;
+        self
+    }
+
     /// Sets the options that differ from their defaults. The others stay as they are.
     pub fn options(self, options: SubscribeOptions) -> Self {
         fn changed<T: PartialEq>(earlier: T, later: T, default: T) -> T {
@@ -198,8 +248,9 @@ impl SubscribeBuilder<'_> {
         Self { options, ..self }
     }
 
-    pub(super) fn subscribe(self) -> Result<Subscription, SubscribeError> {
-        self.pubsub.subscribe_acknowledging(&self.pattern?, &self.options)
+    pub(crate) fn subscribe(self) -> Result<Subscription, SubscribeError> {
+        let acknowledges = self.acknowledges || self.options.group.is_some();
+        self.pubsub.add_subscription(&self.pattern?, &self.options, acknowledges)
     }
 }
 

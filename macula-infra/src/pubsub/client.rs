@@ -15,7 +15,7 @@ use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
 use super::message::{
-    DeadLetter, DeliveryReport, Doubt, Event, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions,
+    DeadLetter, DeliveryReport, SubscriberUncertainty, Event, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions,
     PublishOutcome, Qos, SubscribeOptions,
 };
 use super::proto::Config;
@@ -159,33 +159,14 @@ fn outgoing_trace(span: &Span) -> Option<Arc<str>> {
 }
 
 impl PubSub {
-    /// Publishes a message and waits for room in the queue.
-    ///
-    /// The future also waits until the subscribers are known. If the message has an expiry, that
-    /// limits the wait.
-    ///
-    /// An at-least-once message waits until the queues to all nodes with subscribers have capacity.
-    /// Any other message waits until one of the nodes would be idle. For nodes without capacity it is
-    /// dropped then, and counted in the [report](Self::delivery_report).
-    ///
-    /// The result is [`PublishOutcome::WouldBlock`] if no subscriber is known and the search stays
-    /// incomplete for some seconds. Examples are a node that has found no other yet, or an
-    /// announced subscriber that does not answer.
-    ///
-    /// # Errors
-    ///
-    /// [`PublishError`]; the message is not delivered.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped before it is ready, the message is not delivered.
-    pub async fn publish(
+    /// Publishes a message, and waits for its subscribers to be known and for capacity.
+    pub(super) async fn publish_waiting(
         &self,
         topic: &Topic,
-        payload: impl Into<Bytes>,
+        payload: Bytes,
         options: PublishOptions,
     ) -> Result<PublishOutcome, PublishError> {
-        let payload = self.check(topic, payload.into())?;
+        let payload = self.check(topic, payload)?;
         let span = tracing::debug_span!(
             "publish",
             otel.kind = "producer",
@@ -214,17 +195,13 @@ impl PubSub {
     }
 
     /// Publishes a message if the queue has capacity now, without waiting.
-    ///
-    /// # Errors
-    ///
-    /// As [`publish`](Self::publish).
-    pub fn try_publish(
+    pub(super) fn publish_now(
         &self,
         topic: &Topic,
-        payload: impl Into<Bytes>,
+        payload: Bytes,
         options: PublishOptions,
     ) -> Result<PublishOutcome, PublishError> {
-        let payload = self.check(topic, payload.into())?;
+        let payload = self.check(topic, payload)?;
         let mut request = PublishRequest { payload, options, ..PublishRequest::default() };
         let Some(publisher) = self.open(topic)? else { return Ok(PublishOutcome::WouldBlock) };
         let subscribers = publisher.subscribers().map(|audience| audience.count_for(options.qos));
@@ -268,7 +245,7 @@ impl PubSub {
             return Ok(PublishOutcome::Accepted { subscribers });
         }
         let is_stored = request.options.retain || request.options.keep;
-        let is_unknown = !is_stored && publisher.doubt().is_some_and(|doubt| doubt.is_temporary());
+        let is_unknown = !is_stored && publisher.uncertainty().is_some_and(|uncertainty| uncertainty.is_temporary());
         // A subscriber that is out of reach gets a gap notice later.
         if !is_stored && (!is_unknown || request.options.qos == Qos::AtMostOnce) {
             publisher.skipped.increment();
@@ -330,7 +307,7 @@ impl PubSub {
 
     /// Returns the number of known subscribers of a topic: nodes and queue groups.
     ///
-    /// The future waits for the search, for some seconds at most. [`doubt`](Self::doubt) reports
+    /// The future waits for the search, for some seconds at most. [`uncertainty`](Self::uncertainty) reports
     /// whether more subscribers may exist.
     ///
     /// # Errors
@@ -348,7 +325,7 @@ impl PubSub {
                 continue;
             };
             if let Ok(audience) = publisher.known(&self.0.actor).await {
-                if audience.count == 0 || audience.doubt.is_some() {
+                if audience.count == 0 || audience.uncertainty.is_some() {
                     publisher.seek(&self.0.actor);
                 }
                 return Ok(audience.count);
@@ -359,8 +336,8 @@ impl PubSub {
     /// Returns the reason why a topic that this node publishes to may have more subscribers than
     /// are known.
     #[must_use]
-    pub fn doubt(&self, topic: &Topic) -> Option<Doubt> {
-        self.0.publishers.doubt(topic)
+    pub fn uncertainty(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
+        self.0.publishers.uncertainty(topic)
     }
 
     /// Returns the delivery report of a topic that this node publishes to. The reports of the last
@@ -415,36 +392,8 @@ impl PubSub {
         subscribers.values().take(max).map(|subscriber| subscriber.pattern.clone()).collect()
     }
 
-    /// Subscribes to all topics that a pattern matches.
-    ///
-    /// Connected publishers learn of the subscription at once, others at their next lookup, within
-    /// half a minute. Publishers whose access rules forbid the subscription refuse it, which is
-    /// reported as [`Event::Refused`].
-    ///
-    /// Outside of queue groups, a message counts as delivered when it is queued, until the first call of
-    /// [`Subscription::next_message`]. With [`receive`](Self::receive), it counts when the subscriber is done with it.
-    ///
-    /// # Errors
-    ///
-    /// [`SubscribeError`]; nothing changed.
-    pub fn subscribe(
-        &self,
-        pattern: &Pattern,
-        options: &SubscribeOptions,
-    ) -> Result<Subscription, SubscribeError> {
-        self.add_subscription(pattern, options, options.group.is_some())
-    }
-
-    /// Adds a subscription whose reader acknowledges all at-least-once messages.
-    pub(super) fn subscribe_acknowledging(
-        &self,
-        pattern: &Pattern,
-        options: &SubscribeOptions,
-    ) -> Result<Subscription, SubscribeError> {
-        self.add_subscription(pattern, options, true)
-    }
-
-    fn add_subscription(
+    /// Adds a subscription. `acknowledges` is false if messages count as delivered when they are queued.
+    pub(super) fn add_subscription(
         &self,
         pattern: &Pattern,
         options: &SubscribeOptions,
@@ -488,42 +437,6 @@ impl PubSub {
         self.authorize(Action::Subscribe, pattern.as_str()).map_err(SubscribeError::Forbidden)
     }
 
-    /// Subscribes an actor. `message` creates the actor's message for each event. While the mailbox
-    /// is full or the actor restarts, events wait in the queue of the subscription. A message counts
-    /// as delivered once it is in the mailbox. The subscription ends when the actor has ended for good.
-    ///
-    /// # Errors
-    ///
-    /// As [`subscribe`](Self::subscribe).
-    pub fn subscribe_actor<M: Send + 'static>(
-        &self,
-        pattern: &Pattern,
-        options: &SubscribeOptions,
-        handle: &Handle<M>,
-        message: impl Fn(Event) -> M + Send + Sync + 'static,
-    ) -> Result<ActorSubscription, SubscribeError> {
-        let mut subscription = self.subscribe_acknowledging(pattern, options)?;
-        let handle = handle.clone();
-        let task = tokio::spawn(async move {
-            while let Some(event) = subscription.next_unacknowledged().await {
-                // The closure is user code and may panic.
-                match catch_unwind(AssertUnwindSafe(|| message(event))) {
-                    Ok(message) => {
-                        if !send(&handle, message).await {
-                            // The drop of the subscription gives its messages back.
-                            return;
-                        }
-                    }
-                    Err(_panic) => {
-                        tracing::error!("closure that creates an actor's message panicked");
-                        subscription.reject();
-                    }
-                }
-            }
-        });
-        Ok(ActorSubscription(task.abort_handle()))
-    }
-
     /// Returns the number of subscriptions of this node.
     #[must_use]
     pub fn subscriptions(&self) -> usize {
@@ -537,24 +450,5 @@ impl PubSub {
     /// If the future is dropped, nothing happens.
     pub async fn announced(&self) {
         self.0.announced.announced().await;
-    }
-}
-
-/// Sends a message to an actor, and waits while it is full or restarting. Returns false if it has ended for good.
-async fn send<M: Send + 'static>(handle: &Handle<M>, mut message: M) -> bool {
-    loop {
-        message = match handle.send(message).await {
-            Ok(()) => return true,
-            Err(SendError::Full { message, .. }) => {
-                handle.wait_capacity().await;
-                message
-            }
-            Err(error) => {
-                if handle.ready().await.is_none() {
-                    return false;
-                }
-                error.into_message()
-            }
-        };
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use macula_core::topic::InvalidTopic;
 use macula_core::wire::EncodeError;
 
-use super::message::{Doubt, GROUP_LEN_MAX, PAYLOAD_LEN_MAX};
+use super::message::{SubscriberUncertainty, GROUP_LEN_MAX, PAYLOAD_LEN_MAX};
 
 /// Error of publishing. The message was not delivered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,7 @@ pub enum PublishError {
     },
     /// At-least-once delivery is not possible, because the subscribers are not known yet.
     #[error("the subscribers are not known yet: {0}")]
-    SubscribersUnknown(Doubt),
+    SubscribersUnknown(SubscriberUncertainty),
 }
 
 impl From<EncodeError> for PublishError {

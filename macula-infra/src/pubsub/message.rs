@@ -144,10 +144,10 @@ pub enum PublishOutcome {
         subscribers: usize,
     },
     /// Message not sent: the queue is full, or the subscribers are not known yet. In the latter
-    /// case [`doubt`](super::PubSub::doubt) gives the reason.
+    /// case [`uncertainty`](super::PubSub::uncertainty) gives the reason.
     WouldBlock,
     /// No known subscribers. A message with `keep` or `retain` is stored. More subscribers may
-    /// exist: [`doubt`](super::PubSub::doubt) gives the reason.
+    /// exist: [`uncertainty`](super::PubSub::uncertainty) gives the reason.
     NoSubscribers,
 }
 
@@ -329,7 +329,7 @@ pub struct DeadLetter {
 /// The reason why a topic may have more subscribers than are known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 #[non_exhaustive]
-pub enum Doubt {
+pub enum SubscriberUncertainty {
     /// The directory of subscriptions has not answered yet, or this node has found no other node
     /// yet.
     #[error("the lookup of subscribers has not finished yet")]
@@ -348,8 +348,8 @@ pub enum Doubt {
     },
 }
 
-impl Doubt {
-    /// Returns `true` if waiting may resolve the doubt. The subscriptions of a dead node end only
+impl SubscriberUncertainty {
+    /// Returns `true` if waiting may resolve the uncertainty. The subscriptions of a dead node end only
     /// when their announcements expire.
     #[must_use]
     pub const fn is_temporary(&self) -> bool {

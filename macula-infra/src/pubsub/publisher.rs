@@ -12,7 +12,7 @@ use macula_core::topic::Topic;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
-use super::message::{DeliveryOutcome, DeliveryReport, Doubt, DropReason};
+use super::message::{DeliveryOutcome, DeliveryReport, SubscriberUncertainty, DropReason};
 use super::proto::api::{Input, PublishRequest, TopicAudience, Weight};
 use super::proto::archive::Archive;
 use super::proto::ids::TopicId;
@@ -121,8 +121,8 @@ impl TopicPublisher {
     }
 
     /// Returns the reason why there may be more subscribers than are known.
-    pub(super) fn doubt(&self) -> Option<Doubt> {
-        self.subscribers().and_then(|audience| audience.doubt)
+    pub(super) fn uncertainty(&self) -> Option<SubscriberUncertainty> {
+        self.subscribers().and_then(|audience| audience.uncertainty)
     }
 
     /// Waits until the subscribers are known, or the topic is closed. A dormant topic without
@@ -445,8 +445,8 @@ impl TopicPublishers {
     }
 
     /// Returns the reason why a topic may have more subscribers than are known.
-    pub(super) fn doubt(&self, topic: &Topic) -> Option<Doubt> {
-        self.get(topic)?.doubt()
+    pub(super) fn uncertainty(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
+        self.get(topic)?.uncertainty()
     }
 
     /// Returns the delivery report of a topic.

@@ -9,8 +9,7 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
 use macula_core::identity::NodeId;
 use serde::de::DeserializeOwned;
 
-use super::call::CallTarget;
-use crate::names::{LocateError, NamedRequest, Resolver};
+use crate::names::{CallTarget, LocateError, NamedRequest, Resolver};
 use crate::remote::{CallError, Unavailability, decode};
 
 /// Responses of all providers of a procedure, in the order of their arrival. Dropping it cancels

@@ -7,18 +7,16 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::network::AnnouncedProvider;
-use macula_core::random::SeededRng;
 use macula_core::supervision::Tasks;
 use macula_core::topic::Topic;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::broadcast::Broadcast;
-use super::call::{CallTarget, ProcedureCaller};
 use super::metrics;
-use super::options::{CallOptions, Description, METADATA_LEN_MAX, Options};
+use super::options::{CallOptions, METADATA_LEN_MAX, Options};
 use super::stream::{self, StreamReceiver, StreamSender};
-use crate::names::{LocateError, Resolver};
+use crate::names::{Description, LocateError, NamedCall, Resolver};
 use crate::remote::metrics::CallMetrics;
 use crate::remote::{
     CallError, CallHandler, ServeError, ServiceRegistration, as_procedure, decode, encode,
@@ -46,7 +44,7 @@ pub const TASKS_MAX: usize = 65_536;
 pub struct Rpc(Arc<Shared>);
 
 struct Shared {
-    caller: ProcedureCaller,
+    names: Resolver,
     tasks: Tasks,
     metrics: CallMetrics,
 }
@@ -94,15 +92,15 @@ impl Advertisement {
 impl Debug for Rpc {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Rpc")
-            .field("node", &self.0.caller.names.calling().node())
+            .field("node", &self.0.names.calling().node())
             .finish_non_exhaustive()
     }
 }
 
 impl Rpc {
-    pub(crate) fn new(names: Resolver, tasks: Tasks, entropy: SeededRng) -> Self {
+    pub(crate) fn new(names: Resolver, tasks: Tasks) -> Self {
         let metrics = CallMetrics::new(metrics::CALLS, metrics::CALL_DURATION);
-        Self(Arc::new(Shared { caller: ProcedureCaller::new(names, entropy), tasks, metrics }))
+        Self(Arc::new(Shared { names, tasks, metrics }))
     }
 
     /// Returns the supervisor of the tasks that handle calls.
@@ -120,7 +118,7 @@ impl Rpc {
         let too_long = ServeError::MetadataTooLong { len: metadata.len(), max: METADATA_LEN_MAX };
         let description = Description { idempotent: *idempotent, metadata: metadata.clone() };
         let encoded = description.encode().filter(|_| metadata.len() <= METADATA_LEN_MAX);
-        let served = &self.0.caller.names.calling().served;
+        let served = &self.0.names.calling().served;
         Ok(Advertisement(served.put(procedure(topic), handler, encoded.ok_or(too_long)?)?))
     }
 
@@ -130,20 +128,20 @@ impl Rpc {
     ///
     /// If the future is dropped, nothing happens.
     pub async fn announced(&self) {
-        self.0.caller.names.announced().await;
+        self.0.names.announced().await;
     }
 
     /// Keeps an advertisement, and returns a future that waits briefly until the directory has it.
     pub(super) fn keep(&self, advertisement: Advertisement) -> impl Future<Output = ()> {
         let name = advertisement.0.name().into();
         advertisement.keep();
-        self.0.caller.names.wait_for_publication(name)
+        self.0.names.wait_for_publication(name)
     }
 
     /// Returns the procedures that this node advertises.
     #[must_use]
     pub fn procedures(&self) -> Vec<String> {
-        let names = self.0.caller.names.calling().served.names();
+        let names = self.0.names.calling().served.names();
         names.iter().filter_map(|name| as_procedure(name)).map(str::to_owned).collect()
     }
 
@@ -158,7 +156,7 @@ impl Rpc {
     /// If the future is dropped, nothing happens.
     pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
         match self.known_providers(topic).await {
-            (found, Some(error)) if found.is_empty() || !self.0.caller.names.is_alone() => {
+            (found, Some(error)) if found.is_empty() || !self.0.names.is_alone() => {
                 Err(error)
             }
             // A node without a mesh needs no directory to find itself.
@@ -176,7 +174,7 @@ impl Rpc {
         &self,
         topic: &Topic,
     ) -> (Vec<ProcedureProvider>, Option<LocateError>) {
-        let (found, error) = self.0.caller.names.known_providers(&procedure(topic)).await;
+        let (found, error) = self.0.names.known_providers(&procedure(topic)).await;
         (found.into_iter().map(ProcedureProvider::from).collect(), error)
     }
 
@@ -193,7 +191,8 @@ impl Rpc {
         options: &CallOptions,
     ) -> Result<R, CallError> {
         let began = TokioClock.now();
-        let response = self.0.caller.call(topic, body, options).await;
+        let call = NamedCall { names: &self.0.names, target: &options.target(topic), policy: &options.policy() };
+        let response = call.request(body).await;
         let took = TokioClock.now().saturating_duration_since(began);
         let response = response.and_then(|response| decode(&response, self.body_len_max()));
         self.0.metrics.record(took, &response);
@@ -207,7 +206,7 @@ impl Rpc {
         body: &Bytes,
         options: &CallOptions,
     ) -> Result<Broadcast<R>, CallError> {
-        Broadcast::start(&self.0.caller.names, CallTarget::new(topic, options), body).await
+        Broadcast::start(&self.0.names, options.target(topic), body).await
     }
 
     /// Opens a stream to a provider.
@@ -216,18 +215,13 @@ impl Rpc {
         topic: &Topic,
         options: &CallOptions,
     ) -> Result<(StreamSender<Q>, StreamReceiver<R>), CallError> {
-        let opened = stream::open(&self.0.caller, topic, options).await;
+        let opened = stream::open(&self.0.names, topic, options).await;
         let outcome = opened.as_ref().map_or_else(CallError::kind, |_| "opened");
         ::metrics::counter!(metrics::STREAMS, "outcome" => outcome).increment(1);
         opened
     }
 
-    /// Forgets a node that has left the mesh.
-    pub(crate) fn gone(&self, node: NodeId) {
-        self.0.caller.gone(node);
-    }
-
     fn body_len_max(&self) -> usize {
-        self.0.caller.names.calling().body_len_max()
+        self.0.names.calling().body_len_max()
     }
 }

@@ -7,6 +7,4 @@ macula_core::metrics! {
     pub(super) Histogram CALL_DURATION = "macula_rpc_call_duration_seconds";
     /// Streams that this node opened, by outcome.
     pub(super) Counter STREAMS = "macula_rpc_streams_total";
-    /// Further providers that calls were sent to, by reason.
-    pub(super) Counter MORE = "macula_rpc_more_asked_total";
 }

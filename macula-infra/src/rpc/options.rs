@@ -4,17 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::settings::secs;
-use macula_core::wire::{Limits, from_body, to_body};
-use serde::{Deserialize, Serialize};
+use macula_core::topic::Topic;
 
-use super::proto::balance::Balance;
-use crate::remote::Headers;
+use crate::names::{Balance, CallPolicy, CallTarget};
+use crate::remote::{Headers, procedure};
 
 /// The longest metadata of a procedure, in bytes.
 pub const METADATA_LEN_MAX: usize = 512;
-
-/// Maximum length of a provider's description in the directory, in bytes.
-const DESCRIPTION_LEN_MAX: usize = 1_024;
 
 macula_core::settings! {
     /// Options for advertising a procedure.
@@ -58,25 +54,14 @@ macula_core::settings! {
     }
 }
 
-/// Description of a provider in the directory. The type only ever gains fields.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Description {
-    #[serde(default)]
-    pub(super) idempotent: bool,
-    #[serde(default)]
-    pub(super) metadata: Bytes,
-}
-
-impl Description {
-    /// Encodes the description. Returns `None` if it is too long.
-    pub(super) fn encode(&self) -> Option<Bytes> {
-        to_body(self, DESCRIPTION_LEN_MAX).ok()
+impl CallOptions {
+    /// Returns the target of a call that begins now.
+    pub(super) fn target(&self, topic: &Topic) -> CallTarget {
+        CallTarget::new(procedure(topic), self.within, self.headers.clone())
     }
 
-    /// Decodes the description of a provider. If it cannot be decoded, the provider counts as not
-    /// idempotent.
-    pub(super) fn decode(bytes: &[u8]) -> Self {
-        from_body(bytes, &Limits::for_body(DESCRIPTION_LEN_MAX)).unwrap_or_default()
+    pub(super) fn policy(&self) -> CallPolicy {
+        CallPolicy { balance: self.balance.clone(), attempts_max: self.attempts_max, hedges: self.hedges }
     }
 }
 
@@ -84,23 +69,5 @@ impl Description {
 pub(super) fn set_unless_default<T: PartialEq>(option: &mut T, value: T, default: &T) {
     if value != *default {
         *option = value;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Description;
-    use bytes::Bytes;
-    use data_encoding::HEXLOWER;
-
-    #[test]
-    fn provider_description_encoding_is_stable() {
-        let said = Description { idempotent: true, metadata: Bytes::from_static(b"eu") };
-        let bytes = said.encode().unwrap();
-        insta::assert_snapshot!(HEXLOWER.encode(&bytes));
-        assert_eq!(Description::decode(&bytes), said);
-        for nonsense in [&b""[..], b"\xff", b"hello", &[0xc6; 2000]] {
-            assert_eq!(Description::decode(nonsense), Description::default());
-        }
     }
 }

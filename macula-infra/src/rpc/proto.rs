@@ -1,15 +1,4 @@
-//! Decisions about calls, without IO: provider selection, retries, hedged requests and circuit
-//! breakers.
+//! Decisions of a provider, without IO: the concurrency limit of a procedure, and the flow control of streams.
 
-pub(crate) mod attempts;
-pub(crate) mod balance;
-pub(crate) mod breaker;
-#[cfg(any(test, feature = "turmoil"))]
-mod bug;
 pub(crate) mod concurrency_limit;
 pub(crate) mod flow;
-pub(crate) mod latency;
-pub(crate) mod load_balancer;
-
-#[cfg(test)]
-mod tests;

@@ -37,9 +37,9 @@ use macula_core::wire::HeaderFlags;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::{CallTarget, ProcedureCaller};
 use super::options::{CallOptions, Options};
 use super::proto::flow::WINDOW;
+use crate::names::{CallPolicy, CallTarget, NamedCall, Resolver};
 use crate::remote::{
     CallError, CallHandler, CallRefusal, Context, decode, nested_depth, respond, send_frame,
 };
@@ -242,11 +242,11 @@ impl<T: DeserializeOwned> StreamReceiver<T> {
 
 /// Opens a stream to a provider of a procedure.
 pub(super) async fn open<Q, R>(
-    caller: &ProcedureCaller,
+    names: &Resolver,
     topic: &Topic,
     options: &CallOptions,
 ) -> Result<(StreamSender<Q>, StreamReceiver<R>), CallError> {
-    let (sender, receiver) = open_untyped(caller, topic, options).await?;
+    let (sender, receiver) = open_untyped(names, topic, options).await?;
     let sender = StreamSender { half: sender.half, buffer: BytesMut::new(), _items: PhantomData };
     let StreamReceiver { half, ahead, .. } = receiver;
     Ok((sender, StreamReceiver { half, ahead, _items: PhantomData }))
@@ -256,30 +256,28 @@ pub(super) async fn open<Q, R>(
 type UntypedHalves = (StreamSender<()>, StreamReceiver<()>);
 
 fn open_untyped<'a>(
-    caller: &'a ProcedureCaller,
+    names: &'a Resolver,
     topic: &'a Topic,
     options: &'a CallOptions,
 ) -> BoxFuture<'a, Result<UntypedHalves, CallError>> {
     // Boxed, so that programs do not compile it again.
     Box::pin(async move {
-        let target = CallTarget::new(topic, options);
+        let target = &options.target(topic);
         // A second stream would be a second handler.
-        let options = CallOptions { hedges: false, ..options.clone() };
-        caller
-            .run(&target, &options, |node, left| Box::pin(open_at(caller, &target, node, left)))
-            .await
+        let policy = &CallPolicy { hedges: false, ..options.policy() };
+        NamedCall { names, target, policy }.run(|node, left| Box::pin(open_at(names, target, node, left))).await
     })
 }
 
 /// Opens a stream to one node, of `left` that can be tried.
 async fn open_at(
-    caller: &ProcedureCaller,
+    names: &Resolver,
     target: &CallTarget,
     node: NodeId,
     left: usize,
 ) -> Result<UntypedHalves, CallError> {
     let opening = async {
-        let requesting = request(caller, target, node, left);
+        let requesting = request(names, target, node, left);
         let requested = tokio::time::timeout_at(target.deadline.into(), requesting).await;
         let (sender, receiver) = requested.unwrap_or_else(|_elapsed| {
             let why = format!("the send queue to {} is full, and nothing was sent", node.short());
@@ -291,12 +289,12 @@ async fn open_at(
         drop(tokio::spawn(Arc::clone(endpoint).enforce_limits()));
         Ok((sender, receiver))
     };
-    opening.await.inspect_err(|error| caller.names.invalidate_on(&target.name, node, error))
+    opening.await.inspect_err(|error| names.invalidate_on(&target.name, node, error))
 }
 
 /// Requests a stream from one node.
 async fn request(
-    caller: &ProcedureCaller,
+    names: &Resolver,
     target: &CallTarget,
     node: NodeId,
     left: usize,
@@ -304,7 +302,7 @@ async fn request(
     let deadline =
         Context::current().map_or_else(|| TokioClock.now() + WAIT_MAX, |outer| outer.deadline());
     let (context, times, depth) =
-        (caller.names.calling(), (deadline, target.within), nested_depth());
+        (names.calling(), (deadline, target.within), nested_depth());
     if node == context.node() {
         context.served.may_i_ask(&target.name)?;
         let [opener, acceptor] = StreamEndpoint::pair(times);
@@ -312,7 +310,7 @@ async fn request(
             .submit(&context.served, &target.name);
         return Ok(halves(&opener, None));
     }
-    caller.names.connected(node, left, &target.name, target.deadline).await?;
+    names.connected(node, left, &target.name, target.deadline).await?;
     let guard = context.link(node).await?;
     let link = Arc::clone(guard.link());
     let unsupported = || CallError::Unsupported("streams".to_owned());

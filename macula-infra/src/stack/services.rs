@@ -52,7 +52,6 @@ fn on_members(mesh: &Mesh) -> membership::Listener {
             }
             dht.gone(*node);
             names.gone(*node);
-            rpc.gone(*node);
             pubsub.gone(*node);
             relay.gone(*node);
         }

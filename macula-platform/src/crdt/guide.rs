@@ -96,11 +96,12 @@
 //! use macula_platform::kv::{Error, Kv};
 //!
 //! async fn withdraw(kv: &Kv, amount: u64) -> Result<bool, Error> {
-//!     let balances = kv.typed::<u64>();
+//!     let balances = kv.map::<u64>("balances/");
 //!     loop {
-//!         let Some((there, revision)) = balances.get("balance").await? else { return Ok(false) };
-//!         let Some(left) = there.checked_sub(amount) else { return Ok(false) };
-//!         if balances.compare_and_set("balance", Some(revision), &left).await?.is_some() {
+//!         let Some(mut balance) = balances.get("ada").await? else { return Ok(false) };
+//!         let Some(left) = balance.checked_sub(amount) else { return Ok(false) };
+//!         *balance = left;
+//!         if balance.save().await? {
 //!             return Ok(true);
 //!         }
 //!     }

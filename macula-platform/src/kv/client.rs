@@ -16,7 +16,7 @@ pub(super) mod presence;
 mod router;
 mod session;
 pub(super) mod ttl;
-pub(super) mod typed;
+pub(super) mod value;
 pub(super) mod watch;
 
 use std::sync::Arc;

@@ -35,7 +35,7 @@ pub use macula_platform::kv::{
     Backup, ClusterAdmin, ClusterMemberStatus, Config, Consistency, Entries, Entry, Error,
     ForEachLive, ForeignVoter, InvalidBackup, InvalidStoreConfig, Kv, LeaseGrant, LeasePage,
     LeaseStatus, LiveMap, LostVoter, Map, Pages, Presence, Restore, RestoreReport, TxnResponse,
-    TypedStore, VoterHealth, Watch, WatchError, WatchUpdate,
+    encode_value, VoterHealth, Watch, WatchError, WatchUpdate,
 };
 
 // Internals, which programs could reach in release 546fc10.
@@ -50,8 +50,10 @@ pub use macula_platform::kv::{
 pub use macula_platform::kv::{
     ClusterAdmin as Operator, ClusterMemberStatus as Status, Consistency as Level,
     ForeignVoter as Stranger, InvalidStoreConfig as InvalidConfig, LeaseGrant as Held,
-    StoreClientParts as Parts, StoreServer as Service, TxnResponse as Done, TypedStore as Typed,
+    StoreClientParts as Parts, StoreServer as Service, TxnResponse as Done,
 };
+#[doc(hidden)]
+pub use macula_platform::compat::{TypedStore, TypedStore as Typed};
 
 /// Values, transactions and events.
 pub mod command {

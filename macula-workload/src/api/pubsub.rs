@@ -19,7 +19,7 @@
 
 #[doc(inline)]
 pub use macula_infra::pubsub::{
-    ActorSubscription, Config, DEAD_LETTERS_MAX, DeadLetter, DeliveryReport, Doubt, DropReason,
+    ActorSubscription, Config, DEAD_LETTERS_MAX, DeadLetter, DeliveryReport, SubscriberUncertainty, DropReason,
     Event, GROUP_LEN_MAX, Gap, GapReason, HandlerBuilder, HandlerSubscription, InvalidPayload,
     Message, PAYLOAD_LEN_MAX, Priority, PubSub, PublishBuilder, PublishError, PublishOptions,
     PublishOutcome, QUEUE_LEN_MAX, Qos, Replay, SUBSCRIPTIONS_MAX, SubscribeBuilder,
@@ -34,5 +34,5 @@ pub use macula_infra::pubsub::{config, proto};
 #[doc(hidden)]
 pub use macula_infra::pubsub::{
     ActorSubscription as Subscribing, DeliveryReport as Report, DropReason as Reason,
-    GapReason as Missed, PublishOutcome as Published,
+    GapReason as Missed, PublishOutcome as Published, SubscriberUncertainty as Doubt,
 };

@@ -105,7 +105,7 @@ subsystem_errors! {
     admin::Error, bootstrap::InvalidSeed, consensus::Error, consensus::InvalidClusterConfig, consensus::RebuildError,
     consensus::RecoverError, crdt::UpdateFailure, dht::MembersUnknown, kv::InvalidStoreConfig,
     kv::command::KvRejection, limits::InvalidLimit, limits::UpdateRefused, node::UnusedVoterFiles,
-    nodes::NodeResolveError, pubsub::Doubt, remote::CallRefusal, remote::Interruption, remote::TooManyHeaders,
+    nodes::NodeResolveError, pubsub::SubscriberUncertainty, remote::CallRefusal, remote::Interruption, remote::TooManyHeaders,
     remote::Unavailability, supervision::ExitReason, telemetry::AlreadyInstalled, tls::IncompleteCredentials,
     tls::InvalidJoinToken, tls::PeerVerifyError, transport::DialError,
 }

@@ -68,9 +68,10 @@ impl Node {
     ///
     /// async fn count(node: Node, leadership: Leadership) -> macula_workload::Result<()> {
     ///     loop {
-    ///         let count = node.kv().typed::<u64>().get("count").await?.map_or(0, |(count, _)| count);
+    ///         let counts = node.kv().map::<u64>("counts/");
+    ///         let count = counts.get("ticks").await?.map_or(0, |count| *count);
     ///         tracing::info!(count, token = %leadership.token(), "this node counts");
-    ///         node.kv().typed().put("count", &(count + 1)).await?;
+    ///         counts.insert("ticks", &(count + 1)).await?;
     ///         tokio::time::sleep(Duration::from_secs(1)).await;
     ///     }
     /// }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use macula_workload::kv::{TypedStore, WatchError};
+use macula_workload::kv::WatchError;
 use macula_workload::prelude::*;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
@@ -127,7 +127,7 @@ async fn count_results(client: &Node) -> JoinHandle<BTreeMap<String, u32>> {
                 Err(WatchError::NoAnswer(_)) => continue,
                 Err(error) => panic!("{error}"),
             };
-            let job = TypedStore::<Job>::decode(&event.item.expect("a job was deleted")).unwrap();
+            let job: Job = event.item.expect("a job was deleted").decode().unwrap();
             let key = String::from_utf8(event.key.to_vec()).unwrap();
             match key.strip_prefix("jobs/").unwrap() {
                 LAST => return finished,

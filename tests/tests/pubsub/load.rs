@@ -280,7 +280,7 @@ impl Publisher {
             let burst =
                 if self.entropy.gen_bool(0.5) { self.entropy.gen_range(BURST_MAX) } else { 0 };
             for _ in 0..=burst {
-                self.publish(topic, options, at_once).await;
+                self.send_bytes(topic, options).options(at_once).outcome().await;
             }
             let pause = self.entropy.gen_range(PAUSE_MAX_MS) + 1;
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -310,7 +310,7 @@ impl Publisher {
 
     async fn round(&mut self) {
         for topic in 0..TOPICS.len() {
-            self.publish(topic, PublishOptions::default(), false).await;
+            self.send_bytes(topic, PublishOptions::default()).options(false).outcome().await;
         }
         while self.pubsub().delivery_report_of_all().pending() > 0 {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -326,9 +326,9 @@ impl Publisher {
         self.life.saw(Seen::Asked { op, topic });
         let (pubsub, to) = (self.pubsub(), name(topic));
         let published = if at_once {
-            pubsub.try_publish(&to, payload, options)
+            pubsub.send_bytes(&to, payload).options(options).try_send()
         } else {
-            pubsub.publish(&to, payload, options).await
+            pubsub.send_bytes(&to, payload).options(options).outcome().await
         };
         let end = match published {
             Ok(PublishOutcome::Accepted { subscribers }) => End::Accepted(subscribers),

@@ -174,7 +174,7 @@ fn pubsub(life: &Life<Seen>) -> PubSub {
 }
 
 fn subscribe(life: &Life<Seen>, pattern: &str, options: &SubscribeOptions) -> Subscription {
-    pubsub(life).subscribe(&pattern.parse().unwrap(), options).unwrap()
+    pubsub(life).receive(pattern).options(options.clone()).acknowledge_on_arrival().into_future().into_inner().unwrap()
 }
 
 async fn read(life: &Life<Seen>, mut subscription: Subscription) {
@@ -200,12 +200,12 @@ async fn finds(life: &Life<Seen>, space: &str, name: &[u8]) -> Option<usize> {
 }
 
 async fn publish(life: &Life<Seen>, name: &str, number: usize, options: PublishOptions) {
-    match pubsub(life).publish(&topic(name), number.to_string(), options).await.unwrap() {
+    match pubsub(life).send_bytes(name, number.to_string()).options(options).outcome().await.unwrap() {
         PublishOutcome::Accepted { subscribers } => life.saw(Seen::Accepted(subscribers)),
         PublishOutcome::NoSubscribers => {}
         // A node with announced subscriptions does not respond. With a full queue, the call would
         // have waited.
-        PublishOutcome::WouldBlock => assert!(pubsub(life).doubt(&topic(name)).is_some()),
+        PublishOutcome::WouldBlock => assert!(pubsub(life).uncertainty(&topic(name)).is_some()),
     }
 }
 

@@ -8,7 +8,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::topic::Topic;
 
 use super::super::message::{
-    DeadLetter, DeliveryReport, Doubt, Gap, Priority, PublishOptions, Qos,
+    DeadLetter, DeliveryReport, SubscriberUncertainty, Gap, Priority, PublishOptions, Qos,
 };
 use super::broadcast::TreeId;
 use super::config::Config;
@@ -185,7 +185,7 @@ pub(crate) struct TopicAudience {
     /// Number of further queue groups, which have just lost their last member.
     pub(crate) vacant: usize,
     /// Reason why more subscribers may exist.
-    pub(crate) doubt: Option<Doubt>,
+    pub(crate) uncertainty: Option<SubscriberUncertainty>,
 }
 
 impl TopicAudience {

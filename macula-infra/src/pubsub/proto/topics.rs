@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::topic::{Pattern, Topic};
 
-use super::super::message::Doubt;
+use super::super::message::SubscriberUncertainty;
 use super::api::{TopicAudience, Weight};
 use super::ids::{ById, TopicId};
 use super::progress::TopicProgress;
@@ -79,7 +79,7 @@ pub(crate) struct TopicState {
     /// Subscribers that were reported last.
     pub(crate) reported: Option<TopicAudience>,
     /// The reason why there may be more subscribers than are known.
-    pub(crate) doubt: Option<Doubt>,
+    pub(crate) uncertainty: Option<SubscriberUncertainty>,
     /// Set if a message was published since the last search for subscribers.
     pub(crate) is_used: bool,
     /// Set while the search for subscribers is suspended, because nothing was published for a
@@ -158,7 +158,7 @@ impl TopicTable {
             prefixes,
             recipients: Arc::default(),
             reported: None,
-            doubt: None,
+            uncertainty: None,
             is_used: false,
             is_dormant: false,
             progress: TopicProgress::default(),

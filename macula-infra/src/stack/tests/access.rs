@@ -338,16 +338,16 @@ impl Realms {
         let (room, all) = (topic("game.one.chat"), "game.**".parse::<Pattern>().unwrap());
         let of = |node: &Node| node.infra.mesh.pubsub().clone();
         let options = SubscribeOptions::default();
-        let mut chat = of(&self.one).subscribe(&all, &options).unwrap();
+        let mut chat = of(&self.one).receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
         let intruder = of(&self.intruder);
-        let lies = intruder.publish(&room, Bytes::from("lies"), PublishOptions::default()).await;
+        let lies = intruder.send_bytes(&room, Bytes::from("lies")).outcome().await;
         assert!(matches!(lies, Ok(PublishOutcome::NoSubscribers)), "{lies:?}");
-        let mut spy = intruder.subscribe(&all, &options).unwrap();
+        let mut spy = intruder.receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
         let two = of(&self.two);
         let heard = async {
             loop {
                 let truth = Bytes::from("truth");
-                let _told = two.publish(&room, truth, PublishOptions::default()).await.unwrap();
+                let _told = two.send_bytes(&room, truth).outcome().await.unwrap();
                 if let Some(event) = chat.next().now_or_never() {
                     break event;
                 }
@@ -365,7 +365,7 @@ impl Realms {
     async fn audit_topics(&self) {
         let (door, vault) = (topic("vault.door"), "vault.**".parse::<Pattern>().unwrap());
         let options = SubscribeOptions::default();
-        let mut heard = self.one.infra.mesh.pubsub().subscribe(&vault, &options).unwrap();
+        let mut heard = self.one.infra.mesh.pubsub().receive(vault.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
         let one = self.one.infra.mesh.node();
         let put_down = |action: &'static str, name: &'static str| async move {
             let is_there = || {
@@ -389,7 +389,7 @@ impl Realms {
                 let found = Input::Found { prefix: "vault".into(), nodes: Some(vec![one]) };
                 intruder.input(found);
                 let lies = Bytes::from("lies");
-                let told = intruder.publish(&door, lies, PublishOptions::default()).await;
+                let told = intruder.send_bytes(&door, lies).outcome().await;
                 assert!(matches!(told, Ok(PublishOutcome::NoSubscribers)), "{told:?}");
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -39,7 +39,7 @@ fn of(node: &Node) -> &PubSub {
 
 fn subscribe(node: &Node, pattern: &str, options: &SubscribeOptions) -> Subscription {
     let pattern: Pattern = pattern.parse().unwrap();
-    of(node).subscribe(&pattern, options).unwrap()
+    of(node).receive(pattern.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap()
 }
 
 fn topic(text: &str) -> Topic {
@@ -76,7 +76,7 @@ async fn accepted(
     payload: impl Into<Bytes>,
     options: PublishOptions,
 ) {
-    let published = pubsub.publish(topic, payload, options).await;
+    let published = pubsub.send_bytes(topic, payload).options(options).outcome().await;
     assert!(matches!(published, Ok(PublishOutcome::Accepted { .. })), "{published:?}");
 }
 
@@ -110,11 +110,11 @@ async fn wildcard_subscriptions_work_over_three_nodes() {
     for (name, count) in topics {
         has_subscribers(one, &topic(name), count).await;
     }
-    let nobody = of(one).publish(&topic("other.topic"), "x", PublishOptions::default()).await;
+    let nobody = of(one).send_bytes("other.topic", "x").outcome().await;
     assert_eq!(nobody, Ok(PublishOutcome::NoSubscribers));
     for (name, count) in topics {
         let options = PublishOptions::at_least_once();
-        let published = of(one).publish(&topic(name), name, options).await;
+        let published = of(one).send_bytes(name, name).options(options).outcome().await;
         assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers: count }));
     }
     all_ended(one).await;
@@ -143,11 +143,11 @@ async fn late_subscriber_gets_stored_and_retained_messages() {
     let news = topic("news.today");
     for number in 0..10 {
         let options = PublishOptions { keep: true, ..PublishOptions::default() };
-        let published = of(&one).publish(&news, number.to_string(), options).await;
+        let published = of(&one).send_bytes(&news, number.to_string()).options(options).outcome().await;
         assert_eq!(published, Ok(PublishOutcome::NoSubscribers));
     }
     let options = PublishOptions { retain: true, ..PublishOptions::default() };
-    let published = of(&one).publish(&topic("news.headline"), "peace", options).await;
+    let published = of(&one).send_bytes("news.headline", "peace").options(options).outcome().await;
     assert_eq!(published, Ok(PublishOutcome::NoSubscribers));
     let two = joined(2, Some(&one)).await;
     has_members(&two, 1).await;
@@ -158,7 +158,7 @@ async fn late_subscriber_gets_stored_and_retained_messages() {
         assert_eq!((&*message.payload, message.is_replayed), (expected.as_bytes(), true));
     }
     assert_eq!(next(&mut value).await.payload, "peace");
-    let now = of(&one).publish(&news, "10", PublishOptions::default()).await;
+    let now = of(&one).send_bytes(&news, "10").outcome().await;
     assert_eq!(now, Ok(PublishOutcome::Accepted { subscribers: 1 }));
     for subscription in [&mut last, &mut value] {
         let message = next(subscription).await;
@@ -228,7 +228,7 @@ async fn slow_subscriber_is_notified_of_gaps_and_delays_no_other_subscriber() {
         let payload = Bytes::from(vec![0; 128]);
         let (feed, options) = (topic("feed"), PublishOptions::default());
         for _ in 0..total {
-            let published = publisher.publish(&feed, payload.clone(), options).await;
+            let published = publisher.send_bytes(&feed, payload.clone()).options(options).outcome().await;
             assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers: 2 }));
         }
     });
@@ -295,13 +295,13 @@ async fn long_messages_arrive_in_order() {
     let lens = [PAYLOAD_LEN_MAX, 10, 100_000, 1, PAYLOAD_LEN_MAX, 0];
     for len in lens {
         let options = PublishOptions::at_least_once();
-        let published = of(&one).publish(&file, vec![7; len], options).await;
+        let published = of(&one).send_bytes(&file, vec![7; len]).options(options).outcome().await;
         assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers: 1 }));
     }
     for len in lens {
         assert_eq!(next(&mut files).await.payload.len(), len);
     }
-    let long = of(&one).publish(&file, vec![7; PAYLOAD_LEN_MAX + 1], PublishOptions::default());
+    let long = of(&one).send_bytes(&file, vec![7; PAYLOAD_LEN_MAX + 1]).outcome();
     assert_eq!(long.await, Err(PublishError::TooLarge { len: PAYLOAD_LEN_MAX + 1 }));
     stop([one, two]).await;
 }

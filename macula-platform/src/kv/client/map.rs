@@ -33,7 +33,7 @@ use serde::de::DeserializeOwned;
 
 use super::Kv;
 use super::error::Error;
-use super::typed::TypedStore;
+use super::value::encode_value;
 use crate::kv::command::{Compare, Revision, TxnOp};
 use crate::raft::timer;
 use client::MapClient;
@@ -134,7 +134,7 @@ impl<T: Serialize + DeserializeOwned> Map<T> {
     ///
     /// [`Error`].
     pub async fn insert(&self, key: &str, value: &T) -> Result<Revision, Error> {
-        let (key, value) = (self.client.key(key), TypedStore::encode(value)?);
+        let (key, value) = (self.client.key(key), encode_value(value, None)?);
         Ok(self.client.change(TxnOp::Put { key, value, lease: None }).await?.revision)
     }
 
@@ -147,7 +147,7 @@ impl<T: Serialize + DeserializeOwned> Map<T> {
     ///
     /// [`Error`].
     pub async fn create(&self, key: &str, value: &T) -> Result<bool, Error> {
-        let (key, value) = (self.client.key(key), TypedStore::encode(value)?);
+        let (key, value) = (self.client.key(key), encode_value(value, None)?);
         let put = TxnOp::Put { key, value, lease: None };
         Ok(self.client.change_if(Some(Compare::Absent), put).await?.is_some())
     }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::world::World;
 use crate::kv::command::{Txn, TxnOp};
 use crate::kv::limits::PAGE_MAX;
-use crate::kv::{Kv, LiveMap, Map, TypedStore};
+use crate::kv::{Kv, LiveMap, Map, encode_value};
 use crate::raft;
 
 /// Maximum time for a live map to be up to date again.
@@ -25,7 +25,7 @@ fn key(number: u64) -> String {
 }
 
 fn put(number: u64, value: u64) -> TxnOp {
-    let value = TypedStore::encode(&value).unwrap();
+    let value = encode_value(&value, None).unwrap();
     TxnOp::Put { key: format!("m/{}", key(number)).into(), value, lease: None }
 }
 

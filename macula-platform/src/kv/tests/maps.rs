@@ -131,6 +131,7 @@ async fn changes_keep_fields_that_their_type_does_not_know() {
         assert!(entry.save().await.unwrap());
         assert_eq!(stored().await, room("ada", seats));
     }
+    #[expect(deprecated, reason = "the released form keeps the fields too")]
     let (typed, revision) = (kv.typed::<OldRoom>(), Some(entry.revision()));
     typed.compare_and_set("rooms/blue", revision, &OldRoom { seats: 8 }).await.unwrap();
     assert_eq!(stored().await, room("ada", 8));

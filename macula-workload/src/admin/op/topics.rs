@@ -7,7 +7,7 @@ use macula_core::error_code::ErrorCode;
 use macula_core::topic::{Pattern, Topic};
 use macula_infra::access::Action;
 use macula_infra::pubsub::{
-    DeliveryReport, Doubt, DropReason, Event, Gap, PubSub, PublishOptions, PublishOutcome, Qos,
+    DeliveryReport, SubscriberUncertainty, DropReason, Event, Gap, PubSub, PublishOptions, PublishOutcome, Qos,
     Replay, SubscribeOptions, Subscription,
 };
 use schemars::JsonSchema;
@@ -122,7 +122,7 @@ impl Handler for Publish {
         let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
         let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
         let outcome =
-            tokio::time::timeout(PUBLISH_WITHIN, pubsub.publish(&topic, payload, options)).await;
+            tokio::time::timeout(PUBLISH_WITHIN, pubsub.send_bytes(&topic, payload).options(options).outcome()).await;
         let outcome = outcome.map_err(|_elapsed| {
             let why =
                 format!("the publish queue had no capacity within {} s", PUBLISH_WITHIN.as_secs());
@@ -149,12 +149,12 @@ impl Handler for Publish {
                 Some(uncertainty) if at_least_once => Err(undelivered(uncertainty, retain || keep)),
                 uncertainty => {
                     let uncertainty = uncertainty
-                        .filter(|why| *why == Doubt::Unsearched)
+                        .filter(|why| *why == SubscriberUncertainty::Unsearched)
                         .map(|why| why.to_string());
                     Ok(PublishResult { subscribers: 0, delivered: None, uncertainty })
                 }
             },
-            PublishOutcome::WouldBlock => Err(pubsub.doubt(&topic).map_or_else(
+            PublishOutcome::WouldBlock => Err(pubsub.uncertainty(&topic).map_or_else(
                 || {
                     RequestFailure::new(
                         ErrorCode::Overloaded,
@@ -177,11 +177,11 @@ async fn await_subscribers(
     pubsub: &PubSub,
     topic: &Topic,
     wants_all: bool,
-) -> Result<Option<Doubt>, RequestFailure> {
+) -> Result<Option<SubscriberUncertainty>, RequestFailure> {
     let deadline = TokioClock.now() + CERTAIN_WITHIN;
     loop {
         let is_known = pubsub.subscribers(topic).await? > 0 && !wants_all;
-        let uncertainty = pubsub.doubt(topic);
+        let uncertainty = pubsub.uncertainty(topic);
         if is_known
             || !uncertainty.is_some_and(|why| why.is_temporary())
             || TokioClock.now() >= deadline
@@ -193,7 +193,7 @@ async fn await_subscribers(
 }
 
 /// Returns the error for a message that reached no subscriber, while the topic may have some.
-fn undelivered(uncertainty: Doubt, is_kept: bool) -> RequestFailure {
+fn undelivered(uncertainty: SubscriberUncertainty, is_kept: bool) -> RequestFailure {
     let (code, next) = match is_kept {
         true => (ErrorCode::Failed, "the message is stored for later subscribers"),
         false => (ErrorCode::Unavailable, "publish the message again later"),
@@ -221,7 +221,7 @@ fn since(now: DeliveryReport, before: &DeliveryReport) -> DeliveryReport {
 /// includes all that the node has published to the topic meanwhile.
 fn check_delivery(
     report: &DeliveryReport,
-    uncertainty: Option<Doubt>,
+    uncertainty: Option<SubscriberUncertainty>,
 ) -> Result<(), RequestFailure> {
     let DeliveryReport { accepted, delivered, expired, dropped } = report;
     let ends = [("pending", report.pending()), ("expired", *expired)].into_iter();
@@ -232,7 +232,7 @@ fn check_delivery(
         .all(|(word, _)| *delivered > 0 && *word == DropReason::Unsubscribed.word())
     {
         // A dead subscriber does not count if there are others.
-        let Some(uncertainty) = uncertainty.filter(Doubt::is_temporary) else { return Ok(()) };
+        let Some(uncertainty) = uncertainty.filter(SubscriberUncertainty::is_temporary) else { return Ok(()) };
         format!("{delivered} copies were delivered, but {uncertainty}")
     } else {
         let ends: Vec<_> = ends.iter().map(|(word, count)| format!("{count} {word}")).collect();

@@ -128,7 +128,7 @@ impl Worker {
         }
         let pattern: Pattern = "news.*".parse().unwrap();
         let pubsub = worker.life.node.pubsub();
-        let subscription = pubsub.subscribe(&pattern, &SubscribeOptions::default()).unwrap();
+        let subscription = pubsub.receive(pattern.as_str()).acknowledge_on_arrival().into_future().into_inner().unwrap();
         worker.life.spawn(worker.clone().receive_always(subscription));
         worker
     }
@@ -247,7 +247,7 @@ impl Worker {
             let payload = Bytes::from(number.to_be_bytes().to_vec());
             let options = PublishOptions::at_least_once();
             // A message that is not published does not arrive.
-            drop(self.life.node.pubsub().publish(&news, payload, options).await);
+            drop(self.life.node.pubsub().send_bytes(&news, payload).options(options).outcome().await);
             tokio::time::sleep(EVERY).await;
         }
     }

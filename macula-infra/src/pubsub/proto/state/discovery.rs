@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::topic::{Pattern, Topic};
 
-use super::super::super::message::{DeliveryOutcome, Doubt, DropReason};
+use super::super::super::message::{DeliveryOutcome, SubscriberUncertainty, DropReason};
 use super::super::api::{Output, TopicAudience};
 use super::super::ids::TopicId;
 use super::super::progress::SkippedCounter;
@@ -79,7 +79,7 @@ impl PubSubState {
             self.out.push_back(Output::Find { prefix, max: FOUND_MAX });
         }
         // Nodes beyond the limit of sessions have none yet.
-        if self.topics.get(id).is_some_and(|topic| topic.doubt.is_some()) {
+        if self.topics.get(id).is_some_and(|topic| topic.uncertainty.is_some()) {
             for node in self.topics.nodes_of(id) {
                 self.request_interests(now, node, &[id]);
             }
@@ -137,7 +137,7 @@ impl PubSubState {
             self.request_interests(now, node, &topics);
         }
         for id in topics {
-            if self.topics.get(id).is_some_and(|topic| topic.doubt.is_some()) {
+            if self.topics.get(id).is_some_and(|topic| topic.uncertainty.is_some()) {
                 self.report_subscribers(id);
             }
         }
@@ -181,13 +181,13 @@ impl PubSubState {
         if self.topics.unknown.contains(&id) {
             return;
         }
-        let is_open = |topic: &TopicState| topic.doubt.is_some() || topic.recipients.len() == 0;
+        let is_open = |topic: &TopicState| topic.uncertainty.is_some() || topic.recipients.len() == 0;
         if self.topics.get(id).is_some_and(is_open) {
             self.update_uncertainty(id);
         }
         let Some(topic) = self.topics.get_mut(id) else { return };
         let (count, vacant) = (topic.recipients.len(), topic.recipients.vacant.len());
-        let audience = TopicAudience { count, vacant, doubt: topic.doubt };
+        let audience = TopicAudience { count, vacant, uncertainty: topic.uncertainty };
         if topic.reported.replace(audience) != Some(audience) {
             self.out.push_back(Output::Subscribers { topic: id, audience });
         }
@@ -218,20 +218,20 @@ impl PubSubState {
         let silent = self.topics.nodes_of(id).into_iter().filter(is_silent);
         // Reasons that waiting may resolve come first.
         let doubts = silent.map(|node| match self.departed.contains_key(&node) {
-            true => Doubt::Dead { node },
-            false => Doubt::Unanswered { node },
+            true => SubscriberUncertainty::Dead { node },
+            false => SubscriberUncertainty::Unanswered { node },
         });
         let crashed = self.crashed.iter().find(|(_, crashed)| {
             crashed.patterns.iter().flatten().any(|pattern| pattern.matches(&topic.name))
                 || crashed.unanswered.iter().any(|prefix| topic.prefixes.contains(prefix))
         });
-        let crashed = crashed.map(|(node, _)| Doubt::Dead { node: *node });
-        let doubt = match self.topics.is_answered(id) {
+        let crashed = crashed.map(|(node, _)| SubscriberUncertainty::Dead { node: *node });
+        let uncertainty = match self.topics.is_answered(id) {
             true => doubts.min().or(crashed),
-            false => Some(Doubt::Unsearched),
+            false => Some(SubscriberUncertainty::Unsearched),
         };
         if let Some(topic) = self.topics.get_mut(id) {
-            topic.doubt = doubt;
+            topic.uncertainty = uncertainty;
         }
     }
 

@@ -8,7 +8,7 @@ use super::super::api::{Input, Output};
 use super::super::ids::PublisherIncarnation;
 use super::super::message::SessionMessage;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{Doubt, DropReason, Priority, PublishOptions, Qos, Replay};
+use crate::pubsub::message::{SubscriberUncertainty, DropReason, Priority, PublishOptions, Qos, Replay};
 
 const ONE: Address = Address(0);
 const TWO: Address = Address(1);
@@ -64,7 +64,7 @@ fn subscriptions_receive_only_matching_topics() {
 }
 
 /// The reason why a topic may have more subscribers than are known.
-fn doubt(world: &mut World, address: Address, topic: &str) -> Option<Doubt> {
+fn uncertainty(world: &mut World, address: Address, topic: &str) -> Option<SubscriberUncertainty> {
     let id = world.open(address, topic);
     world.run(ms(2_000));
     world.sim.input(address, |_| Input::Seek { id });
@@ -78,19 +78,19 @@ fn publisher_distinguishes_dead_subscriber_from_no_subscribers() {
     let here = world.subscribe(TWO, "news.*", None, 100);
     known(&mut world, ONE, "news.today", 1);
     known(&mut world, ONE, "other.today", 0);
-    assert_eq!(doubt(&mut world, ONE, "news.today"), None);
+    assert_eq!(uncertainty(&mut world, ONE, "news.today"), None);
     let two = node(TWO);
     world.sim.crash(TWO);
     world.run(ms(100));
     world.sim.input(ONE, |_| Input::Gone { node: two });
     known(&mut world, ONE, "news.today", 0);
-    assert_eq!(doubt(&mut world, ONE, "news.today"), Some(Doubt::Dead { node: two }));
-    assert_eq!(doubt(&mut world, ONE, "other.today"), None, "it never wanted that");
+    assert_eq!(uncertainty(&mut world, ONE, "news.today"), Some(SubscriberUncertainty::Dead { node: two }));
+    assert_eq!(uncertainty(&mut world, ONE, "other.today"), None, "it never wanted that");
     // The subscriptions of a node end when it leaves gracefully.
     world.unsubscribe(TWO, here);
     world.sim.start(TWO);
     world.sim.input(ONE, |_| Input::Connected { node: two });
-    assert_eq!(doubt(&mut world, ONE, "news.today"), None);
+    assert_eq!(uncertainty(&mut world, ONE, "news.today"), None);
 }
 
 #[test]
@@ -103,20 +103,20 @@ fn subscriber_that_crashes_before_its_first_response_is_reported_as_dead() {
     world.run(ms(100));
     world.sim.input(ONE, |_| Input::Gone { node: two });
     world.run(ms(3_000));
-    let doubt = world.records.borrow()[&ONE].doubts.get(&id).copied();
-    assert_eq!(doubt, Some(Some(Doubt::Dead { node: two })));
+    let uncertainty = world.records.borrow()[&ONE].doubts.get(&id).copied();
+    assert_eq!(uncertainty, Some(Some(SubscriberUncertainty::Dead { node: two })));
 }
 
 #[test]
 fn unanswered_lookup_is_not_reported_as_no_subscribers() {
     let mut world = World::new(13, 2, Faults::NONE);
     world.is_directory_silent = true;
-    assert_eq!(doubt(&mut world, ONE, "news.today"), Some(Doubt::Unsearched));
+    assert_eq!(uncertainty(&mut world, ONE, "news.today"), Some(SubscriberUncertainty::Unsearched));
     world.is_directory_silent = false;
-    assert_eq!(doubt(&mut world, ONE, "news.today"), None);
+    assert_eq!(uncertainty(&mut world, ONE, "news.today"), None);
     world.is_directory_silent = true;
-    let later = doubt(&mut world, ONE, "news.today");
-    assert_eq!(later, Some(Doubt::Unsearched), "an earlier answer hides a failed lookup");
+    let later = uncertainty(&mut world, ONE, "news.today");
+    assert_eq!(later, Some(SubscriberUncertainty::Unsearched), "an earlier answer hides a failed lookup");
 }
 
 #[test]

@@ -26,7 +26,7 @@ use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
 use super::super::{Config, PubSubDefect};
 use super::subscriber::{Sub, capacity_of};
 use crate::pubsub::message::{
-    DeadLetter, DeliveryOutcome, DeliveryReport, Doubt, DropReason, Message, PublishOptions, Qos,
+    DeadLetter, DeliveryOutcome, DeliveryReport, SubscriberUncertainty, DropReason, Message, PublishOptions, Qos,
     Replay,
 };
 
@@ -68,7 +68,7 @@ pub(super) struct NodeRecord {
     skipped: BTreeMap<TopicId, SkippedCounter>,
     pub(super) dead_letters: Vec<DeadLetter>,
     is_draining: bool,
-    pub(super) doubts: BTreeMap<TopicId, Option<Doubt>>,
+    pub(super) doubts: BTreeMap<TopicId, Option<SubscriberUncertainty>>,
     pub(super) report: DeliveryReport,
     pub(super) waiting: u64,
 }
@@ -498,7 +498,7 @@ impl World {
             Output::Orphan(job) => panic!("no publisher has left with {job:?}"),
             Output::DeadLetter(letter) => record.dead_letters.push(*letter),
             Output::Subscribers { topic, audience } => {
-                record.doubts.insert(topic, audience.doubt);
+                record.doubts.insert(topic, audience.uncertainty);
                 record.known.insert(topic, audience.count);
                 record.vacant.insert(topic, audience.vacant);
             }

@@ -41,22 +41,22 @@ async fn unauthorized_publish_and_subscribe_are_refused_and_audited() {
     // At the node itself it is an error.
     let client = ruled(3, &["player"], Some(&server), rules).await;
     let pubsub = client.infra.mesh.pubsub();
-    let more = pubsub.subscribe(&pattern, &SubscribeOptions::default());
+    let more = pubsub.receive(pattern.as_str()).acknowledge_on_arrival().subscribe();
     assert!(matches!(more, Err(SubscribeError::Forbidden(_))));
-    let told = pubsub.publish(&room, Bytes::from("hello"), PublishOptions::default()).await;
+    let told = pubsub.send_bytes(&room, Bytes::from("hello")).outcome().await;
     assert!(matches!(told, Err(PublishError::Forbidden(_))), "{told:?}");
     assert_eq!(refused(&client, Some(&client), "publish").len(), 1);
     assert_eq!(refused(&client, Some(&client), "subscribe").len(), 1);
     // A node with other rules of its own is refused by its peers.
     let mut heard =
-        server.infra.mesh.pubsub().subscribe(&pattern, &SubscribeOptions::default()).unwrap();
+        server.infra.mesh.pubsub().receive(pattern.as_str()).acknowledge_on_arrival().subscribe().unwrap();
     let mut listens =
-        outlaw.infra.mesh.pubsub().subscribe(&pattern, &SubscribeOptions::default()).unwrap();
+        outlaw.infra.mesh.pubsub().receive(pattern.as_str()).acknowledge_on_arrival().subscribe().unwrap();
     let pubsub = outlaw.infra.mesh.pubsub();
     let publishing = async {
         while refused(&server, Some(&outlaw), "publish").is_empty() {
             let _told = pubsub
-                .publish(&room, Bytes::from("lies"), PublishOptions::default())
+                .send_bytes(&room, Bytes::from("lies")).outcome()
                 .await
                 .unwrap();
         }
@@ -66,7 +66,7 @@ async fn unauthorized_publish_and_subscribe_are_refused_and_audited() {
         while refused(&server, Some(&outlaw), "subscribe").is_empty() {
             let pubsub = server.infra.mesh.pubsub();
             let _told = pubsub
-                .publish(&room, Bytes::from("truth"), PublishOptions::default())
+                .send_bytes(&room, Bytes::from("truth")).outcome()
                 .await
                 .unwrap();
         }
@@ -111,7 +111,7 @@ async fn forbidden_pattern_does_not_affect_other_patterns() {
     // Publishers also learn of a large number of subscriptions.
     let subscribe = |number: usize| {
         let pattern: Pattern = format!("many.*.n{number}").parse().unwrap();
-        reader.infra.mesh.pubsub().subscribe(&pattern, &SubscribeOptions::default()).unwrap()
+        reader.infra.mesh.pubsub().receive(pattern.as_str()).acknowledge_on_arrival().subscribe().unwrap()
     };
     let mut all: Vec<_> = (0..1_100).map(subscribe).collect();
     let pubsub = publisher.infra.mesh.pubsub();
@@ -119,7 +119,7 @@ async fn forbidden_pattern_does_not_affect_other_patterns() {
         loop {
             for name in ["many.a.n1090", "many.a.n1091"] {
                 let options = PublishOptions::default();
-                let _told = pubsub.publish(&topic(name), Bytes::from("x"), options).await.unwrap();
+                let _told = pubsub.send_bytes(name, Bytes::from("x")).options(options).outcome().await.unwrap();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -165,7 +165,7 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     }
     let (feed, all) = (topic("feed.news"), "feed.*".parse::<Pattern>().unwrap());
     let subscribe = |node: &Node| {
-        node.infra.mesh.pubsub().subscribe(&all, &SubscribeOptions::default()).unwrap()
+        node.infra.mesh.pubsub().receive(all.as_str()).acknowledge_on_arrival().subscribe().unwrap()
     };
     let mut stolen = subscribe(&thief);
     let _readers = [&one, &two].map(subscribe).map(read_all);
@@ -178,7 +178,7 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     tokio::time::timeout(WITHIN, known).await.expect("two are known");
     let publish = async |payload: &'static str, count| {
         for _ in 0..count {
-            let told = pubsub.publish(&feed, payload, PublishOptions::at_least_once()).await;
+            let told = pubsub.send_bytes(&feed, payload).at_least_once().outcome().await;
             assert_eq!(told, Ok(PublishOutcome::Accepted { subscribers: 2 }));
         }
         tokio::time::timeout(WITHIN, pubsub.flush(&feed)).await.expect("it arrives")
@@ -241,8 +241,8 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
     }
     let (feed, all) = (topic("feed.news"), "feed.*".parse::<Pattern>().unwrap());
     let options = SubscribeOptions::default();
-    let mut heard = fan.infra.mesh.pubsub().subscribe(&all, &options).unwrap();
-    let _never = strict.infra.mesh.pubsub().subscribe(&all, &options).unwrap();
+    let mut heard = fan.infra.mesh.pubsub().receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
+    let _never = strict.infra.mesh.pubsub().receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
     let pubsub = publisher.infra.mesh.pubsub();
     let known = async {
         while pubsub.subscribers(&feed).await != Ok(2) {
@@ -254,7 +254,7 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
     let publishing = async {
         for number in 0..1_500_u32 {
             let body = Bytes::from(number.to_string());
-            let told = pubsub.publish(&feed, body, PublishOptions::at_least_once()).await;
+            let told = pubsub.send_bytes(&feed, body).at_least_once().outcome().await;
             assert!(matches!(told, Ok(PublishOutcome::Accepted { .. })), "{told:?}");
         }
     };

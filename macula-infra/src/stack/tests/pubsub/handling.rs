@@ -198,7 +198,7 @@ async fn actor_that_has_ended_gives_back_its_jobs() {
     stop([two]).await;
     let options = SubscribeOptions { group: Some("workers".to_owned()), ..<_>::default() };
     let message = |_event| Ask::Add(1, RpcReplyPort::from(oneshot::channel().0).into());
-    of(&one).subscribe_actor(&"jobs".parse().unwrap(), &options, &ended, message).unwrap().keep();
+    of(&one).receive("jobs").options(options.clone()).to_actor(&ended, message).unwrap().keep();
     publish(&one, 0..20).await;
     until("the subscription ends", || of(&one).subscriptions() == 0).await;
     let handled = Handled::default();

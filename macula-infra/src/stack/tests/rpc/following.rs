@@ -181,8 +181,8 @@ async fn provider_waits_for_slow_directory_before_it_lists_only_itself() {
     serve_number(&node, "who", 1).await;
     let _silent = mesh.dht().actor().attach(&InputQueue::new(100));
     let began = TokioClock.now();
-    let (found, doubt) = mesh.rpc().known_providers(&topic("who")).await;
-    assert_eq!((found.len(), doubt.is_some()), (1, true));
+    let (found, lookup_error) = mesh.rpc().known_providers(&topic("who")).await;
+    assert_eq!((found.len(), lookup_error.is_some()), (1, true));
     assert!(TokioClock.now() >= began + joining(None).dht.query_timeout, "the wait ended early");
     node.root.stop().await;
 }

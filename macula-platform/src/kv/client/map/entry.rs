@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::client::MapClient;
 use super::view::{ReadEntry, SharedView, StoredValue};
 use crate::kv::client::error::Error;
-use crate::kv::client::typed::TypedStore;
+use crate::kv::client::value::encode_value;
 use crate::kv::command::{Compare, Revision, TxnOp};
 
 /// Value of a [`Map`](crate::kv::Map), with its key and revision.
@@ -136,10 +136,7 @@ impl<T: Serialize + DeserializeOwned> Entry<T> {
     /// [`Error`]. The entry keeps its revision. If the value [was saved all the same](Error::may_have_run), the next
     /// call returns `false`.
     pub async fn save(&mut self) -> Result<bool, Error> {
-        let value = match &self.record.stored {
-            Some(stored) => TypedStore::encode_over(&*self.record.value, stored)?,
-            None => TypedStore::encode(&*self.record.value)?,
-        };
+        let value = encode_value(&*self.record.value, self.record.stored.as_deref())?;
         let (stored, lease) =
             (self.record.stored.is_some().then(|| value.clone()), self.record.lease);
         let (reads, key) = (self.origin.reads(), self.origin.client.key(&self.key));

@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use crate::kv::client::error::Error;
-use crate::kv::client::typed::TypedStore;
 use crate::kv::command::{KeyValue, LeaseId, Revision};
 
 /// Entries that a task keeps up to date. Its users are notified of changes.
@@ -68,7 +67,7 @@ impl<T: Serialize + DeserializeOwned> ReadEntry<T> {
                     why: "the key is not valid UTF-8".to_owned(),
                 });
             }
-            let value = TypedStore::decode(item).map_err(|error| match error {
+            let value = item.decode().map_err(|error| match error {
                 Error::Decode { revision, why } => {
                     let key = format!("{prefix}{text}");
                     let why = format!(

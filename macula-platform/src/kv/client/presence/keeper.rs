@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::PresenceRecord;
 use crate::kv::client::Kv;
 use crate::kv::client::error::Error;
-use crate::kv::client::typed::TypedStore;
+use crate::kv::client::value::encode_value;
 use crate::kv::command::{KvRejection, LeaseId};
 use crate::kv::wire::Consistency;
 use crate::supervised_task::stopped;
@@ -124,7 +124,7 @@ impl PresenceKeeper {
             *self.lease.lock() = Some(lease);
             lease
         };
-        let value = TypedStore::encode(&PresenceRecord {})?;
+        let value = encode_value(&PresenceRecord {}, None)?;
         self.kv.put_with_lease(self.key.clone(), value, Some(lease)).await?;
         Ok(())
     }

@@ -81,7 +81,7 @@ impl Feed {
         let publisher = tokio::spawn(async move {
             let payload = Bytes::from(vec![7; BODY_LEN]);
             for _ in 0..count {
-                let published = pubsub.publish(&topic, payload.clone(), options).await?;
+                let published = pubsub.send_bytes(&topic, payload.clone()).options(options).outcome().await?;
                 let is_accepted = matches!(published, PublishOutcome::Accepted { .. });
                 anyhow::ensure!(is_accepted, "{published:?}");
             }
@@ -138,7 +138,7 @@ impl Feed {
                 while sent < end && rate(sent, now.as_secs_f64()) < per_second {
                     // If the message is not accepted, its reader reports the loss.
                     let _published =
-                        pubsub.publish(&topic, payload.clone(), PublishOptions::default()).await?;
+                        pubsub.send_bytes(&topic, payload.clone()).outcome().await?;
                     sent += 1;
                 }
                 tokio::task::yield_now().await;

@@ -43,9 +43,7 @@ impl PubSubTestbed {
 
     /// All others subscribe to a topic, and the first one knows of it.
     pub(super) async fn feed(&self, topic: &str) -> anyhow::Result<Feed> {
-        let options = SubscribeOptions::default();
-        let pattern = topic.parse()?;
-        let subscribe = |node: &Node| Ok(node.mesh().pubsub().subscribe(&pattern, &options)?);
+        let subscribe = |node: &Node| Ok(node.mesh().pubsub().receive(topic).acknowledge_on_arrival().into_future().into_inner()?);
         let subscriptions: anyhow::Result<_> = self.others.iter().map(subscribe).collect();
         Feed::new(self.one.mesh().pubsub().clone(), topic, subscriptions?).await
     }
@@ -54,10 +52,9 @@ impl PubSubTestbed {
     /// is looked up among all of them in its last segment.
     pub(super) fn subscribe_beside(&self, count: usize) -> anyhow::Result<Vec<Subscription>> {
         let Some(other) = self.others.first() else { return Ok(Vec::new()) };
-        let options = SubscribeOptions::default();
         let subscribe = |number| {
-            let pattern = format!("w.*.{number}").parse()?;
-            Ok(other.mesh().pubsub().subscribe(&pattern, &options)?)
+            let pattern = format!("w.*.{number}");
+            Ok(other.mesh().pubsub().receive(&pattern).acknowledge_on_arrival().into_future().into_inner()?)
         };
         (0..count).map(subscribe).collect()
     }

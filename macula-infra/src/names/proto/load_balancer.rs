@@ -221,9 +221,9 @@ impl LoadBalancer {
             }
             let is_here = candidate.node == self.node;
             let floor = if is_here { Some(Duration::ZERO) } else { provider.latency.floor() };
-            // Other callers have not seen the crashes, and all have to agree on the provider of a key.
+            // Other callers have not seen the crashes, and all have to agree on the provider.
             let crashes = match balance {
-                Balance::Sticky(_) => CircuitDecision::Free,
+                Balance::Sticky(_) | Balance::First => CircuitDecision::Free,
                 _ => provider.crashes.admission(now),
             };
             let is_crashing = matches!(crashes, CircuitDecision::Closed(_));

@@ -9,22 +9,25 @@ use macula_core::random::SeededRng;
 /// Difference of two latencies that says nothing about their providers.
 const LATENCY_NOISE: Duration = Duration::from_millis(1);
 
-/// Load-balancing policy for the providers of a procedure.
+/// Load-balancing policy for the providers of a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Balance {
-    /// The better of two that are drawn by lot: by what is under way with each, and how long its
-    /// answers take (M. Mitzenmacher, *The Power of Two Choices in Randomized Load Balancing*).
+    /// The better of two random providers, by their calls in progress and their latencies
+    /// (M. Mitzenmacher, *The Power of Two Choices in Randomized Load Balancing*).
     #[default]
     PowerOfTwo,
-    /// The one whose fastest answer came fastest lately. This node is nearest to itself.
+    /// The provider with the lowest recent latency. This node is nearest to itself.
     Nearest,
     /// All providers in turn.
     RoundRobin,
-    /// Always the same for one key, as long as the same provide (D. Thaler, C. Ravishankar,
-    /// *Using Name-Based Mappings to Increase Hit Rates*): when one goes or comes, only its keys
+    /// The same provider for one key (D. Thaler, C. Ravishankar,
+    /// *Using Name-Based Mappings to Increase Hit Rates*): when a provider leaves or joins, only its keys
     /// move.
     Sticky(Arc<str>),
+    /// This node if it is a provider, and otherwise the member with the lowest id. The other providers get a request only
+    /// if that one does not take it.
+    First,
 }
 
 /// Provider that may be selected.
@@ -55,7 +58,7 @@ impl Choice {
     }
 }
 
-/// Picks one; none of none. `last` is who was picked before this.
+/// Selects a provider, if there is any. `last` is the provider of the previous selection.
 pub(crate) fn pick(
     balance: &Balance,
     choices: &[Choice],
@@ -68,6 +71,8 @@ pub(crate) fn pick(
         Balance::Nearest => {
             probe.or_else(|| choices.iter().min_by_key(|choice| choice.floor).copied())
         }
+        // The caller has sorted the providers.
+        Balance::First => choices.first().copied(),
         Balance::RoundRobin => {
             let next = choices.iter().filter(|choice| last.is_none_or(|last| choice.node > last));
             let next = next.min_by_key(|choice| choice.node);

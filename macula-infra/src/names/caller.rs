@@ -1,4 +1,4 @@
-//! Attempts of a call at all providers.
+//! Attempts of a call at all providers of a name, which is that of an actor or of a procedure.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,57 +9,55 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::network::AnnouncedProvider;
-use macula_core::random::SeededRng;
-use macula_core::topic::Topic;
 use parking_lot::Mutex;
 
-use super::metrics;
-use super::options::{CallOptions, Description};
+use super::description::Description;
 use super::proto::attempts::{AttemptResult, CallAttempts, CallPlan, CallStep};
 use super::proto::balance::Balance;
 use super::proto::load_balancer::{CandidateProvider, LoadBalancer, SelectError};
-use crate::names::{NamedRequest, ProviderSearch, ProviderShortage, Resolver, passes};
-use crate::remote::{
-    CallError, Headers, Interruption, Unavailability, as_procedure, inherited, procedure,
-};
-
-/// Makes calls: finds the providers of a procedure, and selects among them.
-pub(super) struct ProcedureCaller {
-    pub(super) names: Resolver,
-    balancer: Mutex<LoadBalancer>,
-}
+use super::search::{ProviderSearch, ProviderShortage};
+use super::{NamedRequest, Resolver, allows_failover, metrics};
+use crate::remote::{CallError, Headers, Interruption, Unavailability, as_procedure, inherited};
 
 /// Name and deadline of a call.
-pub(super) struct CallTarget {
-    pub(super) name: Arc<str>,
-    pub(super) headers: Headers,
-    pub(super) within: Duration,
-    pub(super) deadline: Instant,
+pub(crate) struct CallTarget {
+    pub(crate) name: Arc<str>,
+    pub(crate) headers: Headers,
+    pub(crate) within: Duration,
+    pub(crate) deadline: Instant,
+}
+
+/// Rules by which a call selects providers.
+pub(crate) struct CallPolicy {
+    pub(crate) balance: Balance,
+    pub(crate) attempts_max: usize,
+    pub(crate) hedges: bool,
 }
 
 impl CallTarget {
-    pub(super) fn new(topic: &Topic, options: &CallOptions) -> Self {
-        let (within, headers) = inherited(options.within, options.headers.clone());
-        Self { name: procedure(topic), headers, within, deadline: TokioClock.now() + within }
+    /// Returns the target of a call that begins now, within the call that the current task answers.
+    pub(crate) fn new(name: Arc<str>, within: Duration, headers: Headers) -> Self {
+        let (within, headers) = inherited(within, headers);
+        Self { name, headers, within, deadline: TokioClock.now() + within }
     }
 
-    /// Returns the reason why a procedure without providers is unavailable.
-    pub(super) fn no_provider(&self) -> Unavailability {
-        Unavailability::NoProvider(as_procedure(&self.name).unwrap_or(&self.name).to_owned())
+    /// Returns the reason why a name without providers is unavailable.
+    pub(crate) fn no_provider(&self) -> Unavailability {
+        match as_procedure(&self.name) {
+            Some(procedure) => Unavailability::NoProvider(procedure.to_owned()),
+            None => Unavailability::NotServed(self.name.to_string()),
+        }
     }
 }
 
-impl ProcedureCaller {
-    pub(super) fn new(names: Resolver, entropy: SeededRng) -> Self {
-        let balancer = Mutex::new(LoadBalancer::new(names.calling().node(), entropy));
-        Self { names, balancer }
-    }
+/// Makes a call at the providers of a name, and selects among them.
+pub(crate) struct NamedCall<'a> {
+    pub(crate) names: &'a Resolver,
+    pub(crate) target: &'a CallTarget,
+    pub(crate) policy: &'a CallPolicy,
+}
 
-    /// Forgets a node that has left the mesh.
-    pub(super) fn gone(&self, node: NodeId) {
-        self.balancer.lock().gone(node);
-    }
-
+impl<'a> NamedCall<'a> {
     /// Returns the providers that have not left the mesh, or all of them if all have left. The
     /// directory names a node for some minutes after it has left, and the node may be back.
     fn candidates(&self, providers: &[AnnouncedProvider]) -> Vec<CandidateProvider> {
@@ -68,52 +66,42 @@ impl ProcedureCaller {
             is_idempotent: Description::decode(&provider.metadata).idempotent,
         };
         let present = providers.iter().filter(|provider| !self.names.has_gone(provider.node));
-        let present: Vec<CandidateProvider> = present.map(candidate).collect();
-        if present.is_empty() { providers.iter().map(candidate).collect() } else { present }
+        let mut candidates: Vec<CandidateProvider> = present.map(candidate).collect();
+        if candidates.is_empty() {
+            candidates.extend(providers.iter().map(candidate));
+        }
+        if self.policy.balance == Balance::First {
+            candidates.sort_by_key(|candidate| self.names.preference(candidate.node));
+        }
+        candidates
     }
 
-    /// Calls a procedure and returns the encoded response.
-    pub(super) fn call<'a>(
-        &'a self,
-        topic: &'a Topic,
-        body: &'a Bytes,
-        options: &'a CallOptions,
-    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+    /// Sends a request, and returns the encoded response.
+    pub(crate) fn request(self, body: &'a Bytes) -> BoxFuture<'a, Result<Bytes, CallError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.exchange(topic, body, options))
+        Box::pin(async move {
+            let CallTarget { name, headers, deadline, .. } = self.target;
+            let request = NamedRequest { name, headers, body, deadline: *deadline };
+            self.run(|node, left| Box::pin(self.names.ask(node, left, &request))).await
+        })
     }
 
-    async fn exchange(
-        &self,
-        topic: &Topic,
-        body: &Bytes,
-        options: &CallOptions,
-    ) -> Result<Bytes, CallError> {
-        let target = CallTarget::new(topic, options);
-        let CallTarget { name, headers, deadline, .. } = &target;
-        let request = NamedRequest { name, headers, body, deadline: *deadline };
-        self.run(&target, options, |node, left| Box::pin(self.names.ask(node, left, &request)))
-            .await
-    }
-
-    /// Runs a call to its end. `attempt` sends the request to one node. Its second argument is the
+    /// Runs the call to its end. `attempt` sends the request to one node. Its second argument is the
     /// number of nodes that can still respond.
-    pub(super) async fn run<'a, T>(
+    pub(crate) async fn run<'f, T>(
         &self,
-        target: &CallTarget,
-        options: &CallOptions,
-        attempt: impl Fn(NodeId, usize) -> BoxFuture<'a, Result<T, CallError>>,
+        attempt: impl Fn(NodeId, usize) -> BoxFuture<'f, Result<T, CallError>>,
     ) -> Result<T, CallError> {
-        let mut search = ProviderSearch::new(&self.names, &target.name, target.deadline);
-        let providers = search.first(matches!(options.balance, Balance::Sticky(_))).await;
+        let Self { target, policy, .. } = *self;
+        let mut search = ProviderSearch::new(self.names, &target.name, target.deadline);
         let plan = CallPlan {
             procedure: Arc::clone(&target.name),
-            candidates: self.candidates(&providers),
-            balance: options.balance.clone(),
-            attempts_max: options.attempts_max.max(1),
-            hedges: options.hedges,
+            candidates: self.candidates(&search.first(&policy.balance).await),
+            balance: policy.balance.clone(),
+            attempts_max: policy.attempts_max.max(1),
+            hedges: policy.hedges,
         };
-        let balancer = &self.balancer;
+        let balancer = &self.names.0.balancer;
         let mut call = CallAttemptsGuard { balancer, attempts: CallAttempts::new(plan) };
         let mut pending = FuturesUnordered::new();
         let mut step = call.step(CallAttempts::start);
@@ -222,7 +210,7 @@ fn classify(error: Option<&CallError>, has_gone: impl Fn() -> bool) -> AttemptRe
         {
             AttemptResult::Lost { may_have_run }
         }
-        CallError::Unavailable(why) if passes(why) => AttemptResult::Skipped { is_temporary: true },
+        CallError::Unavailable(why) if allows_failover(why) => AttemptResult::Skipped { is_temporary: true },
         CallError::Interrupted(Interruption::ConnectionLost(_)) => {
             AttemptResult::Lost { may_have_run }
         }

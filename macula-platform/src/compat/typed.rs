@@ -1,29 +1,17 @@
-//! Keys whose values have one type.
+//! Typed keys of release 0.1.0, which maps have replaced.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use macula_core::wire::{decode, encode_over, encode_readable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Kv;
-use super::error::Error;
 use crate::kv::command::{Compare, KeyValue, Revision};
+use crate::kv::{Error, Kv, encode_value};
 
-/// The keys of a [`Kv`] whose values are of one type, as MessagePack with the names of its fields.
-///
-/// ```no_run
-/// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
-/// let seats = kv.typed::<u32>();
-/// seats.put("rooms/blue/seats", &4).await?;
-/// if let Some((count, revision)) = seats.get("rooms/blue/seats").await? {
-///     seats.compare_and_set("rooms/blue/seats", Some(revision), &(count + 1)).await?;
-/// }
-/// # Ok(())
-/// # }
-/// ```
+/// Keys whose values have one type.
+#[doc(hidden)]
 pub struct TypedStore<T> {
     kv: Kv,
     of: PhantomData<fn() -> T>,
@@ -37,12 +25,13 @@ impl<T> Debug for TypedStore<T> {
 
 impl<T> Clone for TypedStore<T> {
     fn clone(&self) -> Self {
-        self.kv.typed()
+        Self { kv: self.kv.clone(), of: PhantomData }
     }
 }
 
 impl Kv {
-    /// Returns the same keys with values of one type, as MessagePack.
+    #[doc(hidden)]
+    #[deprecated(note = "use `map`")]
     #[must_use]
     pub fn typed<T>(&self) -> TypedStore<T> {
         TypedStore { kv: self.clone(), of: PhantomData }
@@ -56,9 +45,7 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
     ///
     /// [`Error::Decode`].
     pub fn decode(item: &KeyValue) -> Result<T, Error> {
-        // Values of any depth are legal, and their length has a limit.
-        let decoded = decode(&item.value);
-        decoded.map_err(|why| Error::Decode { revision: item.modified, why: why.to_string() })
+        item.decode()
     }
 
     /// Encodes a value.
@@ -67,16 +54,7 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
     ///
     /// [`Error::Encode`], also if `T` could not read the value back.
     pub fn encode(value: &T) -> Result<Bytes, Error> {
-        encode_readable(value).map_err(|error| Error::Encode(error.to_string()))
-    }
-
-    /// Encodes the new value of a key, with the fields of the `stored` value that `T` does not know.
-    ///
-    /// # Errors
-    ///
-    /// As [`encode`](Self::encode).
-    pub fn encode_over(value: &T, stored: &[u8]) -> Result<Bytes, Error> {
-        encode_over(value, stored).map_err(|error| Error::Encode(error.to_string()))
+        encode_value(value, None)
     }
 
     /// Returns the value of a key, and its revision, or `None` if the key does not exist. The read is linearizable.
@@ -119,25 +97,8 @@ impl<T: Serialize + DeserializeOwned> TypedStore<T> {
             Some(_) => self.kv.get(key.clone()).await?,
             None => None,
         };
-        let value = match stored {
-            Some(stored) => Self::encode_over(value, &stored.value)?,
-            None => Self::encode(value)?,
-        };
+        let value = encode_value(value, stored.as_ref().map(|stored| &*stored.value))?;
         let holds = revision.map_or(Compare::Absent, Compare::ModifiedAt);
         Ok(self.kv.compare_and_set(key, holds, value).await?.ok())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::{Duration, SystemTime};
-
-    use super::TypedStore;
-
-    #[test]
-    fn encode_error_states_the_reason_once() {
-        let before_epoch = SystemTime::UNIX_EPOCH - Duration::from_secs(1);
-        let error = TypedStore::encode(&before_epoch).unwrap_err().to_string();
-        assert_eq!(error, "the value cannot be encoded: SystemTime must be later than UNIX_EPOCH");
     }
 }

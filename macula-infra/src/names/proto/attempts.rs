@@ -124,8 +124,8 @@ impl CallAttempts {
             Ok(node) => {
                 let is_idempotent = self.plan.candidates.iter().all(|one| one.is_idempotent);
                 self.may_hedge = self.plan.hedges && is_idempotent;
-                // A key moves to another provider only if its own is silent.
-                self.is_hedged |= matches!(self.plan.balance, Balance::Sticky(_));
+                // A call with a fixed provider moves only if that provider is silent.
+                self.is_hedged |= matches!(self.plan.balance, Balance::Sticky(_) | Balance::First);
                 if self.may_hedge && self.attempts < self.plan.attempts_max {
                     let after = balancer.slow_after(&self.plan.procedure);
                     self.hedge_at = Some(now + after.unwrap_or(SILENT_AFTER));

@@ -1,0 +1,48 @@
+//! Description of a provider in the directory.
+
+use bytes::Bytes;
+use macula_core::wire::{Limits, from_body, to_body};
+use serde::{Deserialize, Serialize};
+
+/// Maximum length of a provider's description in the directory, in bytes.
+const DESCRIPTION_LEN_MAX: usize = 1_024;
+
+/// Description of a provider in the directory. The type only ever gains fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Description {
+    #[serde(default)]
+    pub(crate) idempotent: bool,
+    #[serde(default)]
+    pub(crate) metadata: Bytes,
+}
+
+impl Description {
+    /// Encodes the description. Returns `None` if it is too long.
+    pub(crate) fn encode(&self) -> Option<Bytes> {
+        to_body(self, DESCRIPTION_LEN_MAX).ok()
+    }
+
+    /// Decodes the description of a provider. If it cannot be decoded, the provider counts as not
+    /// idempotent.
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        from_body(bytes, &Limits::for_body(DESCRIPTION_LEN_MAX)).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Description;
+    use bytes::Bytes;
+    use data_encoding::HEXLOWER;
+
+    #[test]
+    fn provider_description_encoding_is_stable() {
+        let said = Description { idempotent: true, metadata: Bytes::from_static(b"eu") };
+        let bytes = said.encode().unwrap();
+        insta::assert_snapshot!(HEXLOWER.encode(&bytes));
+        assert_eq!(Description::decode(&bytes), said);
+        for nonsense in [&b""[..], b"\xff", b"hello", &[0xc6; 2000]] {
+            assert_eq!(Description::decode(nonsense), Description::default());
+        }
+    }
+}

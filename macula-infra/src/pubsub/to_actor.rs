@@ -1,0 +1,66 @@
+//! Subscriptions whose events go to the mailbox of an actor.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use macula_core::supervision::{Handle, SendError};
+
+use super::builder::SubscribeBuilder;
+use super::error::SubscribeError;
+use super::message::Event;
+use super::subscription::ActorSubscription;
+
+impl SubscribeBuilder<'_> {
+    /// Subscribes an actor. `message` creates the actor's message for each event.
+    ///
+    /// While the mailbox is full or the actor restarts, events wait in the queue of the subscription. A message counts
+    /// as delivered once it is in the mailbox. The subscription ends when the actor has ended for good.
+    ///
+    /// # Errors
+    ///
+    /// [`SubscribeError`]; nothing changed.
+    pub fn to_actor<M: Send + 'static>(
+        self,
+        handle: &Handle<M>,
+        message: impl Fn(Event) -> M + Send + Sync + 'static,
+    ) -> Result<ActorSubscription, SubscribeError> {
+        let mut subscription = self.subscribe()?;
+        let handle = handle.clone();
+        let task = tokio::spawn(async move {
+            while let Some(event) = subscription.next_unacknowledged().await {
+                // The closure is user code and may panic.
+                match catch_unwind(AssertUnwindSafe(|| message(event))) {
+                    Ok(message) => {
+                        if !send(&handle, message).await {
+                            // The drop of the subscription gives its messages back.
+                            return;
+                        }
+                    }
+                    Err(_panic) => {
+                        tracing::error!("closure that creates an actor's message panicked");
+                        subscription.reject();
+                    }
+                }
+            }
+        });
+        Ok(ActorSubscription(task.abort_handle()))
+    }
+}
+
+/// Sends a message to an actor, and waits while it is full or restarting. Returns false if it has ended for good.
+async fn send<M: Send + 'static>(handle: &Handle<M>, mut message: M) -> bool {
+    loop {
+        message = match handle.send(message).await {
+            Ok(()) => return true,
+            Err(SendError::Full { message, .. }) => {
+                handle.wait_capacity().await;
+                message
+            }
+            Err(error) => {
+                if handle.ready().await.is_none() {
+                    return false;
+                }
+                error.into_message()
+            }
+        };
+    }
+}

@@ -14,9 +14,11 @@
 
 mod faults;
 mod network;
+mod seeds;
 pub mod trace;
 
 pub use faults::Faults;
+pub use seeds::seeds;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

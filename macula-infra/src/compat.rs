@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
+use macula_core::network::RequestHandler;
 use macula_core::supervision::Handle;
 use macula_core::topic::{Pattern, Topic};
 use serde::Serialize;
@@ -18,8 +20,14 @@ use crate::dht::{self, Dht};
 use crate::mesh::Mesh;
 use crate::names::{LocateError, NamedHandle};
 use crate::pool::ProtectReason;
-use crate::pubsub::{ActorSubscription, DeliveryReport, Event, PubSub, PublishError, PublishOptions, PublishOutcome, SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription};
-use crate::remote::{CallError, Context, Remote, RemoteHandle, ReplyTo, ServeError};
+use crate::port::RemotePortClient;
+use crate::pubsub::{
+    ActorSubscription, DeliveryReport, Event, PubSub, PublishError, PublishOptions, PublishOutcome,
+    SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription,
+};
+use crate::remote::{
+    CallError, Context, Remote, RemoteHandle, ReplyTo, ServeError, ServiceRegistration,
+};
 use crate::rpc::{
     Advertisement, Broadcast, CallOptions, Options, RequestBuilder, Rpc, StreamReceiver,
     StreamSender,
@@ -73,6 +81,23 @@ impl Dht {
 
 impl Mesh {
     #[doc(hidden)]
+    #[deprecated(note = "renamed to `port_client`")]
+    #[must_use]
+    pub fn asking(&self, name: &str) -> RemotePortClient {
+        self.port_client(name)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `serve_port`")]
+    pub fn answering(
+        &self,
+        name: &str,
+        serve: Arc<dyn RequestHandler>,
+    ) -> Result<ServiceRegistration, ServeError> {
+        self.serve_port(name, serve)
+    }
+
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `resolve`")]
     pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
         self.resolve(name).await
@@ -119,25 +144,45 @@ impl PubSub {
 
     #[doc(hidden)]
     #[deprecated(note = "use `send_bytes(..).outcome()`")]
-    pub async fn publish(&self, topic: &Topic, payload: impl Into<Bytes>, options: PublishOptions) -> Result<PublishOutcome, PublishError> {
+    pub async fn publish(
+        &self,
+        topic: &Topic,
+        payload: impl Into<Bytes>,
+        options: PublishOptions,
+    ) -> Result<PublishOutcome, PublishError> {
         self.send_bytes(topic, payload).options(options).outcome().await
     }
 
     #[doc(hidden)]
     #[deprecated(note = "use `send_bytes(..).try_send()`")]
-    pub fn try_publish(&self, topic: &Topic, payload: impl Into<Bytes>, options: PublishOptions) -> Result<PublishOutcome, PublishError> {
+    pub fn try_publish(
+        &self,
+        topic: &Topic,
+        payload: impl Into<Bytes>,
+        options: PublishOptions,
+    ) -> Result<PublishOutcome, PublishError> {
         self.send_bytes(topic, payload).options(options).try_send()
     }
 
     #[doc(hidden)]
     #[deprecated(note = "use `receive`, with `acknowledge_on_arrival` for the same guarantee")]
-    pub fn subscribe(&self, pattern: &Pattern, options: &SubscribeOptions) -> Result<Subscription, SubscribeError> {
+    pub fn subscribe(
+        &self,
+        pattern: &Pattern,
+        options: &SubscribeOptions,
+    ) -> Result<Subscription, SubscribeError> {
         self.receive(pattern.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe()
     }
 
     #[doc(hidden)]
     #[deprecated(note = "use `receive(..).to_actor(..)`")]
-    pub fn subscribe_actor<M: Send + 'static>(&self, pattern: &Pattern, options: &SubscribeOptions, handle: &Handle<M>, message: impl Fn(Event) -> M + Send + Sync + 'static) -> Result<ActorSubscription, SubscribeError> {
+    pub fn subscribe_actor<M: Send + 'static>(
+        &self,
+        pattern: &Pattern,
+        options: &SubscribeOptions,
+        handle: &Handle<M>,
+        message: impl Fn(Event) -> M + Send + Sync + 'static,
+    ) -> Result<ActorSubscription, SubscribeError> {
         self.receive(pattern.as_str()).options(options.clone()).to_actor(handle, message)
     }
 }

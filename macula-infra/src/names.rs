@@ -17,11 +17,11 @@ mod search;
 #[expect(clippy::module_name_repetitions, reason = "programs import the types without the module")]
 pub mod service;
 
+pub(crate) use caller::{CallPolicy, CallTarget, NamedCall};
+pub(crate) use description::Description;
 pub use error::{LocateError, NODES_MAX};
 pub use handle::NamedHandle;
 pub use proto::balance::Balance;
-pub(crate) use caller::{CallPolicy, CallTarget, NamedCall};
-pub(crate) use description::Description;
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -86,7 +86,12 @@ impl Debug for Resolver {
 }
 
 impl Resolver {
-    pub(crate) fn new(calling: CallContext, directory: Dht, membership: Membership, rng: SeededRng) -> Self {
+    pub(crate) fn new(
+        calling: CallContext,
+        directory: Dht,
+        membership: Membership,
+        rng: SeededRng,
+    ) -> Self {
         let (served, registry) = (calling.served.clone(), calling.served.clone());
         let current = move || served.names();
         let metadata = move |name: &str| registry.metadata(name).unwrap_or_default();

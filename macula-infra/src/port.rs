@@ -43,7 +43,7 @@ impl Debug for RemotePortClient {
 impl Mesh {
     /// Returns a client of a named port on other nodes.
     #[must_use]
-    pub fn asking(&self, name: &str) -> RemotePortClient {
+    pub fn port_client(&self, name: &str) -> RemotePortClient {
         RemotePortClient { calling: self.calling.clone(), name: port(name), path: name.into() }
     }
 
@@ -52,7 +52,7 @@ impl Mesh {
     /// # Errors
     ///
     /// [`ServeError`] if the name is invalid or taken; nothing changed.
-    pub fn answering(
+    pub fn serve_port(
         &self,
         name: &str,
         serve: Arc<dyn RequestHandler>,

@@ -115,8 +115,9 @@ pub use client::{PubSub, QUEUE_LEN_MAX, SUBSCRIPTIONS_MAX};
 pub use error::{InvalidPayload, PublishError, SubscribeError};
 pub use handler::{HandlerBuilder, HandlerSubscription};
 pub use message::{
-    DeadLetter, DeliveryReport, SubscriberUncertainty, DropReason, Event, GROUP_LEN_MAX, Gap, GapReason, Message,
+    DeadLetter, DeliveryReport, DropReason, Event, GROUP_LEN_MAX, Gap, GapReason, Message,
     PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
+    SubscriberUncertainty,
 };
 pub use proto::{Config, config};
 pub(crate) use session::PubSubService;

@@ -27,11 +27,11 @@ mod proto;
 mod serving;
 mod stream;
 
+pub use crate::names::Balance;
 pub use broadcast::Broadcast;
 pub use calling::{RequestBuilder, StreamBuilder};
 pub use client::{Advertisement, ProcedureProvider, Rpc, TASKS_MAX};
 pub use options::{CallOptions, METADATA_LEN_MAX, Options};
-pub use crate::names::Balance;
 pub use serving::ProcedureBuilder;
 pub(crate) use stream::StreamService;
 pub use stream::{StreamReceiver, StreamSender};

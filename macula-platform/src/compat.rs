@@ -5,6 +5,7 @@ mod typed;
 pub use typed::TypedStore;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +18,8 @@ use crate::crdt::{self, ConsistencyLevel, Crdt, Crdts, ReplicatedKey};
 use crate::election::{Leadership, LossReason};
 use crate::kv::command::{LeaseId, Revision};
 use crate::kv::{self, ClusterAdmin, ClusterMemberStatus, Kv};
+use crate::raft::actor::{RaftNodeStatus, RaftSlot};
+use crate::raft::bootstrap::RaftCounters;
 use crate::raft::types::MemberId;
 use crate::raft::{ClusterMembers, ConsensusNode, ProposeError, ReplicatedState};
 
@@ -177,5 +180,32 @@ impl kv::Error {
     #[must_use]
     pub const fn may_be_done(&self) -> bool {
         self.may_have_run()
+    }
+}
+
+impl<R> RaftSlot<R> {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `status`")]
+    #[must_use]
+    pub fn standing(&self) -> Arc<RaftNodeStatus<R>> {
+        self.status()
+    }
+}
+
+impl MemberId {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `incarnation`")]
+    #[must_use]
+    pub const fn life(&self) -> u64 {
+        self.incarnation()
+    }
+}
+
+impl RaftCounters {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `next_incarnation`")]
+    #[must_use]
+    pub fn life(&self) -> u64 {
+        self.next_incarnation()
     }
 }

@@ -352,9 +352,9 @@ fn add_voter(
 }
 
 /// Returns a seed that no other process of the realm has, so that no two clients have the same session.
-fn distinct(seed: u64, new_life: u64, node: NodeId) -> u64 {
+fn distinct(seed: u64, incarnation: u64, node: NodeId) -> u64 {
     let mut hash = blake3::Hasher::new();
-    hash.update(&seed.to_be_bytes()).update(&new_life.to_be_bytes()).update(node.as_bytes());
+    hash.update(&seed.to_be_bytes()).update(&incarnation.to_be_bytes()).update(node.as_bytes());
     let hash = hash.finalize();
     hash.as_bytes().first_chunk().map_or(seed, |first| u64::from_be_bytes(*first))
 }

@@ -307,7 +307,7 @@ fn tree(
     }
     let origin = crdt::tree::ReplicaOrigin { node: mesh.node(), new_life, seed: rng.next_u64() };
     let wiring = crdt::tree::ReplicationTransport {
-        call: Arc::new(mesh.asking(CRDT)),
+        call: Arc::new(mesh.port_client(CRDT)),
         near: mesh.membership().peers(),
         knows_mesh: mesh.membership().is_known(),
     };
@@ -317,14 +317,14 @@ fn tree(
         if let Some(path) = config.bucket_members_file() {
             platform.types.remember_members_in(path);
         }
-        mesh.answering(CRDT, Arc::clone(&platform.types.service))?.keep();
-        mesh.answering(KNOWN_VOTERS, platform.agreement.known_voters_service())?.keep();
+        mesh.serve_port(CRDT, Arc::clone(&platform.types.service))?.keep();
+        mesh.serve_port(KNOWN_VOTERS, platform.agreement.known_voters_service())?.keep();
     }
     if let Some(voter) = &platform.agreement.voter {
         let services = &voter.services;
-        mesh.answering(RAFT, Arc::clone(&services.raft))?.keep();
-        mesh.answering(KV, Arc::clone(&services.kv))?.keep();
-        mesh.answering(CHANGE, Arc::clone(&services.change))?.keep();
+        mesh.serve_port(RAFT, Arc::clone(&services.raft))?.keep();
+        mesh.serve_port(KV, Arc::clone(&services.kv))?.keep();
+        mesh.serve_port(CHANGE, Arc::clone(&services.change))?.keep();
     }
     let workload = Supervisor::dynamic(WORKLOAD, WORKLOADS_MAX)?
         .restart_dynamic_children()
@@ -356,10 +356,10 @@ fn consensus_parts(
         formation: config.formation,
         store_size: config.store_size,
         has_seeds: !config.mesh.bootstrap.seeds.is_empty() || !config.peers.is_empty(),
-        raft: Arc::new(mesh.asking(RAFT)),
-        kv: Arc::new(mesh.asking(KV)),
-        change: Arc::new(mesh.asking(CHANGE)),
-        known_voters: Arc::new(mesh.asking(KNOWN_VOTERS)),
+        raft: Arc::new(mesh.port_client(RAFT)),
+        kv: Arc::new(mesh.port_client(KV)),
+        change: Arc::new(mesh.port_client(CHANGE)),
+        known_voters: Arc::new(mesh.port_client(KNOWN_VOTERS)),
         directory: mesh.directory(),
         new_life,
         counters,

@@ -4,32 +4,20 @@ use std::fmt::{Debug, Display};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The environment variable that replays one seed instead of all.
-pub const SEED_VARIABLE: &str = "MACULA_SEED";
-
-/// Location of a property's test, so that a failure can show the command that repeats it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Case {
-    /// The integration test, as `cargo test --test` has it.
-    pub target: &'static str,
-    /// The full name of the test function.
-    pub test: &'static str,
-}
+use crate::process::test_name;
 
 /// A seed for which a property does not hold. Its `Debug` is its `Display`, for a test's result.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "seed {seed} fails: {why}\nreplay it with: {variable}={seed} cargo test -p macula-tests \
-     --test {} {} -- --exact --nocapture",
-    case.target, case.test, variable = SEED_VARIABLE
+    "seed {seed} fails: {why}\nreplay it with: MACULA_SEED={seed} cargo test -p macula-tests {test} -- --exact --nocapture"
 )]
 pub struct FailedSeed {
     /// The seed.
     pub seed: u64,
     /// Violated property.
     pub why: String,
-    /// The property.
-    pub case: Case,
+    /// Full name of the test.
+    pub test: String,
 }
 
 impl Debug for FailedSeed {
@@ -38,10 +26,10 @@ impl Debug for FailedSeed {
     }
 }
 
-/// The seed to replay, if the environment names one.
+/// Returns true if the environment names a seed to replay.
 #[must_use]
-pub fn replayed() -> Option<u64> {
-    std::env::var(SEED_VARIABLE).ok().and_then(|text| text.trim().parse().ok())
+pub fn is_replay() -> bool {
+    std::env::var_os("MACULA_SEED").is_some()
 }
 
 /// Writes a text to stderr. The output of the print macros is captured in a test that passes.
@@ -51,27 +39,19 @@ pub fn tell(text: &str) {
     std::io::stderr().write_all(format!("{text}\n").as_bytes()).ok();
 }
 
-/// Checks that a property holds for all `seeds`, or for the one in the environment. A panic in
+/// Checks that a property holds for `count` seeds, or for [those of the environment](macula_core::sim::seeds). A panic in
 /// `holds` counts as a violation.
 ///
 /// # Errors
 ///
 /// The first [`FailedSeed`].
-pub fn check(
-    case: Case,
-    seeds: Range<u64>,
-    holds: impl FnMut(u64) -> Result<(), String>,
-) -> Result<(), FailedSeed> {
-    let seeds = replayed().map_or(seeds, |seed| seed..seed.saturating_add(1));
-    find(case, seeds.clone(), holds).map_or(Ok(()), Err)?;
-    tell(&format!("{}: seeds {seeds:?} hold; {SEED_VARIABLE}=N runs another", case.test));
-    Ok(())
+pub fn check(count: u64, holds: impl FnMut(u64) -> Result<(), String>) -> Result<(), FailedSeed> {
+    find(macula_core::sim::seeds(count), holds).map_or(Ok(()), Err)
 }
 
 /// The first of `seeds` for which a property does not hold: for a bug put in on purpose, which a
 /// harness has to find.
 pub fn find(
-    case: Case,
     mut seeds: Range<u64>,
     mut holds: impl FnMut(u64) -> Result<(), String>,
 ) -> Option<FailedSeed> {
@@ -80,9 +60,9 @@ pub fn find(
         let why = match held {
             Ok(Ok(())) => return None,
             Ok(Err(why)) => why,
-            Err(_) => "it panicked, as told above".to_owned(),
+            Err(_) => "the test has panicked, see above".to_owned(),
         };
-        Some(FailedSeed { seed, why, case })
+        Some(FailedSeed { seed, why, test: test_name() })
     })
 }
 
@@ -93,12 +73,11 @@ pub fn find(
 /// If none does.
 #[expect(clippy::panic, reason = "a harness that misses a planted bug has failed its test")]
 pub fn must_find(
-    case: Case,
     seeds: Range<u64>,
     bug: impl Debug,
     holds: impl FnMut(u64) -> Result<(), String>,
 ) -> FailedSeed {
-    let Some(failed) = find(case, seeds.clone(), holds) else {
+    let Some(failed) = find(seeds.clone(), holds) else {
         panic!("no seed of {seeds:?} finds {bug:?}");
     };
     let why = failed.why.lines().next().unwrap_or_default();
@@ -108,22 +87,26 @@ pub fn must_find(
 
 #[cfg(test)]
 mod tests {
-    use super::{Case, find, must_find};
+    use super::{find, must_find};
 
     #[test]
     fn failed_seed_shows_replay_command() {
-        let case = Case { target: "sim", test: "odd" };
         let holds = |seed| if seed < 3 { Ok(()) } else { Err("three is odd".to_owned()) };
-        let failed = find(case, 0..10, holds).unwrap();
-        let told = failed.to_string();
-        assert!(told.starts_with("seed 3 fails: three is odd\n"), "{told}");
-        assert!(told.contains("MACULA_SEED=3 cargo test -p macula-tests --test sim odd"), "{told}");
-        assert_eq!(find(case, 0..3, holds), None);
+        let failed = find(0..10, holds).unwrap();
+        let text = failed.to_string();
+        assert!(text.starts_with("seed 3 fails: three is odd\n"), "{text}");
+        assert!(
+            text.contains(
+                "MACULA_SEED=3 cargo test -p macula-tests seeds::tests::failed_seed_shows"
+            ),
+            "{text}"
+        );
+        assert_eq!(find(0..3, holds), None);
     }
 
     #[test]
     #[should_panic(expected = "no seed of 0..3 finds \"a bug\"")]
     fn must_find_panics_when_injected_bug_is_not_found() {
-        must_find(Case { target: "sim", test: "odd" }, 0..3, "a bug", |_| Ok(()));
+        must_find(0..3, "a bug", |_| Ok(()));
     }
 }

@@ -112,7 +112,7 @@ impl ConnectionReader {
             kind::TWIN => {
                 if let Ok(Twin { address }) = from_body(&frame.body, link.limits()) {
                     tracing::warn!(
-                        %address, told_by = link.node().short(),
+                        %address, reported_by = link.node().short(),
                         "another process uses this node's identity: {TWIN_HINT}"
                     );
                 }

@@ -42,7 +42,7 @@ pub(crate) struct MembershipParts {
     pub(crate) membership: Membership,
     pub(crate) frames: FrameSender,
     pub(crate) contact: Contact,
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// Called with the new incarnation of this node if the mesh knew a later one than its own.
     pub(crate) exceeded: Exceeded,
     pub(crate) role: MemberRole,
@@ -78,7 +78,7 @@ pub(crate) fn worker(
         // The node itself did not restart, so the actor continues after the last version of its
         // predecessor.
         let RecordVersion { life, version } = *shared.version.lock();
-        let stamp = RecordVersion { life: parts.life.max(life), version };
+        let stamp = RecordVersion { life: parts.incarnation.max(life), version };
         // The lock keeps a change of the addresses waiting until the inbox is attached.
         let own = shared.own.lock();
         let addresses = own.iter().flat_map(|(addresses, _)| addresses).copied();
@@ -223,7 +223,7 @@ impl MembershipEffects {
     fn report_traffic(&self, nodes: &BTreeSet<NodeId>, inbox: &InputQueue<Input>) {
         for link in self.frames.pool().links() {
             let peer = link.peer();
-            let (node, life) = (peer.node, peer.incarnation);
+            let (node, incarnation) = (peer.node, peer.incarnation);
             // A peer that is only reported may have claimed the id of a member.
             if nodes.contains(&node)
                 && peer.trusted
@@ -232,7 +232,7 @@ impl MembershipEffects {
             {
                 // The membership depends on this connection, so it is not idle.
                 drop(link.acquire());
-                inbox.push_unbounded(Input::Traffic { node, life, received_at, round_trip });
+                inbox.push_unbounded(Input::Traffic { node, incarnation, received_at, round_trip });
             }
         }
     }

@@ -275,8 +275,8 @@ impl Membership {
 
     /// Returns a token that is cancelled once this incarnation of a node, or a later one, has
     /// departed.
-    pub(crate) fn departure(&self, node: NodeId, life: u64) -> Arc<CancellationToken> {
-        self.0.departures.of(node, life)
+    pub(crate) fn departure(&self, node: NodeId, incarnation: u64) -> Arc<CancellationToken> {
+        self.0.departures.of(node, incarnation)
     }
 
     /// Returns the numbers of rejected messages.

@@ -25,9 +25,10 @@ struct DepartureTokens {
 impl DepartureWaiters {
     /// Returns a token that is cancelled once this incarnation of a node, or a later one, has
     /// departed.
-    pub(super) fn of(&self, node: NodeId, life: u64) -> Arc<CancellationToken> {
+    pub(super) fn of(&self, node: NodeId, incarnation: u64) -> Arc<CancellationToken> {
         let mut tokens = self.0.lock();
-        if let Some(token) = tokens.by_incarnation.get(&(node, life)).and_then(Weak::upgrade) {
+        if let Some(token) = tokens.by_incarnation.get(&(node, incarnation)).and_then(Weak::upgrade)
+        {
             return token;
         }
         if tokens.by_incarnation.len() >= tokens.purge_at.max(TOKENS_MIN) {
@@ -35,14 +36,15 @@ impl DepartureWaiters {
             tokens.purge_at = tokens.by_incarnation.len() * 2;
         }
         let token = Arc::new(CancellationToken::new());
-        tokens.by_incarnation.insert((node, life), Arc::downgrade(&token));
+        tokens.by_incarnation.insert((node, incarnation), Arc::downgrade(&token));
         token
     }
 
     /// Cancels the tokens of an incarnation of a node, and of all earlier ones.
-    pub(super) fn departed(&self, node: NodeId, life: u64) {
+    pub(super) fn departed(&self, node: NodeId, incarnation: u64) {
         let mut tokens = self.0.lock();
-        let gone = tokens.by_incarnation.range((node, 0)..=(node, life)).map(|(key, _)| *key);
+        let gone =
+            tokens.by_incarnation.range((node, 0)..=(node, incarnation)).map(|(key, _)| *key);
         let gone: Vec<_> = gone.collect();
         let cancelled: Vec<_> =
             gone.iter().filter_map(|key| tokens.by_incarnation.remove(key)).collect();
@@ -66,10 +68,10 @@ mod tests {
     #[test]
     fn departure_waiter_is_notified_only_of_matching_node_and_incarnation() {
         let departures = DepartureWaiters::default();
-        let of = |number, life| departures.of(node(number), life);
+        let of = |number, incarnation| departures.of(node(number), incarnation);
         let (one, same, later, other) = (of(1, 7), of(1, 7), of(1, 8), of(2, 1));
         departures.departed(node(1), 6);
-        assert!(!one.is_cancelled(), "an earlier life");
+        assert!(!one.is_cancelled(), "an earlier incarnation");
         departures.departed(node(1), 7);
         assert!(one.is_cancelled() && same.is_cancelled());
         assert!(!later.is_cancelled() && !other.is_cancelled(), "it lives anew");

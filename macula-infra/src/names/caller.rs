@@ -210,7 +210,9 @@ fn classify(error: Option<&CallError>, has_gone: impl Fn() -> bool) -> AttemptRe
         {
             AttemptResult::Lost { may_have_run }
         }
-        CallError::Unavailable(why) if allows_failover(why) => AttemptResult::Skipped { is_temporary: true },
+        CallError::Unavailable(why) if allows_failover(why) => {
+            AttemptResult::Skipped { is_temporary: true }
+        }
         CallError::Interrupted(Interruption::ConnectionLost(_)) => {
             AttemptResult::Lost { may_have_run }
         }

@@ -52,7 +52,14 @@ impl<Q, R> Debug for NamedHandle<Q, R> {
 
 impl<Q, R> NamedHandle<Q, R> {
     pub(super) fn new(names: Resolver, name: &str) -> Self {
-        Self { names, name: name.into(), waits: false, timeout: WITHIN, balance: Balance::First, _types: PhantomData }
+        Self {
+            names,
+            name: name.into(),
+            waits: false,
+            timeout: WITHIN,
+            balance: Balance::First,
+            _types: PhantomData,
+        }
     }
 
     /// Returns a handle to the same name, for other types.
@@ -111,11 +118,14 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
     pub async fn call(&self, request: &Q) -> Result<R, CallError> {
         let target = CallTarget::new(Arc::clone(&self.name), self.timeout, Headers::default());
         // Each provider may refuse the request, and none is idempotent.
-        let policy = CallPolicy { balance: self.balance.clone(), attempts_max: usize::MAX, hedges: false };
+        let policy =
+            CallPolicy { balance: self.balance.clone(), attempts_max: usize::MAX, hedges: false };
         let len_max = self.names.calling().body_len_max();
         let body = encode(request, len_max)?;
         loop {
-            let answer = NamedCall { names: &self.names, target: &target, policy: &policy }.request(&body).await;
+            let answer = NamedCall { names: &self.names, target: &target, policy: &policy }
+                .request(&body)
+                .await;
             let is_over = TokioClock.now() + ASK_AGAIN >= target.deadline;
             match answer {
                 Err(CallError::Unavailable(why)) if self.waits && may_end(&why) && !is_over => {

@@ -133,9 +133,10 @@ impl Pool {
     }
 
     /// Closes the connections to a dead incarnation of a peer, and to all earlier ones, at once.
-    pub(crate) fn lost(&self, peer: NodeId, life: u64) {
-        let is_lost =
-            |link: &&Arc<PeerConnection>| link.node() == peer && link.peer().incarnation <= life;
+    pub(crate) fn lost(&self, peer: NodeId, incarnation: u64) {
+        let is_lost = |link: &&Arc<PeerConnection>| {
+            link.node() == peer && link.peer().incarnation <= incarnation
+        };
         self.links().iter().filter(is_lost).for_each(|link| link.lost());
     }
 

@@ -73,7 +73,7 @@ pub(crate) struct PubSubParts {
     pub(crate) pubsub: PubSub,
     pub(crate) post: FrameSender,
     /// Incarnation of the node.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// Returns `true` if the node is alone and has no seeds.
     pub(crate) is_alone: IsAlone,
 }
@@ -91,13 +91,13 @@ pub(crate) fn worker(
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<PubSubActor>, InvalidId> {
     Worker::with("pubsub", move |_: &_| {
-        let PubSubParts { pubsub, post, life, is_alone } = &parts;
+        let PubSubParts { pubsub, post, incarnation, is_alone } = &parts;
         let shared = Arc::clone(&pubsub.0);
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let actor = shared.incarnations.fetch_add(1, Ordering::Relaxed) + 1;
         // Skips the sequence numbers that a crashed actor may have used in its last turn.
         let skip = if actor > 1 { TURN_MESSAGES_MAX } else { 0 };
-        let node = shared.exceeded.load(Ordering::Relaxed).max(*life);
+        let node = shared.exceeded.load(Ordering::Relaxed).max(*incarnation);
         let identity = PubSubIdentity {
             node: shared.node,
             key: shared.access.keypair().clone(),

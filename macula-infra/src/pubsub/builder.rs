@@ -12,7 +12,8 @@ use serde::Serialize;
 use super::client::PubSub;
 use super::error::{PublishError, SubscribeError};
 use super::message::{
-    SubscriberUncertainty, PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
+    PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,
+    SubscriberUncertainty,
 };
 use super::subscription::Subscription;
 
@@ -45,7 +46,8 @@ impl PubSub {
 
     /// Publishes bytes without encoding them. Otherwise the same as [`send`](Self::send).
     pub fn send_bytes(&self, topic: &str, payload: impl Into<Bytes>) -> PublishBuilder<'_> {
-        let message = Topic::new(topic).map(|topic| (topic, payload.into())).map_err(PublishError::from);
+        let message =
+            Topic::new(topic).map(|topic| (topic, payload.into())).map_err(PublishError::from);
         PublishBuilder { pubsub: self, message, options: PublishOptions::default() }
     }
 
@@ -70,7 +72,12 @@ impl PubSub {
     /// [`SubscribeError`]; nothing changed.
     pub fn receive(&self, pattern: &str) -> SubscribeBuilder<'_> {
         let pattern = Pattern::new(pattern).map_err(SubscribeError::from);
-        SubscribeBuilder { pubsub: self, pattern, options: SubscribeOptions::default(), acknowledges: true }
+        SubscribeBuilder {
+            pubsub: self,
+            pattern,
+            options: SubscribeOptions::default(),
+            acknowledges: true,
+        }
     }
 }
 
@@ -179,7 +186,8 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
                     Some(pubsub.uncertainty(&topic).unwrap_or(SubscriberUncertainty::Unsearched))
                 }
             };
-            uncertainty.map_or(Ok(()), |uncertainty| Err(PublishError::SubscribersUnknown(uncertainty)))
+            uncertainty
+                .map_or(Ok(()), |uncertainty| Err(PublishError::SubscribersUnknown(uncertainty)))
         })
     }
 }

@@ -1,6 +1,5 @@
 //! Publishing and subscribing, as users of the node have it.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,14 +8,13 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::network::NameStore;
-use macula_core::supervision::{Handle, SendError};
 use macula_core::topic::{Pattern, Topic};
 use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
 use super::message::{
-    DeadLetter, DeliveryReport, SubscriberUncertainty, Event, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions,
-    PublishOutcome, Qos, SubscribeOptions,
+    DeadLetter, DeliveryReport, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions, PublishOutcome,
+    Qos, SubscribeOptions, SubscriberUncertainty,
 };
 use super::proto::Config;
 use super::proto::api::{Input, PublishRequest, ReceivedJob};
@@ -24,7 +22,7 @@ use super::proto::ids::SubId;
 use super::publisher::{TOPICS_MAX, TopicPublisher, TryPublishError};
 use super::shared::{Shared, SubscriberHost};
 use super::subscriber::SubscriberState;
-use super::subscription::{ActorSubscription, Subscription};
+use super::subscription::Subscription;
 use crate::access::{Action, Authorizer, ProtectedResource};
 use crate::registration::RegisteredNames;
 use crate::remote::{Context, TRACEPARENT};
@@ -245,7 +243,8 @@ impl PubSub {
             return Ok(PublishOutcome::Accepted { subscribers });
         }
         let is_stored = request.options.retain || request.options.keep;
-        let is_unknown = !is_stored && publisher.uncertainty().is_some_and(|uncertainty| uncertainty.is_temporary());
+        let is_unknown = !is_stored
+            && publisher.uncertainty().is_some_and(|uncertainty| uncertainty.is_temporary());
         // A subscriber that is out of reach gets a gap notice later.
         if !is_stored && (!is_unknown || request.options.qos == Qos::AtMostOnce) {
             publisher.skipped.increment();

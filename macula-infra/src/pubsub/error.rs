@@ -5,7 +5,7 @@ use std::time::Duration;
 use macula_core::topic::InvalidTopic;
 use macula_core::wire::EncodeError;
 
-use super::message::{SubscriberUncertainty, GROUP_LEN_MAX, PAYLOAD_LEN_MAX};
+use super::message::{GROUP_LEN_MAX, PAYLOAD_LEN_MAX, SubscriberUncertainty};
 
 /// Error of publishing. The message was not delivered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

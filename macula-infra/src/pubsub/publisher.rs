@@ -12,7 +12,7 @@ use macula_core::topic::Topic;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
-use super::message::{DeliveryOutcome, DeliveryReport, SubscriberUncertainty, DropReason};
+use super::message::{DeliveryOutcome, DeliveryReport, DropReason, SubscriberUncertainty};
 use super::proto::api::{Input, PublishRequest, TopicAudience, Weight};
 use super::proto::archive::Archive;
 use super::proto::ids::TopicId;

@@ -39,7 +39,7 @@ pub enum CallError {
     RemotePanic,
     /// The request, the response or an item of a stream exceeds its maximum length. Such a request was
     /// not handled, and such an item was not sent.
-    #[error("the {what} has {len} bytes, and must have at most {max}")]
+    #[error("the {} has {len} bytes, and must have at most {max}", part_of_call(what))]
     TooLarge {
         /// `question`, `answer` or `item`.
         what: &'static str,
@@ -154,6 +154,15 @@ pub enum Interruption {
     /// The response was dropped, because the send queue of the connection was full.
     #[error("the response was dropped: the send queue of the connection was full")]
     Unsent,
+}
+
+/// Returns the word of the manual for a value of [`CallError::TooLarge`], whose own values are released.
+fn part_of_call(what: &str) -> &str {
+    match what {
+        "question" => "request",
+        "answer" => "response",
+        other => other,
+    }
 }
 
 impl CallError {

@@ -91,9 +91,7 @@ impl Advertisement {
 
 impl Debug for Rpc {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Rpc")
-            .field("node", &self.0.names.calling().node())
-            .finish_non_exhaustive()
+        f.debug_struct("Rpc").field("node", &self.0.names.calling().node()).finish_non_exhaustive()
     }
 }
 
@@ -156,9 +154,7 @@ impl Rpc {
     /// If the future is dropped, nothing happens.
     pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
         match self.known_providers(topic).await {
-            (found, Some(error)) if found.is_empty() || !self.0.names.is_alone() => {
-                Err(error)
-            }
+            (found, Some(error)) if found.is_empty() || !self.0.names.is_alone() => Err(error),
             // A node without a mesh needs no directory to find itself.
             (found, _) => Ok(found),
         }
@@ -191,7 +187,11 @@ impl Rpc {
         options: &CallOptions,
     ) -> Result<R, CallError> {
         let began = TokioClock.now();
-        let call = NamedCall { names: &self.0.names, target: &options.target(topic), policy: &options.policy() };
+        let call = NamedCall {
+            names: &self.0.names,
+            target: &options.target(topic),
+            policy: &options.policy(),
+        };
         let response = call.request(body).await;
         let took = TokioClock.now().saturating_duration_since(began);
         let response = response.and_then(|response| decode(&response, self.body_len_max()));

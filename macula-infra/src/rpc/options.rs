@@ -61,7 +61,11 @@ impl CallOptions {
     }
 
     pub(super) fn policy(&self) -> CallPolicy {
-        CallPolicy { balance: self.balance.clone(), attempts_max: self.attempts_max, hedges: self.hedges }
+        CallPolicy {
+            balance: self.balance.clone(),
+            attempts_max: self.attempts_max,
+            hedges: self.hedges,
+        }
     }
 }
 

@@ -265,7 +265,9 @@ fn open_untyped<'a>(
         let target = &options.target(topic);
         // A second stream would be a second handler.
         let policy = &CallPolicy { hedges: false, ..options.policy() };
-        NamedCall { names, target, policy }.run(|node, left| Box::pin(open_at(names, target, node, left))).await
+        NamedCall { names, target, policy }
+            .run(|node, left| Box::pin(open_at(names, target, node, left)))
+            .await
     })
 }
 
@@ -301,8 +303,7 @@ async fn request(
 ) -> Result<UntypedHalves, CallError> {
     let deadline =
         Context::current().map_or_else(|| TokioClock.now() + WAIT_MAX, |outer| outer.deadline());
-    let (context, times, depth) =
-        (names.calling(), (deadline, target.within), nested_depth());
+    let (context, times, depth) = (names.calling(), (deadline, target.within), nested_depth());
     if node == context.node() {
         context.served.may_i_ask(&target.name)?;
         let [opener, acceptor] = StreamEndpoint::pair(times);

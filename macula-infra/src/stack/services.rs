@@ -31,7 +31,7 @@ pub(super) struct MeshServices {
 
 /// Returns the listener that passes membership events to the other services.
 fn on_members(mesh: &Mesh) -> membership::Listener {
-    let Mesh { calling: CallContext { pool, .. }, dht, names, rpc, pubsub, relay, nat, .. } =
+    let Mesh { calling: CallContext { pool, .. }, dht, names, pubsub, relay, nat, .. } =
         mesh.clone();
     Arc::new(move |event: &Event, contact: Option<&Contact>| match (event, contact) {
         (Event::Joined { .. } | Event::Returned { .. } | Event::Updated { .. }, Some(contact)) => {
@@ -64,7 +64,7 @@ pub(super) fn build(
     mesh: &Mesh,
     own: Contact,
     nat: nat::Config,
-    (life, counters): (u64, Counters),
+    (incarnation, counters): (u64, Counters),
     discovery: Discovery,
     entropy: impl Fn() -> SeededRng + Copy + Send + Sync + 'static,
 ) -> Result<MeshServices, Error> {
@@ -79,15 +79,15 @@ pub(super) fn build(
     let is_first = discovery.bootstrap.seeds.is_empty() && discovery.saved.entries.is_empty();
     let members = membership.clone();
     let publisher = pubsub.clone();
-    let exceeded = move |life| {
-        counters.observe(INCARNATION, life);
-        publisher.exceeded(life);
+    let exceeded = move |incarnation| {
+        counters.observe(INCARNATION, incarnation);
+        publisher.exceeded(incarnation);
     };
     let membership_parts = membership::MembershipParts {
         membership: membership.clone(),
         frames: frames.clone(),
         contact: own.clone(),
-        life,
+        incarnation,
         exceeded: Arc::new(exceeded),
         role: discovery.role,
         name: discovery.name,
@@ -97,7 +97,7 @@ pub(super) fn build(
     let pubsub_parts = pubsub::PubSubParts {
         pubsub: pubsub.clone(),
         post: frames,
-        life,
+        incarnation,
         is_alone: Arc::new(move || is_first && members.members().is_empty()),
     };
     let is_client = discovery.role == MemberRole::Client;

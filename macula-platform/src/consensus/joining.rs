@@ -335,7 +335,8 @@ impl JoinTask {
             }
             JoinStep::Yield => {
                 let counters = self.slot.counters().clone();
-                let life = tokio::task::spawn_blocking(move || counters.life()).await.ok()?;
+                let life =
+                    tokio::task::spawn_blocking(move || counters.next_incarnation()).await.ok()?;
                 self.state.has_voted.store(false, Ordering::Relaxed);
                 self.discard(DiscardReason::Superseded { life });
                 return None;

@@ -67,7 +67,7 @@ impl VoterHandles {
     /// Returns the reason why this voter does not do its work. Waits for neither disk nor network.
     #[must_use]
     pub fn problem(&self) -> Option<VoterProblem> {
-        match &*self.group.standing() {
+        match &*self.group.status() {
             RaftNodeStatus::Here(member) => self.problem_of(member),
             RaftNodeStatus::Away => (!self.group.is_retired()).then_some(VoterProblem::NotRunning),
             RaftNodeStatus::Damaged(error) => Some(VoterProblem::Damaged(error.to_string())),

@@ -74,7 +74,7 @@ impl Consensus {
     /// If the future is dropped, the member may have restarted without being added to the cluster.
     pub async fn rebuild(&self) -> Result<(), RebuildError> {
         let Some(voter) = &self.voter else { return Err(RebuildError::Client) };
-        if !matches!(&*voter.group.standing(), RaftNodeStatus::Damaged(_)) {
+        if !matches!(&*voter.group.status(), RaftNodeStatus::Damaged(_)) {
             return Err(RebuildError::Sound);
         }
         // A linearizable read succeeds only if the other voters have a leader and a quorum.
@@ -83,7 +83,7 @@ impl Consensus {
         let status = self.kv.operator().status(None).await.map_err(RebuildError::Alone)?;
         let group = status.group.ok_or(RebuildError::Unnamed)?;
         let counters = voter.group.counters().clone();
-        let life = tokio::task::spawn_blocking(move || counters.life()).await;
+        let life = tokio::task::spawn_blocking(move || counters.next_incarnation()).await;
         let life = life.map_err(|_panic| RebuildError::Away)?;
         // An actor that is being started finds the same damage.
         drop(voter.raft.cast(RaftMsg::Rebuild(Rebuild { group, life })));
@@ -214,7 +214,7 @@ impl Consensus {
         let (voter, member) = self.survivor()?;
         let counters = voter.group.counters().clone();
         let numbers = tokio::task::spawn_blocking(move || {
-            (counters.recovering(before.last_index), counters.life())
+            (counters.recovering(before.last_index), counters.next_incarnation())
         });
         let (at, life) = numbers.await.map_err(|panic| RecoverError::Failed(panic.to_string()))?;
         tracing::warn!(
@@ -234,7 +234,7 @@ impl Consensus {
 
     fn survivor(&self) -> Result<(&VoterHandles, Arc<ConsensusNode<State>>), RecoverError> {
         let voter = self.voter.as_ref().ok_or(RecoverError::NoVoter)?;
-        match &*voter.group.standing() {
+        match &*voter.group.status() {
             RaftNodeStatus::Here(member) => Ok((voter, Arc::clone(member))),
             RaftNodeStatus::Away => Err(RecoverError::Away("the voter is starting".to_owned())),
             RaftNodeStatus::Damaged(error) => Err(RecoverError::Away(error.to_string())),

@@ -225,7 +225,7 @@ impl StoreServer {
             rates.ask(timer::now(), from, count).map_err(too_often)?;
         }
         permissions::check_keys(caller, &ask)?;
-        let member = match &*self.0.group.standing() {
+        let member = match &*self.0.group.status() {
             RaftNodeStatus::Here(member) => Arc::clone(member),
             RaftNodeStatus::Away => {
                 let why =

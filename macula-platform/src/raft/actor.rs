@@ -94,7 +94,7 @@ impl<R> RaftSlot<R> {
 
     /// Returns the current state of the member.
     #[must_use]
-    pub fn standing(&self) -> Arc<RaftNodeStatus<R>> {
+    pub fn status(&self) -> Arc<RaftNodeStatus<R>> {
         self.0.status.load_full()
     }
 
@@ -107,7 +107,7 @@ impl<R> RaftSlot<R> {
     /// Returns the member, if it runs.
     #[must_use]
     pub fn member(&self) -> Option<Arc<ConsensusNode<R>>> {
-        match &*self.standing() {
+        match &*self.status() {
             RaftNodeStatus::Here(member) => Some(Arc::clone(member)),
             RaftNodeStatus::Away | RaftNodeStatus::Damaged(_) => None,
         }
@@ -151,7 +151,7 @@ impl<R> RaftSlot<R> {
 
 impl<R: ReplicatedState> RequestHandler for RaftSlot<R> {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        let why = match &*self.standing() {
+        let why = match &*self.status() {
             RaftNodeStatus::Here(member) => return member.serve().serve(from, encoded),
             RaftNodeStatus::Away => "the member is restarting".to_owned(),
             RaftNodeStatus::Damaged(error) => error.to_string(),

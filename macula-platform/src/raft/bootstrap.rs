@@ -48,14 +48,14 @@ const TTL_MS: u64 = 5_000;
 pub struct RaftCounters {
     counters: Counters,
     /// Start time of the node in milliseconds since the Unix epoch, or later.
-    new_life: u64,
+    incarnation: u64,
 }
 
 impl RaftCounters {
-    /// Creates the view of a node's counters; `new_life` is the current incarnation.
+    /// Creates the view of a node's counters; `incarnation` is the current incarnation.
     #[must_use]
-    pub const fn new(counters: Counters, new_life: u64) -> Self {
-        Self { counters, new_life }
+    pub const fn new(counters: Counters, incarnation: u64) -> Self {
+        Self { counters, incarnation }
     }
 
     /// Returns the starting point of a new cluster. Waits for the disk.
@@ -95,7 +95,7 @@ impl RaftCounters {
     }
 
     const fn started_us(&self) -> u64 {
-        self.new_life.saturating_mul(1_000)
+        self.incarnation.saturating_mul(1_000)
     }
 
     fn record_lead(&self, index: u64) {
@@ -113,8 +113,8 @@ impl RaftCounters {
 
     /// Returns a number that no log of the node had. Waits for the disk.
     #[must_use]
-    pub fn life(&self) -> u64 {
-        self.counters.next(INCARNATION, self.new_life.saturating_add(1))
+    pub fn next_incarnation(&self) -> u64 {
+        self.counters.next(INCARNATION, self.incarnation.saturating_add(1))
     }
 
     /// Returns true if the node was stopped while a member was being rebuilt. Its cluster exists,

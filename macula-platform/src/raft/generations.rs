@@ -110,7 +110,7 @@ impl Generations {
     fn key(&self, peer: MemberId) -> u64 {
         let mut hash = blake3::Hasher::new();
         for member in [self.member, peer] {
-            hash.update(member.node_bytes()).update(&member.life().to_be_bytes());
+            hash.update(member.node_bytes()).update(&member.incarnation().to_be_bytes());
         }
         hash.finalize().as_bytes().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
     }
@@ -129,15 +129,15 @@ impl Generations {
     /// Returns true if a log that ends at this index is older than this file. A backup without the file
     /// was then copied over the folder.
     pub(super) fn is_ahead_of(&self, last: u64) -> bool {
-        let (life, applied) = self.table.lock().applied;
-        life == self.member.life() && last < applied
+        let (incarnation, applied) = self.table.lock().applied;
+        incarnation == self.member.incarnation() && last < applied
     }
 
     /// Raises the generation of this member's files for other voters. The files have the entries up to `applied`.
     pub(super) async fn raise(&self, peers: &BTreeSet<MemberId>, applied: u64) -> Result<()> {
         self.store(|table| {
             for peer in peers {
-                table.applied = (self.member.life(), applied);
+                table.applied = (self.member.incarnation(), applied);
                 table.update(self.key(*peer), |pair| pair.own = pair.own.saturating_add(1));
             }
         })

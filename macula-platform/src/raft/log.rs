@@ -108,9 +108,9 @@ fn failed<T>(_closed: T) -> StoreError {
 pub(super) fn open(
     medium: &dyn FileStorage,
     node: NodeId,
-    new_life: u64,
+    new_incarnation: u64,
 ) -> Result<LogStore, StoreError> {
-    let (files, member, tail) = opening::open(medium, node, new_life)?;
+    let (files, member, tail) = opening::open(medium, node, new_incarnation)?;
     let shared = Arc::new(SharedLog::new(files, member, tail));
     let (writes, incoming) = mpsc::channel(WRITES_MAX);
     tokio::spawn(writer::run(Arc::clone(&shared), incoming));

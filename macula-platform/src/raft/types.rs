@@ -44,14 +44,15 @@ pub type StorageError = openraft::StorageError<MemberId>;
 pub struct MemberId {
     #[serde(with = "serde_bytes")]
     node: [u8; 32],
-    life: u64,
+    #[serde(rename = "life")]
+    incarnation: u64,
 }
 
 impl MemberId {
     /// Creates the id of a node as long as it has the log of this incarnation.
     #[must_use]
-    pub const fn new(node: NodeId, life: u64) -> Self {
-        Self { node: *node.as_bytes(), life }
+    pub const fn new(node: NodeId, incarnation: u64) -> Self {
+        Self { node: *node.as_bytes(), incarnation }
     }
 
     /// Returns the node.
@@ -70,16 +71,16 @@ impl MemberId {
 
     /// Returns the incarnation of the node's log.
     #[must_use]
-    pub const fn life(&self) -> u64 {
-        self.life
+    pub const fn incarnation(&self) -> u64 {
+        self.incarnation
     }
 }
 
 impl Display for MemberId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.node() {
-            Ok(node) => write!(f, "{}/{:x}", node.short(), self.life),
-            Err(_none) => write!(f, "?/{:x}", self.life),
+            Ok(node) => write!(f, "{}/{:x}", node.short(), self.incarnation),
+            Err(_none) => write!(f, "?/{:x}", self.incarnation),
         }
     }
 }
@@ -94,7 +95,7 @@ impl Debug for MemberId {
 #[cfg(test)]
 impl From<u64> for MemberId {
     fn from(number: u64) -> Self {
-        Self { node: [0; 32], life: number }
+        Self { node: [0; 32], incarnation: number }
     }
 }
 

@@ -261,7 +261,7 @@ async fn connection(
 
 /// Binds the address, and tries again for as long as another process has it.
 async fn listener(wanted: Option<SocketAddr>, reported: &ReportedFindings) -> TcpListener {
-    let mut was_told = false;
+    let mut was_logged = false;
     loop {
         let error = match TcpListener::bind(wanted.unwrap_or(ADDRESS)) {
             Ok(listener) => return listener,
@@ -272,7 +272,7 @@ async fn listener(wanted: Option<SocketAddr>, reported: &ReportedFindings) -> Tc
         {
             return listener;
         }
-        if !std::mem::replace(&mut was_told, true) {
+        if !std::mem::replace(&mut was_logged, true) {
             let address = wanted.unwrap_or(ADDRESS);
             tracing::warn!(%address, %error, "admin endpoint cannot listen and retries: set admin.listen to a free address");
             let reason = format!("the admin endpoint cannot listen at {address}: {error}");

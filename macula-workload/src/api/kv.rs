@@ -35,7 +35,7 @@ pub use macula_platform::kv::{
     Backup, ClusterAdmin, ClusterMemberStatus, Config, Consistency, Entries, Entry, Error,
     ForEachLive, ForeignVoter, InvalidBackup, InvalidStoreConfig, Kv, LeaseGrant, LeasePage,
     LeaseStatus, LiveMap, LostVoter, Map, Pages, Presence, Restore, RestoreReport, TxnResponse,
-    encode_value, VoterHealth, Watch, WatchError, WatchUpdate,
+    VoterHealth, Watch, WatchError, WatchUpdate, encode_value,
 };
 
 // Internals, which programs could reach in release 546fc10.
@@ -47,13 +47,13 @@ pub use macula_platform::kv::{
 
 // Names of release 546fc10.
 #[doc(hidden)]
+pub use macula_platform::compat::{TypedStore, TypedStore as Typed};
+#[doc(hidden)]
 pub use macula_platform::kv::{
     ClusterAdmin as Operator, ClusterMemberStatus as Status, Consistency as Level,
     ForeignVoter as Stranger, InvalidStoreConfig as InvalidConfig, LeaseGrant as Held,
     StoreClientParts as Parts, StoreServer as Service, TxnResponse as Done,
 };
-#[doc(hidden)]
-pub use macula_platform::compat::{TypedStore, TypedStore as Typed};
 
 /// Values, transactions and events.
 pub mod command {

@@ -19,11 +19,11 @@
 
 #[doc(inline)]
 pub use macula_infra::pubsub::{
-    ActorSubscription, Config, DEAD_LETTERS_MAX, DeadLetter, DeliveryReport, SubscriberUncertainty, DropReason,
-    Event, GROUP_LEN_MAX, Gap, GapReason, HandlerBuilder, HandlerSubscription, InvalidPayload,
-    Message, PAYLOAD_LEN_MAX, Priority, PubSub, PublishBuilder, PublishError, PublishOptions,
+    ActorSubscription, Config, DEAD_LETTERS_MAX, DeadLetter, DeliveryReport, DropReason, Event,
+    GROUP_LEN_MAX, Gap, GapReason, HandlerBuilder, HandlerSubscription, InvalidPayload, Message,
+    PAYLOAD_LEN_MAX, Priority, PubSub, PublishBuilder, PublishError, PublishOptions,
     PublishOutcome, QUEUE_LEN_MAX, Qos, Replay, SUBSCRIPTIONS_MAX, SubscribeBuilder,
-    SubscribeError, SubscribeOptions, Subscription,
+    SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription,
 };
 
 // Internals, which programs could reach in release 546fc10.

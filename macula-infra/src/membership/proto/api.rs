@@ -190,7 +190,7 @@ pub enum Input {
         /// Connected node.
         node: NodeId,
         /// Incarnation with which the node has connected.
-        life: u64,
+        incarnation: u64,
         /// Time at which the last packet of the node has arrived.
         received_at: Instant,
         /// Smoothed round-trip time of the connection.

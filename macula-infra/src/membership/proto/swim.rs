@@ -400,8 +400,8 @@ impl Machine for Swim {
             Input::Undelivered { to } => self.undelivered(now, to),
             Input::Lost { node } => self.disconnected(now, node),
             Input::Met { node } => self.connected(now, node),
-            Input::Traffic { node, life, received_at, round_trip } => {
-                self.traffic(now, node, life, received_at, round_trip);
+            Input::Traffic { node, incarnation, received_at, round_trip } => {
+                self.traffic(now, node, incarnation, received_at, round_trip);
             }
             Input::Present { addresses, role } => self.change_record(now, addresses, role),
             Input::Reconfigure(config) => self.reconfigure(now, config),

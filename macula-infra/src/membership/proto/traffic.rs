@@ -42,13 +42,14 @@ impl Swim {
         &mut self,
         now: Instant,
         node: NodeId,
-        life: u64,
+        incarnation: u64,
         received_at: Instant,
         round_trip: Duration,
     ) {
         let member = self.members.get_mut(&node);
         // A later process of the node does not keep the known incarnation alive.
-        let Some(member) = member.filter(|member| life <= member.state.seen.stamp().life) else {
+        let Some(member) = member.filter(|member| incarnation <= member.state.seen.stamp().life)
+        else {
             return;
         };
         member.round_trip = round_trip;

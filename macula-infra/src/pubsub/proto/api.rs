@@ -8,7 +8,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::topic::Topic;
 
 use super::super::message::{
-    DeadLetter, DeliveryReport, SubscriberUncertainty, Gap, Priority, PublishOptions, Qos,
+    DeadLetter, DeliveryReport, Gap, Priority, PublishOptions, Qos, SubscriberUncertainty,
 };
 use super::broadcast::TreeId;
 use super::config::Config;

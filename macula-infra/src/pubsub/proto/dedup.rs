@@ -32,15 +32,15 @@ const FLOWS_MAX: usize = 4_096;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MessageId {
     publisher: NodeId,
-    life: u64,
+    incarnation: u64,
     flow: FlowId,
     sequence: u64,
 }
 
 impl MessageId {
     pub(crate) fn of(message: &Message) -> Self {
-        let Message { publisher, life, sequence, qos, priority, .. } = *message;
-        Self { publisher, life, flow: FlowId::of(priority, qos), sequence }
+        let Message { publisher, life: incarnation, sequence, qos, priority, .. } = *message;
+        Self { publisher, incarnation, flow: FlowId::of(priority, qos), sequence }
     }
 }
 
@@ -79,7 +79,7 @@ impl DedupWindow {
 
     /// Returns `true` if a message is not a known duplicate, and not late.
     pub(crate) fn is_new(&mut self, message: &Message) -> bool {
-        let Message { publisher, life, sequence, qos, priority, .. } = message;
+        let Message { publisher, life: incarnation, sequence, qos, priority, .. } = message;
         if *qos == Qos::AtMostOnce && !message.is_replayed && self.is_late(message) {
             return false;
         }
@@ -87,9 +87,9 @@ impl DedupWindow {
         let of = (*publisher, FlowId::of(*priority, *qos));
         let sequences = self.flows.entry(of).or_default();
         sequences.turn = self.turns;
-        if sequences.incarnation != *life {
+        if sequences.incarnation != *incarnation {
             self.count -= sequences.last.len();
-            (sequences.incarnation, sequences.last) = (*life, VecDeque::new());
+            (sequences.incarnation, sequences.last) = (*incarnation, VecDeque::new());
         }
         if sequences.last.back().is_none_or(|last| last < sequence) {
             sequences.last.push_back(*sequence);
@@ -112,19 +112,20 @@ impl DedupWindow {
     /// records nothing, unless they follow all earlier ones. They have to be checked one by one
     /// then.
     pub(crate) fn accept_run(&mut self, first: &Message, count: usize) -> bool {
-        let Message { publisher, life, sequence, qos, priority, .. } = first;
+        let Message { publisher, life: incarnation, sequence, qos, priority, .. } = first;
         let flow = FlowId::of(*priority, *qos);
         let Some(sequences) = self.flows.get_mut(&(*publisher, flow)) else { return false };
         let is_after = sequences.last.back().is_some_and(|last| last < sequence);
-        if first.is_replayed || sequences.incarnation != *life || !is_after {
+        if first.is_replayed || sequences.incarnation != *incarnation || !is_after {
             return false;
         }
         let end = sequence.saturating_add(u64::try_from(count).unwrap_or(u64::MAX));
         if *qos == Qos::AtMostOnce {
             let of = (*publisher, flow, first.topic.clone());
-            let newest = self.newest.get_mut(&of).filter(|newest| **newest < (*life, *sequence));
+            let newest =
+                self.newest.get_mut(&of).filter(|newest| **newest < (*incarnation, *sequence));
             let Some(newest) = newest else { return false };
-            *newest = (*life, end.saturating_sub(1));
+            *newest = (*incarnation, end.saturating_sub(1));
         }
         self.turns += 1;
         sequences.turn = self.turns;
@@ -140,7 +141,8 @@ impl DedupWindow {
     /// Removes a message that the subscriber has not handled, so that it may come again.
     pub(crate) fn remove(&mut self, id: MessageId) {
         let sequences = self.flows.get_mut(&(id.publisher, id.flow));
-        if let Some(sequences) = sequences.filter(|sequences| sequences.incarnation == id.life)
+        if let Some(sequences) =
+            sequences.filter(|sequences| sequences.incarnation == id.incarnation)
             && let Ok(index) = sequences.last.binary_search(&id.sequence)
         {
             sequences.last.remove(index);
@@ -150,9 +152,9 @@ impl DedupWindow {
 
     /// Returns `true` if a later message of its topic was received before.
     fn is_late(&mut self, message: &Message) -> bool {
-        let Message { publisher, life, sequence, qos, priority, topic, .. } = message;
+        let Message { publisher, life: incarnation, sequence, qos, priority, topic, .. } = message;
         let of = (*publisher, FlowId::of(*priority, *qos), topic.clone());
-        let now = (*life, *sequence);
+        let now = (*incarnation, *sequence);
         if self.newest.len() >= FLOWS_MAX && !self.newest.contains_key(&of) {
             // The next message of the removed topic counts as new.
             self.newest.pop_first();

@@ -21,7 +21,7 @@ use crate::dht::proto::node::{Command, DhtQueryResult, Quorum};
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
 use crate::pubsub::proto::api::Input;
-use crate::pubsub::{Event, PublishOptions, PublishOutcome, SubscribeOptions};
+use crate::pubsub::{Event, PublishOutcome, SubscribeOptions};
 use crate::remote::{CallError, CallRefusal, ServeError, Unavailability};
 use crate::rpc::{Options, StreamReceiver, StreamSender};
 use crate::stack::{Config, Discovery};
@@ -338,11 +338,21 @@ impl Realms {
         let (room, all) = (topic("game.one.chat"), "game.**".parse::<Pattern>().unwrap());
         let of = |node: &Node| node.infra.mesh.pubsub().clone();
         let options = SubscribeOptions::default();
-        let mut chat = of(&self.one).receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
+        let mut chat = of(&self.one)
+            .receive(all.as_str())
+            .options(options.clone())
+            .acknowledge_on_arrival()
+            .subscribe()
+            .unwrap();
         let intruder = of(&self.intruder);
         let lies = intruder.send_bytes(&room, Bytes::from("lies")).outcome().await;
         assert!(matches!(lies, Ok(PublishOutcome::NoSubscribers)), "{lies:?}");
-        let mut spy = intruder.receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
+        let mut spy = intruder
+            .receive(all.as_str())
+            .options(options.clone())
+            .acknowledge_on_arrival()
+            .subscribe()
+            .unwrap();
         let two = of(&self.two);
         let heard = async {
             loop {
@@ -365,7 +375,16 @@ impl Realms {
     async fn audit_topics(&self) {
         let (door, vault) = (topic("vault.door"), "vault.**".parse::<Pattern>().unwrap());
         let options = SubscribeOptions::default();
-        let mut heard = self.one.infra.mesh.pubsub().receive(vault.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
+        let mut heard = self
+            .one
+            .infra
+            .mesh
+            .pubsub()
+            .receive(vault.as_str())
+            .options(options.clone())
+            .acknowledge_on_arrival()
+            .subscribe()
+            .unwrap();
         let one = self.one.infra.mesh.node();
         let put_down = |action: &'static str, name: &'static str| async move {
             let is_there = || {

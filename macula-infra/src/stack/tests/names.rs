@@ -1,10 +1,12 @@
 //! Actors are found by name in a mesh, on whichever node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::discovery::{WITHIN, finds, has_members, joined};
 use super::{Ask, Node};
 use crate::link::PeerConnection;
+use crate::names::Balance;
 use crate::remote::{CallError, DownReason, ServiceRegistration, Unavailability};
 
 /// Three nodes that know one another.
@@ -84,6 +86,38 @@ async fn named_call_moves_to_another_node_after_departure() {
         "{none:?}"
     );
     one.root.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn named_calls_stay_with_one_node_unless_they_are_balanced() {
+    let [one, two, three] = three().await;
+    let _served = [serve(&two, "scores").await, serve(&three, "scores").await];
+    let scores = one.infra.mesh.named::<u64, u64>("scores");
+    for sum in 1..=4 {
+        assert_eq!(scores.call(&1).await, Ok(sum));
+    }
+    let in_turn = scores.balance(Balance::RoundRobin);
+    let sums = [in_turn.call(&1).await, in_turn.call(&1).await, in_turn.call(&1).await];
+    assert_eq!(sums, [Ok(1), Ok(5), Ok(2)]);
+    stop([one, two, three]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn circuit_of_named_actor_opens_after_five_timeouts() {
+    let [one, two, three] = three().await;
+    let _served =
+        two.infra.mesh.serve("silent", &two.counter, |_: (), reply| Ask::Slow(reply)).unwrap();
+    two.infra.mesh.announced().await;
+    assert_eq!(one.infra.mesh.resolve("silent").await.unwrap().node(), two.infra.mesh.node());
+    let silent = one.infra.mesh.named::<(), u64>("silent").timeout(Duration::from_millis(300));
+    let mut errors = Vec::new();
+    while !matches!(errors.last(), Some(CallError::Unavailable(Unavailability::CircuitOpen { .. })))
+    {
+        assert!(errors.len() < 20, "the circuit did not open: {errors:?}");
+        errors.push(silent.call(&()).await.unwrap_err());
+    }
+    assert!(errors.len() > 5, "{errors:?}");
+    stop([one, two, three]).await;
 }
 
 /// A monitor ends when the mesh holds a node to be gone, though its connection may seem to live.

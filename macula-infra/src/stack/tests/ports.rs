@@ -40,7 +40,7 @@ async fn ask(
     of: NodeId,
     question: impl Into<Bytes>,
 ) -> Result<Bytes, RequestClientError> {
-    node.infra.mesh.asking("macula/echo").call(of, question.into(), WITHIN).await
+    node.infra.mesh.port_client("macula/echo").call(of, question.into(), WITHIN).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,10 +49,10 @@ async fn port_request_returns_bytes_or_specific_error() {
     let (own, of) = (one.infra.mesh.node(), two.infra.mesh.node());
     let nobody = ask(&one, of, "early").await;
     assert!(matches!(nobody, Err(RequestClientError::NotServed(_))), "{nobody:?}");
-    two.infra.mesh.answering("macula/echo", Arc::new(Echo)).unwrap().keep();
-    let again = two.infra.mesh.answering("macula/echo", Arc::new(Echo)).map(drop);
+    two.infra.mesh.serve_port("macula/echo", Arc::new(Echo)).unwrap().keep();
+    let again = two.infra.mesh.serve_port("macula/echo", Arc::new(Echo)).map(drop);
     assert!(matches!(again, Err(ServeError::Taken(_))), "{again:?}");
-    let nameless = two.infra.mesh.answering("", Arc::new(Echo)).map(drop);
+    let nameless = two.infra.mesh.serve_port("", Arc::new(Echo)).map(drop);
     assert!(matches!(nameless, Err(ServeError::InvalidName { .. })), "{nameless:?}");
     for len in [0, 1, 100_000, 4 << 20] {
         let question = vec![7; len];
@@ -65,7 +65,7 @@ async fn port_request_returns_bytes_or_specific_error() {
     let panicked = ask(&one, of, "panic").await;
     assert!(matches!(panicked, Err(RequestClientError::NoAnswer(_))), "{panicked:?}");
     let soon = Duration::from_millis(50);
-    let never = one.infra.mesh.asking("macula/echo").call(of, "never".into(), soon).await;
+    let never = one.infra.mesh.port_client("macula/echo").call(of, "never".into(), soon).await;
     assert!(matches!(never, Err(RequestClientError::NoAnswer(_))), "{never:?}");
     let stranger = ask(&one, Keypair::from_seed([77; 32]).node_id(), "anyone").await;
     assert!(matches!(stranger, Err(RequestClientError::Unreachable(_))), "{stranger:?}");
@@ -93,7 +93,7 @@ async fn access_rules_apply_to_ports() {
         (strict.await, node_of(Config::new(credentials(&authority(), 2), 1)).await);
     let (mesh, to) = (&other.infra.mesh, strict.infra.mesh.node());
     mesh.add_address(to, strict.infra.mesh.listening());
-    strict.infra.mesh.answering("macula/echo", Arc::new(Echo)).unwrap().keep();
+    strict.infra.mesh.serve_port("macula/echo", Arc::new(Echo)).unwrap().keep();
     let answer = ask(&other, to, "hello").await;
     assert!(
         matches!(&answer, Err(RequestClientError::Forbidden(why)) if why.contains("rule 1")),
@@ -139,7 +139,7 @@ async fn port_applies_rules_for_parts_to_roles_of_caller() {
     let access = RuleSet { rules, ..RuleSet::default() };
     let config = Config { access, ..Config::new(credentials(&authority(), 1), 1) };
     let strict = node_of(config).await;
-    strict.infra.mesh.answering("macula/parts", Arc::new(Parts)).unwrap().keep();
+    strict.infra.mesh.serve_port("macula/parts", Arc::new(Parts)).unwrap().keep();
     let to = strict.infra.mesh.node();
     let mut nodes = Vec::new();
     for (seed, roles, may_order) in [(2, &["clerk"][..], true), (3, &["guest"], false)] {
@@ -148,7 +148,8 @@ async fn port_applies_rules_for_parts_to_roles_of_caller() {
         for (part, is_allowed) in
             [("orders.new", may_order), ("orders.**", may_order), ("**", false)]
         {
-            let answer = node.infra.mesh.asking("macula/parts").call(to, part.into(), WITHIN).await;
+            let answer =
+                node.infra.mesh.port_client("macula/parts").call(to, part.into(), WITHIN).await;
             match is_allowed {
                 true => assert_eq!(answer, Ok("other".into()), "{part}"),
                 false => assert!(

@@ -39,7 +39,12 @@ fn of(node: &Node) -> &PubSub {
 
 fn subscribe(node: &Node, pattern: &str, options: &SubscribeOptions) -> Subscription {
     let pattern: Pattern = pattern.parse().unwrap();
-    of(node).receive(pattern.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap()
+    of(node)
+        .receive(pattern.as_str())
+        .options(options.clone())
+        .acknowledge_on_arrival()
+        .subscribe()
+        .unwrap()
 }
 
 fn topic(text: &str) -> Topic {
@@ -143,7 +148,8 @@ async fn late_subscriber_gets_stored_and_retained_messages() {
     let news = topic("news.today");
     for number in 0..10 {
         let options = PublishOptions { keep: true, ..PublishOptions::default() };
-        let published = of(&one).send_bytes(&news, number.to_string()).options(options).outcome().await;
+        let published =
+            of(&one).send_bytes(&news, number.to_string()).options(options).outcome().await;
         assert_eq!(published, Ok(PublishOutcome::NoSubscribers));
     }
     let options = PublishOptions { retain: true, ..PublishOptions::default() };
@@ -228,7 +234,8 @@ async fn slow_subscriber_is_notified_of_gaps_and_delays_no_other_subscriber() {
         let payload = Bytes::from(vec![0; 128]);
         let (feed, options) = (topic("feed"), PublishOptions::default());
         for _ in 0..total {
-            let published = publisher.send_bytes(&feed, payload.clone()).options(options).outcome().await;
+            let published =
+                publisher.send_bytes(&feed, payload.clone()).options(options).outcome().await;
             assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers: 2 }));
         }
     });

@@ -91,9 +91,8 @@ async fn expected_voters_form_one_cluster_and_accept_no_data_before() {
 /// Five nodes start while links are cut and disks are lost, so that several of them found a cluster.
 #[tokio::test(start_paused = true)]
 async fn expected_voters_form_one_cluster_with_all_writes_under_faults() {
-    let seeds = std::env::var("MACULA_RAFT_SEEDS").map_or(10, |seeds| seeds.parse().unwrap());
     let mut seeds_with_rivals = 0;
-    for seed in 0..seeds {
+    for seed in macula_core::sim::seeds(10) {
         let (mut realm, mut random) = (Realm::expecting(3), SeededRng::from_seed(seed));
         // The nodes find each other only in the directory, where a silent node is no obstacle.
         let mut pick = || u8::try_from(random.gen_range(5)).unwrap() + 1;

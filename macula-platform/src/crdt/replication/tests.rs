@@ -18,22 +18,11 @@ pub(crate) mod world;
 use crate::crdt::replication::ReplicationDefect;
 use world::World;
 
-/// Returns the number of seeds of a campaign: `MACULA_CRDT_SEEDS`, or else `otherwise`.
-pub(crate) fn seeds(otherwise: u64) -> u64 {
-    std::env::var("MACULA_CRDT_SEEDS").map_or(otherwise, |value| value.parse().unwrap())
-}
-
-/// Returns the first seed: `MACULA_SEED`, or else 0.
-pub(crate) fn first_seed() -> u64 {
-    std::env::var("MACULA_SEED").map_or(0, |value| value.parse().unwrap())
-}
-
 /// Runs a simulation for many seeds, and panics with the seed that fails.
 fn campaign(otherwise: u64, run: impl Fn(u64) -> Result<World, String>) {
-    let first = first_seed();
-    for seed in first..first + seeds(otherwise) {
+    for seed in macula_core::sim::seeds(otherwise) {
         if let Err(why) = run(seed) {
-            panic!("seed {seed} fails (MACULA_SEED={seed} MACULA_CRDT_SEEDS=1): {why}");
+            panic!("seed {seed} fails (MACULA_SEED={seed}): {why}");
         }
     }
 }

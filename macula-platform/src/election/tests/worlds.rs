@@ -1,7 +1,7 @@
 //! Elections among nodes that are killed, disconnected and suspended, while voters fail and clocks
 //! differ.
 //!
-//! `MACULA_ELECTION_KILLS` sets the number of killed leaders, and `MACULA_ELECTION_SEEDS` the
+//! `MACULA_ELECTION_KILLS` sets the number of killed leaders, and `MACULA_SEEDS` the
 //! number of storms.
 
 use std::time::Duration;
@@ -153,8 +153,9 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>, writes: Writes) -> Result
 #[test]
 fn deposed_leader_never_acts_or_writes_under_another_leader() {
     let mut all = Seen::default();
-    let storms = number_of("MACULA_ELECTION_SEEDS", STORMS);
-    for seed in 0..storms {
+    let seeds = macula_core::sim::seeds(STORMS);
+    let storms = seeds.end - seeds.start;
+    for seed in seeds {
         let seen = in_virtual_time(storm(seed, None, Writes::Guarded)).unwrap();
         all.elected += seen.elected;
         all.writes += seen.writes;

@@ -251,7 +251,7 @@ impl ClusterPoll {
     pub(in crate::kv) fn leader(&self) -> Option<MemberId> {
         let confirmed = self.0.iter().filter(|(_, count)| count.confirmed > 0);
         let order = |(cluster, count): &(&MemberId, &VoterCount)| {
-            (count.confirmed, Reverse((cluster.life(), **cluster)))
+            (count.confirmed, Reverse((cluster.incarnation(), **cluster)))
         };
         confirmed.max_by_key(order).map(|(cluster, _)| *cluster)
     }

@@ -16,7 +16,8 @@ impl KeyValue {
     /// [`Error::Decode`].
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         // Values of any depth are legal, and their length has a limit.
-        decode(&self.value).map_err(|why| Error::Decode { revision: self.modified, why: why.to_string() })
+        decode(&self.value)
+            .map_err(|why| Error::Decode { revision: self.modified, why: why.to_string() })
     }
 }
 
@@ -27,8 +28,12 @@ impl KeyValue {
 /// # Errors
 ///
 /// [`Error::Encode`], also if `T` could not read the value back.
-pub fn encode_value<T: Serialize + DeserializeOwned>(value: &T, stored: Option<&[u8]>) -> Result<Bytes, Error> {
-    let encoded = stored.map_or_else(|| encode_readable(value), |stored| encode_over(value, stored));
+pub fn encode_value<T: Serialize + DeserializeOwned>(
+    value: &T,
+    stored: Option<&[u8]>,
+) -> Result<Bytes, Error> {
+    let encoded =
+        stored.map_or_else(|| encode_readable(value), |stored| encode_over(value, stored));
     encoded.map_err(|error| Error::Encode(error.to_string()))
 }
 

@@ -40,6 +40,7 @@ async fn single_voter_supports_all_client_requests() {
     assert_eq!(kv.delete("b").await.unwrap(), None);
     let page = kv.range("a", None, 10, Consistency::Stale).await.unwrap();
     assert_eq!(page.items.iter().map(|(key, _)| key.as_ref()).collect::<Vec<_>>(), [b"a", b"c"]);
+    #[expect(deprecated, reason = "the released form is covered too")]
     let typed = kv.typed::<(u8, String)>();
     let value = (7, "seven".to_owned());
     let revision = typed.put("typed", &value).await.unwrap();

@@ -1,7 +1,7 @@
 //! Linearizability of the clients' histories, while members crash, lose power and connections, are
 //! replaced, and have different clocks.
 //!
-//! `MACULA_RAFT_SEEDS` sets the number of seeds, and `MACULA_RAFT_FIRST` the first one.
+//! `MACULA_SEEDS` sets the number of seeds, and `MACULA_SEED` the first one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -256,12 +256,11 @@ fn in_virtual_time<T>(what: impl Future<Output = T>) -> T {
 
 #[test]
 fn client_histories_are_linearizable_for_each_key() {
-    let seeds = std::env::var("MACULA_RAFT_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
-    let first = std::env::var("MACULA_RAFT_FIRST").map_or(0, |first| first.parse().unwrap());
-    let next = AtomicU64::new(first);
+    let seeds = macula_core::sim::seeds(SEEDS);
+    let next = AtomicU64::new(seeds.start);
     let part = || {
         let all = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        let all = all.take_while(|seed| *seed < first + seeds);
+        let all = all.take_while(|seed| seeds.contains(seed));
         all.map(|seed| in_virtual_time(run(seed, None))).collect::<Vec<_>>()
     };
     let done: Vec<_> = std::thread::scope(|scope| {
@@ -271,12 +270,9 @@ fn client_histories_are_linearizable_for_each_key() {
     });
     let calls: usize = done.iter().flatten().sum();
     let wrong: Vec<String> = done.into_iter().filter_map(Result::err).collect();
-    assert!(
-        wrong.is_empty(),
-        "{wrong:#?}; for one of them alone MACULA_RAFT_FIRST, MACULA_RAFT_SEEDS=1"
-    );
+    assert!(wrong.is_empty(), "{wrong:#?}; MACULA_SEED replays one of them");
     // Most of a group may be cut off for long, but not always.
-    let calls = calls / usize::try_from(seeds).unwrap().max(1);
+    let calls = calls / seeds.count().max(1);
     assert!(calls > 100, "a seed has {calls} calls that were answered");
 }
 
@@ -325,8 +321,7 @@ fn restored(seeds: impl IntoIterator<Item = u64>, bug: Option<Bug>) -> Option<St
 
 #[test]
 fn histories_are_linearizable_while_voters_are_restored_from_backups() {
-    let seeds = std::env::var("MACULA_RAFT_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
-    assert_eq!(restored(0..seeds, None), None);
+    assert_eq!(restored(macula_core::sim::seeds(6), None), None);
 }
 
 #[test]

@@ -78,7 +78,7 @@ impl LogReplay {
 pub(super) fn open(
     medium: &dyn FileStorage,
     node: NodeId,
-    new_life: u64,
+    new_incarnation: u64,
 ) -> Result<(LogFiles, MemberId, Tail), StoreError> {
     let mut found = names(medium).map_err(io)?;
     if let Some(earlier) = found.iter().position(|name| name == import::FILE) {
@@ -90,14 +90,14 @@ pub(super) fn open(
     let mut numbers: Vec<u64> = found.iter().filter_map(|name| segment::number(name)).collect();
     numbers.sort_unstable();
     if numbers.is_empty() {
-        let member = MemberId::new(node, new_life);
+        let member = MemberId::new(node, new_incarnation);
         let files = LogFiles::create(medium, LogFacts { member, ..LogFacts::default() })?;
         return Ok((files, member, Tail::default()));
     }
     let mut replay = LogReplay::default();
     let files = LogFiles::open(medium, &numbers, |record| replay.add(record))?;
     let (member, tail) = replay.end().map_err(damaged)?;
-    if member != MemberId::new(node, member.life()) {
+    if member != MemberId::new(node, member.incarnation()) {
         let (what, why) = (
             "the member id".to_owned(),
             format!(

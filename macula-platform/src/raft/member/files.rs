@@ -24,7 +24,7 @@ pub(super) struct MemberFiles<R> {
 pub(super) fn open<R: ReplicatedState>(
     medium: &dyn FileStorage,
     node: NodeId,
-    new_life: u64,
+    new_incarnation: u64,
 ) -> Result<MemberFiles<R>, StoreError> {
     let logs = log::names(medium).map_err(|error| StoreError::from(error).in_file(log::FILE))?;
     let snapshots = Snapshots::open(medium)?;
@@ -34,7 +34,7 @@ pub(super) fn open<R: ReplicatedState>(
             Damage::Missing { what: "the log, to which the existing snapshots belong,".to_owned() };
         return Err(StoreError::Damaged { file: log::FILE, damage });
     }
-    let log = log::open(medium, node, new_life)?;
+    let log = log::open(medium, node, new_incarnation)?;
     log.attach_snapshots(&snapshots)?;
     let machine = StateMachineStore::open(snapshots, Some(log.clone()))?;
     let generations = Generations::open(medium, log.member());

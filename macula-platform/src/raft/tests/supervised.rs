@@ -95,7 +95,7 @@ async fn member_with_damaged_files_stays_inactive_in_healthy_tree() {
     bytes[at] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
     let (root, group, _handle) = started(&files).await;
-    let standing = group.standing();
+    let standing = group.status();
     assert!(matches!(&*standing, RaftNodeStatus::Damaged(_)), "{standing:?}");
     assert!(root.snapshot().await.is_healthy());
     assert_eq!(std::fs::read(&path).unwrap()[at], bytes[at]);

@@ -87,9 +87,10 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>) -> Result<u64, String> {
 
 #[test]
 fn singleton_never_runs_twice_at_the_same_time() {
-    let storms = number_of("MACULA_ELECTION_SEEDS", STORMS);
+    let seeds = macula_core::sim::seeds(STORMS);
+    let storms = seeds.end - seeds.start;
     let mut started = 0;
-    for seed in 0..storms {
+    for seed in seeds {
         started += in_virtual_time(storm(seed, None)).unwrap();
     }
     let each = started / storms.max(1);

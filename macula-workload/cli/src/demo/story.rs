@@ -359,8 +359,10 @@ async fn ask<M: Send + 'static, R: Send + 'static>(
 
 /// Waits for the next incarnation of an actor.
 async fn reborn<M: Send + 'static>(handle: &Handle<M>, before: u64) -> anyhow::Result<()> {
-    let life = tokio::time::timeout(PATIENCE, handle.wait_restarted(before)).await;
-    life.context("the actor did not restart in time")?.context("the actor will not restart")?;
+    let restarted = tokio::time::timeout(PATIENCE, handle.wait_restarted(before)).await;
+    restarted
+        .context("the actor did not restart in time")?
+        .context("the actor will not restart")?;
     Ok(())
 }
 

@@ -1,7 +1,6 @@
 //! Expectations of users of similar systems, tested with the command and nodes in processes of
 //! their own.
 
-#[path = "command/streams.rs"]
 mod streams;
 
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -9,7 +8,7 @@ use std::process::{Output, Stdio};
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, until_done, until_failed};
+use super::consensus::{run, until_done, until_failed};
 use super::endpoint::Endpoint;
 use super::{Folders, Running, macula, text, told};
 

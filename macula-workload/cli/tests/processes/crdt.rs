@@ -7,8 +7,8 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
-use super::agreement::{run, until_done, until_failed};
 use super::child::KillOnDrop;
+use super::consensus::{run, until_done, until_failed};
 use super::endpoint::Endpoint;
 use super::{Folders, Running, macula, text, told};
 

@@ -2,11 +2,8 @@
 //!
 //! `MACULA_DEPLOY_ROUNDS` sets the number of rounds.
 
-#[path = "deploy/journal.rs"]
 mod journal;
-#[path = "deploy/program.rs"]
 mod program;
-#[path = "deploy/versions.rs"]
 mod versions;
 
 use std::collections::BTreeSet;

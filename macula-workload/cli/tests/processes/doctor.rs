@@ -7,9 +7,9 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
-use super::agreement::{run, start, until_done};
+use super::consensus::{run, start, until_done};
 use super::endpoint::Endpoint;
-use super::names::{in_namespaces, run as run_tool};
+use super::seed_names::{in_namespaces, run as run_tool};
 use super::{Folders, Running, SILENT, macula, text};
 
 /// The checks that find something, by the command as it is.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
-use super::agreement::{start, until_done};
+use super::consensus::{start, until_done};
 use super::{Folders, macula, text, told};
 
 /// Command with continuous output, which is killed with its test.

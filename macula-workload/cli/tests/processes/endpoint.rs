@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::health::until_found;
 use super::http::{self, Answer};
-use super::{Folders, Running, SILENT, agreement, macula, text, told};
+use super::{Folders, Running, SILENT, consensus, macula, text, told};
 
 /// The endpoint of a node that runs.
 pub(super) struct Endpoint {
@@ -320,9 +320,9 @@ fn rpc_callers_lose_no_call_when_provider_is_drained() {
 fn drained_raft_leader_transfers_leadership_to_another_voter() {
     let folders = Folders::new("endpoint-leader");
     let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
-    let [a, b, c] = agreement::start(&folders, &ids);
+    let [a, b, c] = consensus::start(&folders, &ids);
     for voter in [&b, &c] {
-        agreement::until_done(&folders, "a", &["raft", "add-voter", &voter.node]);
+        consensus::until_done(&folders, "a", &["raft", "add-voter", &voter.node]);
     }
     let at_a = folders.configuration("a");
     let leader = |at: &str| {
@@ -374,7 +374,7 @@ fn remote_endpoint_uses_tls_and_requires_token_except_for_probes() {
     let Endpoint { address, token } = Endpoint::of(&folders, "a");
     let port = address.rsplit(':').next().unwrap();
     let url = |path: &str| format!("https://localhost:{port}{path}");
-    agreement::until_done(&folders, "a", &["status"]);
+    consensus::until_done(&folders, "a", &["status"]);
     let Some(probe) = curl(&[&url("/readyz")]) else { return };
     assert_eq!(probe, r#"{"ready":true}"#);
     assert!(curl(&[&url("/api/v1/peers")]).unwrap().contains("needs the token"));

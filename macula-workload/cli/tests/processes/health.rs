@@ -10,9 +10,9 @@ use macula_core::identity::{Authority, Keypair, Validity};
 use macula_core::settings::DAY;
 use serde_json::Value;
 
-use super::agreement::{run, start, until_done};
+use super::consensus::{run, start, until_done};
 use super::endpoint::Endpoint;
-use super::names::{in_namespaces, run as run_tool};
+use super::seed_names::{in_namespaces, run as run_tool};
 use super::service::Systemd;
 use super::{Folders, Running, SILENT, macula, text};
 

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use super::names::{self, in_namespaces};
+use super::seed_names::{self, in_namespaces};
 use super::{Folders, Running, heard, macula, text};
 
 /// A user that owns nothing.
@@ -122,8 +122,8 @@ fn node_runs_in_a_read_only_folder_and_names_the_keys_that_move_its_files() {
         let folders = Folders::new("host-read-only");
         let a = folders.init("a", None);
         let folder = folders.at("a");
-        names::run("mount", &["--bind", &folder, &folder]);
-        names::run("mount", &["-o", "remount,bind,ro", &folder]);
+        seed_names::run("mount", &["--bind", &folder, &folder]);
+        seed_names::run("mount", &["-o", "remount,bind,ro", &folder]);
         let mut as_it_is = macula(&["run", "--config", &folders.configuration("a")]);
         let refused = as_it_is.output().unwrap();
         assert_eq!(refused.status.code(), Some(1));
@@ -134,7 +134,7 @@ fn node_runs_in_a_read_only_folder_and_names_the_keys_that_move_its_files() {
             node.says(key);
         }
         node.stop();
-        names::run("umount", &[&folder]);
+        seed_names::run("umount", &[&folder]);
     });
 }
 

@@ -2,7 +2,6 @@
 
 #![cfg(target_os = "linux")]
 
-#[path = "kubernetes/pods.rs"]
 mod pods;
 
 use std::collections::BTreeSet;

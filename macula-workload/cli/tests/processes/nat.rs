@@ -1,8 +1,7 @@
-//! Nodes behind NAT routers and firewalls. The tests need `nft`, and one needs `miniupnpd`.
+//! Nodes behind NAT routers and firewalls. The tests need `nft`, and two need `miniupnpd`.
 //!
 //! `MACULA_NAT_PAIRS=all` tries all pairs of networks.
 
-#[path = "nat/lab.rs"]
 pub(super) mod lab;
 
 use std::process::Stdio;
@@ -169,6 +168,48 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
     });
 }
 
+/// The relay is in a container that publishes only its TCP port.
+#[test]
+fn relay_without_udp_is_used_over_tcp_and_paths_show_the_reason() {
+    with_programs("relay_without_udp_is_used_over_tcp_and_paths_show_the_reason", &[], || {
+        let folders = Folders::new("nat-tcp-relay");
+        two_sites([Network::Cone; 2]);
+        firewall(
+            "",
+            "table inet lab { chain own { type filter hook input priority filter; meta l4proto udp drop; }; }",
+        );
+        let [seed, a, b] = start(&folders, &[]);
+        a.until_path(&b, "relayed_tcp");
+        assert_eq!([a.sees(&seed, "path"), a.sees(&seed, "path_reason")], ["tcp", "udp_blocked"]);
+        until("the reason", || a.sees(&b, "path_reason") == "udp_blocked");
+    });
+}
+
+#[test]
+fn busy_direct_path_stays_while_it_loses_packets_and_all_probes() {
+    with_programs("busy_direct_path_stays_while_it_loses_packets_and_all_probes", &[], || {
+        let folders = Folders::new("nat-loss");
+        two_sites([Network::Cone; 2]);
+        let [seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        a.until_path(&b, "punched");
+        // Without the relay, no lost path could be punched again. Only packets of QUIC have this bit.
+        drop(seed);
+        firewall("r1", "add rule inet lab through meta l4proto udp @th,65,1 0 drop");
+        firewall(
+            "r1",
+            "add rule inet lab through meta l4proto udp numgen inc mod 10 == 0 counter drop",
+        );
+        for call in 0..60 {
+            assert!(a.calls(&b), "call {call} has failed");
+        }
+        assert_eq!(a.sees(&b, "path"), "punched");
+        assert!(
+            !shell("r1", "nft list chain inet lab through").contains("packets 0 "),
+            "no packet was lost"
+        );
+    });
+}
+
 #[test]
 fn nodes_punch_again_after_restart_of_their_actors() {
     with_programs("nodes_punch_again_after_restart_of_their_actors", &[], || {
@@ -209,7 +250,7 @@ fn member_behind_firewall_is_reported_and_then_reached_through_relay() {
 }
 
 /// Runs `miniupnpd` on the router of site 2, with one of its protocols.
-fn miniupnpd(folders: &Folders, has_upnp: bool) -> KillOnDrop {
+fn miniupnpd(folders: &Folders, has_upnp: bool, lifetime_s: u32) -> KillOnDrop {
     firewall(
         "r2",
         "table inet filter {
@@ -220,6 +261,7 @@ fn miniupnpd(folders: &Folders, has_upnp: bool) -> KillOnDrop {
     let (upnp, pcp) = if has_upnp { ("yes", "no") } else { ("no", "yes") };
     let settings = format!(
         "ext_ifname=wan\next_ip={}\nlistening_ip=lan\nenable_upnp={upnp}\nenable_natpmp={pcp}\nsecure_mode=yes\n\
+         min_lifetime=1\nmax_lifetime={lifetime_s}\n\
          uuid=3d3cec3a-8cf0-11e0-98ee-001a6bd2d07b\nallow 1024-65535 192.168.2.0/24 1024-65535\n",
         public_ip(2, 2)
     );
@@ -240,7 +282,7 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
         for has_upnp in [false, true] {
             let folders = Folders::new("nat-mapping");
             two_sites([Network::Symmetric; 2]);
-            let _daemon = miniupnpd(&folders, has_upnp);
+            let _daemon = miniupnpd(&folders, has_upnp, 3_600);
             let _seed = LabNode::seed(&folders, &[]);
             let (a, b) = (
                 LabNode::on(&folders, "a", &[]),
@@ -256,6 +298,23 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
             assert!(a.ask(&["status"])["mapped"].is_null());
             lab::remove_sites();
         }
+    });
+}
+
+#[test]
+fn renewed_port_mapping_still_leads_to_the_node() {
+    with_programs("renewed_port_mapping_still_leads_to_the_node", &["miniupnpd"], || {
+        const LIFETIME_S: u32 = 4;
+        let folders = Folders::new("nat-renewal");
+        two_sites([Network::Symmetric; 2]);
+        let _daemon = miniupnpd(&folders, false, LIFETIME_S);
+        let _seed = LabNode::seed(&folders, &[]);
+        let b = LabNode::on(&folders, "b", &["nat.port_mapping=true"]);
+        until("the mapping", || b.ask(&["status"])["mapped"].is_string());
+        // The first mapping has expired by then.
+        std::thread::sleep(Duration::from_secs(3 * u64::from(LIFETIME_S)));
+        let a = LabNode::on(&folders, "a", &[]);
+        until("a direct path", || a.calls(&b) && a.sees(&b, "via").is_null());
     });
 }
 

@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
-use super::agreement::{start, until_done};
+use super::consensus::{start, until_done};
 use super::election::Telling;
 use super::{Folders, macula, text, told};
 

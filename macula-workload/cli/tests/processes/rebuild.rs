@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, start_with, until_done, until_failed};
+use super::consensus::{run, start_with, until_done, until_failed};
 use super::{Folders, Running, text};
 
 #[test]

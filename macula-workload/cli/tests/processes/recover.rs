@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, until_done};
+use super::consensus::{run, until_done};
 use super::{Folders, Running, text};
 
 fn object(text: &str) -> Value {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, until_done};
+use super::consensus::{run, until_done};
 use super::{Folders, Running, text};
 
 /// A leader that is paused on a busy machine must not lose its lease.

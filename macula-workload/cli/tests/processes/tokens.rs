@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, until_done};
+use super::consensus::{run, until_done};
 use super::endpoint::Endpoint;
 use super::http::{self, Answer};
 use super::{Folders, Running, text};

@@ -7,8 +7,8 @@ use std::process::{Output, Stdio};
 
 use serde_json::json;
 
-use super::agreement::until_done;
 use super::child::KillOnDrop;
+use super::consensus::until_done;
 use super::{Folders, Running, macula, text, told};
 
 fn publish(folders: &Folders, at: &str, words: &[&str]) -> Output {

@@ -1,13 +1,13 @@
 //! Rolling upgrade of the voters, and the features that begin with it.
 //!
-//! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade -- --ignored` needs the command of release 0.1.0.
+//! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade` needs the command of release 0.1.0.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 
-use super::agreement::{run, until_done};
+use super::consensus::{run, until_done};
 use super::nat::lab::until;
 use super::{Folders, Running, macula, text, told};
 

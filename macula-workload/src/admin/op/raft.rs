@@ -153,7 +153,7 @@ async fn status(
             let report = reports.get(member).and_then(Option::as_ref);
             ClusterMemberFields {
                 node: node_of(member),
-                incarnation: member.life(),
+                incarnation: member.incarnation(),
                 role,
                 version: member
                     .node()
@@ -417,7 +417,7 @@ impl Handler for RaftRecover {
         let found = consensus.recovery().await?;
         let voters = found.voters.iter().map(|(voter, answers)| FormerVoter {
             node: node_of(voter),
-            incarnation: voter.life(),
+            incarnation: voter.incarnation(),
             answers: *answers,
         });
         Ok(RecoveryResult::Planned(RecoveryPlan {

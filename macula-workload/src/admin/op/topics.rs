@@ -7,8 +7,8 @@ use macula_core::error_code::ErrorCode;
 use macula_core::topic::{Pattern, Topic};
 use macula_infra::access::Action;
 use macula_infra::pubsub::{
-    DeliveryReport, SubscriberUncertainty, DropReason, Event, Gap, PubSub, PublishOptions, PublishOutcome, Qos,
-    Replay, SubscribeOptions, Subscription,
+    DeliveryReport, DropReason, Event, Gap, PubSub, PublishOptions, PublishOutcome, Qos, Replay,
+    SubscribeOptions, SubscriberUncertainty, Subscription,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -121,8 +121,11 @@ impl Handler for Publish {
         let before = pubsub.delivery_report(&topic);
         let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
         let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
-        let outcome =
-            tokio::time::timeout(PUBLISH_WITHIN, pubsub.send_bytes(&topic, payload).options(options).outcome()).await;
+        let outcome = tokio::time::timeout(
+            PUBLISH_WITHIN,
+            pubsub.send_bytes(&topic, payload).options(options).outcome(),
+        )
+        .await;
         let outcome = outcome.map_err(|_elapsed| {
             let why =
                 format!("the publish queue had no capacity within {} s", PUBLISH_WITHIN.as_secs());
@@ -232,7 +235,9 @@ fn check_delivery(
         .all(|(word, _)| *delivered > 0 && *word == DropReason::Unsubscribed.word())
     {
         // A dead subscriber does not count if there are others.
-        let Some(uncertainty) = uncertainty.filter(SubscriberUncertainty::is_temporary) else { return Ok(()) };
+        let Some(uncertainty) = uncertainty.filter(SubscriberUncertainty::is_temporary) else {
+            return Ok(());
+        };
         format!("{delivered} copies were delivered, but {uncertainty}")
     } else {
         let ends: Vec<_> = ends.iter().map(|(word, count)| format!("{count} {word}")).collect();

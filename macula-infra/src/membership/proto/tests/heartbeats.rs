@@ -61,7 +61,12 @@ impl Connected {
                         self.receive(node);
                     }
                     let received_at = self.received_at[&node];
-                    self.tell(Input::Traffic { node, life: 1, received_at, round_trip: ms(1) });
+                    self.tell(Input::Traffic {
+                        node,
+                        incarnation: 1,
+                        received_at,
+                        round_trip: ms(1),
+                    });
                 }
             }
             Output::PingTransport { node } => {

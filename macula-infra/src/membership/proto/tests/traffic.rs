@@ -57,7 +57,7 @@ impl Observer {
             if matches!(output, Output::CheckTraffic { nodes } if nodes.contains(&slow)) {
                 let (received_at, round_trip) = (self.now.min(self.silent_at), self.round_trip);
                 let traffic =
-                    Input::Traffic { node: slow, life: self.life, received_at, round_trip };
+                    Input::Traffic { node: slow, incarnation: self.life, received_at, round_trip };
                 seen.extend(self.tell(traffic));
             }
         }

@@ -132,7 +132,8 @@ fn false_address(seed: u64, bug: Option<TraversalDefect>) -> Result<(), String> 
 }
 
 fn passes(scenario: Scenario) {
-    (0..SEEDS).for_each(|seed| assert_eq!(scenario(seed, None), Ok(()), "seed {seed}"));
+    macula_core::sim::seeds(SEEDS)
+        .for_each(|seed| assert_eq!(scenario(seed, None), Ok(()), "seed {seed}"));
 }
 
 #[test]

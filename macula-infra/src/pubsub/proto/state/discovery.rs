@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::topic::{Pattern, Topic};
 
-use super::super::super::message::{DeliveryOutcome, SubscriberUncertainty, DropReason};
+use super::super::super::message::{DeliveryOutcome, DropReason, SubscriberUncertainty};
 use super::super::api::{Output, TopicAudience};
 use super::super::ids::TopicId;
 use super::super::progress::SkippedCounter;
@@ -181,7 +181,8 @@ impl PubSubState {
         if self.topics.unknown.contains(&id) {
             return;
         }
-        let is_open = |topic: &TopicState| topic.uncertainty.is_some() || topic.recipients.len() == 0;
+        let is_open =
+            |topic: &TopicState| topic.uncertainty.is_some() || topic.recipients.len() == 0;
         if self.topics.get(id).is_some_and(is_open) {
             self.update_uncertainty(id);
         }

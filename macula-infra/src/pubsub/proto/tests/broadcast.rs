@@ -11,7 +11,6 @@ use super::super::api::Input;
 use super::super::broadcast::{Leaf, PlumtreeMessage, sign};
 use super::super::ids::SubId;
 use super::super::message::SessionMessage;
-use super::faults::seeds;
 use super::world::{World, key, ms, node};
 use crate::pubsub::message::{DropReason, PublishOptions, Qos};
 use crate::pubsub::proto::Config;
@@ -87,7 +86,7 @@ fn broadcast(seed: u64, qos: Qos, kills: bool) -> (Audience, BTreeSet<Address>, 
 #[test]
 fn broadcast_delivers_all_at_least_once_messages_in_order() {
     assert!(usize::try_from(NODES - 1).unwrap() > Config::default().direct_max);
-    for seed in seeds(1) {
+    for seed in macula_core::sim::seeds(1) {
         let (audience, killed, published) = broadcast(seed, Qos::AtLeastOnce, true);
         assert_eq!(published, MESSAGES);
         let report = audience.world.report(PUBLISHER);
@@ -107,7 +106,7 @@ fn broadcast_delivers_all_at_least_once_messages_in_order() {
 
 #[test]
 fn broadcast_delivers_at_most_once_messages_without_duplicates() {
-    for seed in seeds(1) {
+    for seed in macula_core::sim::seeds(1) {
         let (audience, _, published) = broadcast(seed, Qos::AtMostOnce, true);
         let report = audience.world.report(PUBLISHER);
         assert_eq!(report.accepted, published * u64::from(NODES - 1), "{report:?}");

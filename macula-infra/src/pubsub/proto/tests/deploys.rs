@@ -12,7 +12,6 @@ use super::super::PubSubDefect;
 use super::super::ids::SubId;
 use super::super::message::DeliveryFailure;
 use super::directed::known;
-use super::faults::seeds;
 use super::world::{World, ms};
 use crate::pubsub::message::{DropReason, PublishOptions};
 
@@ -133,7 +132,7 @@ fn run(seed: u64, bug: Option<PubSubDefect>) -> Result<(), String> {
 
 #[test]
 fn every_job_is_handled_and_every_gap_is_reported_during_deploys() {
-    for seed in seeds(6) {
+    for seed in macula_core::sim::seeds(6) {
         run(seed, None).unwrap();
     }
 }

@@ -8,7 +8,9 @@ use super::super::api::{Input, Output};
 use super::super::ids::PublisherIncarnation;
 use super::super::message::SessionMessage;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{SubscriberUncertainty, DropReason, Priority, PublishOptions, Qos, Replay};
+use crate::pubsub::message::{
+    DropReason, Priority, PublishOptions, Qos, Replay, SubscriberUncertainty,
+};
 
 const ONE: Address = Address(0);
 const TWO: Address = Address(1);
@@ -84,7 +86,10 @@ fn publisher_distinguishes_dead_subscriber_from_no_subscribers() {
     world.run(ms(100));
     world.sim.input(ONE, |_| Input::Gone { node: two });
     known(&mut world, ONE, "news.today", 0);
-    assert_eq!(uncertainty(&mut world, ONE, "news.today"), Some(SubscriberUncertainty::Dead { node: two }));
+    assert_eq!(
+        uncertainty(&mut world, ONE, "news.today"),
+        Some(SubscriberUncertainty::Dead { node: two })
+    );
     assert_eq!(uncertainty(&mut world, ONE, "other.today"), None, "it never wanted that");
     // The subscriptions of a node end when it leaves gracefully.
     world.unsubscribe(TWO, here);
@@ -116,7 +121,11 @@ fn unanswered_lookup_is_not_reported_as_no_subscribers() {
     assert_eq!(uncertainty(&mut world, ONE, "news.today"), None);
     world.is_directory_silent = true;
     let later = uncertainty(&mut world, ONE, "news.today");
-    assert_eq!(later, Some(SubscriberUncertainty::Unsearched), "an earlier answer hides a failed lookup");
+    assert_eq!(
+        later,
+        Some(SubscriberUncertainty::Unsearched),
+        "an earlier answer hides a failed lookup"
+    );
 }
 
 #[test]

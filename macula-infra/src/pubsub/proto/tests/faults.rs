@@ -232,31 +232,23 @@ fn run(seed: u64, scenario: Scenario) -> Result<(), String> {
     check(&outcome, scenario).map_err(|why| format!("seed {seed}: {why}"))
 }
 
-/// Returns the seeds to run: only `MACULA_SEED` if set, otherwise the number in
-/// `MACULA_PUBSUB_SEEDS`, or `otherwise`.
-pub(super) fn seeds(otherwise: u64) -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
-    let replayed = number("MACULA_SEED").map(|seed| seed..seed + 1);
-    replayed.unwrap_or_else(|| 0..number("MACULA_PUBSUB_SEEDS").unwrap_or(otherwise))
-}
-
 #[test]
 fn messages_are_delivered_once_over_unstable_connections() {
-    for seed in seeds(4) {
+    for seed in macula_core::sim::seeds(4) {
         run(seed, Scenario { kills: Kills::Nobody, bug: None }).unwrap();
     }
 }
 
 #[test]
 fn each_delivery_ends_once_when_actors_are_killed() {
-    for seed in seeds(6) {
+    for seed in macula_core::sim::seeds(6) {
         run(seed, Scenario { kills: Kills::Anybody, bug: None }).unwrap();
     }
 }
 
 #[test]
 fn subscriber_is_notified_of_gap_after_actor_restart() {
-    for seed in seeds(4) {
+    for seed in macula_core::sim::seeds(4) {
         run(seed, Scenario { kills: Kills::Subscribers, bug: None }).unwrap();
     }
 }

@@ -9,7 +9,6 @@ use super::super::ids::PublisherIncarnation;
 use super::super::message::SessionMessage;
 use super::broadcast::{Audience, NODES, PUBLISHER, audience, audience_with, numbers};
 use super::directed::known;
-use super::faults::seeds;
 use super::world::{World, ms, node};
 use crate::pubsub::message::{DropReason, GapReason, Priority, PublishOptions, Replay};
 
@@ -243,7 +242,7 @@ fn broadcast_counts_messages_without_matching_subscription() {
 #[test]
 fn message_in_replay_and_broadcast_is_delivered_once() {
     let mut duplicates = 0;
-    for seed in seeds(3) {
+    for seed in macula_core::sim::seeds(3) {
         let faults = Faults { loss: 0.05, delay_max: ms(40), ..Faults::NONE };
         let mut audience = audience(20 + seed, faults);
         let kept = PublishOptions { keep: true, ..promised() };

@@ -26,8 +26,8 @@ use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
 use super::super::{Config, PubSubDefect};
 use super::subscriber::{Sub, capacity_of};
 use crate::pubsub::message::{
-    DeadLetter, DeliveryOutcome, DeliveryReport, SubscriberUncertainty, DropReason, Message, PublishOptions, Qos,
-    Replay,
+    DeadLetter, DeliveryOutcome, DeliveryReport, DropReason, Message, PublishOptions, Qos, Replay,
+    SubscriberUncertainty,
 };
 
 pub(super) const REALM: [u8; 32] = [7; 32];

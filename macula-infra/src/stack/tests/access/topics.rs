@@ -48,27 +48,19 @@ async fn unauthorized_publish_and_subscribe_are_refused_and_audited() {
     assert_eq!(refused(&client, Some(&client), "publish").len(), 1);
     assert_eq!(refused(&client, Some(&client), "subscribe").len(), 1);
     // A node with other rules of its own is refused by its peers.
-    let mut heard =
-        server.infra.mesh.pubsub().receive(pattern.as_str()).acknowledge_on_arrival().subscribe().unwrap();
-    let mut listens =
-        outlaw.infra.mesh.pubsub().receive(pattern.as_str()).acknowledge_on_arrival().subscribe().unwrap();
+    let mut heard = server.infra.mesh.pubsub().receive("game.**").await.unwrap();
+    let mut listens = outlaw.infra.mesh.pubsub().receive("game.**").await.unwrap();
     let pubsub = outlaw.infra.mesh.pubsub();
     let publishing = async {
         while refused(&server, Some(&outlaw), "publish").is_empty() {
-            let _told = pubsub
-                .send_bytes(&room, Bytes::from("lies")).outcome()
-                .await
-                .unwrap();
+            let _told = pubsub.send_bytes(&room, Bytes::from("lies")).outcome().await.unwrap();
         }
     };
     tokio::time::timeout(WITHIN, publishing).await.expect("it is refused");
     let publishing = async {
         while refused(&server, Some(&outlaw), "subscribe").is_empty() {
             let pubsub = server.infra.mesh.pubsub();
-            let _told = pubsub
-                .send_bytes(&room, Bytes::from("truth")).outcome()
-                .await
-                .unwrap();
+            let _told = pubsub.send_bytes(&room, Bytes::from("truth")).outcome().await.unwrap();
         }
     };
     tokio::time::timeout(WITHIN, publishing).await.expect("it is refused");
@@ -111,7 +103,14 @@ async fn forbidden_pattern_does_not_affect_other_patterns() {
     // Publishers also learn of a large number of subscriptions.
     let subscribe = |number: usize| {
         let pattern: Pattern = format!("many.*.n{number}").parse().unwrap();
-        reader.infra.mesh.pubsub().receive(pattern.as_str()).acknowledge_on_arrival().subscribe().unwrap()
+        reader
+            .infra
+            .mesh
+            .pubsub()
+            .receive(pattern.as_str())
+            .acknowledge_on_arrival()
+            .subscribe()
+            .unwrap()
     };
     let mut all: Vec<_> = (0..1_100).map(subscribe).collect();
     let pubsub = publisher.infra.mesh.pubsub();
@@ -119,7 +118,12 @@ async fn forbidden_pattern_does_not_affect_other_patterns() {
         loop {
             for name in ["many.a.n1090", "many.a.n1091"] {
                 let options = PublishOptions::default();
-                let _told = pubsub.send_bytes(name, Bytes::from("x")).options(options).outcome().await.unwrap();
+                let _told = pubsub
+                    .send_bytes(name, Bytes::from("x"))
+                    .options(options)
+                    .outcome()
+                    .await
+                    .unwrap();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -241,8 +245,24 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
     }
     let (feed, all) = (topic("feed.news"), "feed.*".parse::<Pattern>().unwrap());
     let options = SubscribeOptions::default();
-    let mut heard = fan.infra.mesh.pubsub().receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
-    let _never = strict.infra.mesh.pubsub().receive(all.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe().unwrap();
+    let mut heard = fan
+        .infra
+        .mesh
+        .pubsub()
+        .receive(all.as_str())
+        .options(options.clone())
+        .acknowledge_on_arrival()
+        .subscribe()
+        .unwrap();
+    let _never = strict
+        .infra
+        .mesh
+        .pubsub()
+        .receive(all.as_str())
+        .options(options.clone())
+        .acknowledge_on_arrival()
+        .subscribe()
+        .unwrap();
     let pubsub = publisher.infra.mesh.pubsub();
     let known = async {
         while pubsub.subscribers(&feed).await != Ok(2) {

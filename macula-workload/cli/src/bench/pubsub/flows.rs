@@ -81,7 +81,8 @@ impl Feed {
         let publisher = tokio::spawn(async move {
             let payload = Bytes::from(vec![7; BODY_LEN]);
             for _ in 0..count {
-                let published = pubsub.send_bytes(&topic, payload.clone()).options(options).outcome().await?;
+                let published =
+                    pubsub.send_bytes(&topic, payload.clone()).options(options).outcome().await?;
                 let is_accepted = matches!(published, PublishOutcome::Accepted { .. });
                 anyhow::ensure!(is_accepted, "{published:?}");
             }
@@ -137,8 +138,7 @@ impl Feed {
                 let (payload, end) = (Bytes::from(payload), count.min(sent + BURST_MAX));
                 while sent < end && rate(sent, now.as_secs_f64()) < per_second {
                     // If the message is not accepted, its reader reports the loss.
-                    let _published =
-                        pubsub.send_bytes(&topic, payload.clone()).outcome().await?;
+                    let _published = pubsub.send_bytes(&topic, payload.clone()).outcome().await?;
                     sent += 1;
                 }
                 tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
 //! Nodes of one realm: the first publishes, and the others subscribe.
 
 use macula_workload::identity::EphemeralRealm;
-use macula_workload::pubsub::{SubscribeOptions, Subscription};
+use macula_workload::pubsub::Subscription;
 use macula_workload::transport::tls::Credentials;
 use macula_workload::{Config, Node};
 
@@ -43,7 +43,15 @@ impl PubSubTestbed {
 
     /// All others subscribe to a topic, and the first one knows of it.
     pub(super) async fn feed(&self, topic: &str) -> anyhow::Result<Feed> {
-        let subscribe = |node: &Node| Ok(node.mesh().pubsub().receive(topic).acknowledge_on_arrival().into_future().into_inner()?);
+        let subscribe = |node: &Node| {
+            Ok(node
+                .mesh()
+                .pubsub()
+                .receive(topic)
+                .acknowledge_on_arrival()
+                .into_future()
+                .into_inner()?)
+        };
         let subscriptions: anyhow::Result<_> = self.others.iter().map(subscribe).collect();
         Feed::new(self.one.mesh().pubsub().clone(), topic, subscriptions?).await
     }
@@ -54,7 +62,13 @@ impl PubSubTestbed {
         let Some(other) = self.others.first() else { return Ok(Vec::new()) };
         let subscribe = |number| {
             let pattern = format!("w.*.{number}");
-            Ok(other.mesh().pubsub().receive(&pattern).acknowledge_on_arrival().into_future().into_inner()?)
+            Ok(other
+                .mesh()
+                .pubsub()
+                .receive(&pattern)
+                .acknowledge_on_arrival()
+                .into_future()
+                .into_inner()?)
         };
         (0..count).map(subscribe).collect()
     }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use super::super::agreement::until_done;
+use super::super::consensus::until_done;
 use super::super::election::Telling;
 use super::super::endpoint::Endpoint;
 use super::super::{Folders, Running, SILENT};

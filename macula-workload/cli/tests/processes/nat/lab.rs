@@ -7,7 +7,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::Value;
 
-use super::super::names::{in_namespaces, run};
+use super::super::seed_names::{in_namespaces, run};
 use super::super::{Folders, Running, macula, text, told};
 
 /// Address of the relay, in the block that amateur radio has set aside for tests. The QUIC library follows no peer to

@@ -1,0 +1,15 @@
+//! Supervisors and whole nodes in the process of the test.
+
+mod bootstrap;
+mod calls_under_kills;
+mod churn;
+mod examples;
+mod fuzz;
+mod jobs;
+mod otp;
+mod released_memory;
+mod signals;
+mod slow_subscriber;
+mod supervision;
+mod tasks;
+mod tls;

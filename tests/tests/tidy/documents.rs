@@ -1,0 +1,208 @@
+//! Rules for the documents of the top folder and of `docs`.
+
+#![expect(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::path::{Path, PathBuf};
+
+use macula_tests::sources::{none, top};
+
+/// Phrases that documents for users do not contain.
+const OLD_PHRASES: [&str; 14] = [
+    "whoever",
+    "whomever",
+    "somebody",
+    "nobody",
+    "anybody",
+    "anew",
+    "is believed",
+    "are believed",
+    "gives way",
+    "give way",
+    "makes way",
+    "let go of",
+    "it is looked",
+    "as many as may be",
+];
+
+/// Pages with paths below a folder that their section names.
+const RELATIVE: [&str; 2] = ["docs/architecture.md", "docs/limits.md"];
+
+/// Returns the documents of the top folder and of `docs`.
+fn documents() -> Vec<PathBuf> {
+    let folders = [top(), top().join("docs")].map(|folder| std::fs::read_dir(folder).unwrap());
+    let paths = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
+    let documents: Vec<_> =
+        paths.filter(|path| path.extension().is_some_and(|of| of == "md")).collect();
+    assert!(documents.len() > 5, "{documents:?}");
+    documents
+}
+
+#[test]
+fn documents_use_the_words_of_the_field() {
+    let mut files = documents();
+    files.push(top().join("examples/macula.toml"));
+    let mut violations = Vec::new();
+    for file in files {
+        let text = std::fs::read_to_string(&file).unwrap().to_lowercase();
+        for (index, line) in text.lines().enumerate() {
+            let words =
+                format!(" {} ", line.replace(|c: char| !c.is_alphanumeric() && c != '_', " "));
+            for phrase in OLD_PHRASES.iter().filter(|phrase| words.contains(&format!(" {phrase} ")))
+            {
+                violations.push(format!("{}:{}: {phrase:?}", file.display(), index + 1));
+            }
+        }
+    }
+    none(&violations);
+}
+
+/// Returns true if a text in a document is the path of a file or folder of this project. `is_relative` means that
+/// the document also has paths below other folders.
+fn is_path(text: &str, is_relative: bool) -> bool {
+    let is_in_project = ["docs/", "examples/", "macula-core/", "macula-infra/", "macula-platform/"]
+        .iter()
+        .chain(&["macula-workload/", "tests/src/", "tests/tests/", "tests/fuzz/"])
+        .any(|start| text.starts_with(start));
+    is_in_project || (is_relative && [".rs", "/"].iter().any(|end| text.ends_with(end)))
+}
+
+/// Returns true if a file, or a file in a folder, has a function.
+fn has_function(path: &Path, name: &str) -> bool {
+    if path.is_dir() {
+        let mut entries = std::fs::read_dir(path).unwrap();
+        return entries.any(|entry| has_function(&entry.unwrap().path(), name));
+    }
+    std::fs::read_to_string(path).is_ok_and(|text| text.contains(&format!("fn {name}(")))
+}
+
+/// A path in a document is below the top folder, the document's folder, or a folder that its line or
+/// an earlier paragraph of its section names. Names after `FILE: ` are functions in that file.
+#[test]
+fn documents_name_existing_files_and_tests() {
+    let (mut violations, mut functions) = (Vec::new(), 0);
+    // Another test reads the files and functions that SECURITY.md names.
+    let is_checked =
+        |path: &PathBuf| path.starts_with(top().join("docs")) || path.ends_with("README.md");
+    for document in documents().into_iter().filter(is_checked) {
+        let is_relative = RELATIVE.iter().any(|page| document.ends_with(page));
+        let text = std::fs::read_to_string(&document).unwrap();
+        let mut section = Vec::new();
+        for (index, line) in text.lines().enumerate() {
+            if line.starts_with('#') {
+                section = vec![top(), document.parent().unwrap().to_owned()];
+            }
+            let (mut folders, mut file) = (section.clone(), None);
+            let mut missing =
+                |what| violations.push(format!("{}:{}: no {what}", document.display(), index + 1));
+            let mut parts = line.split('`');
+            while let (Some(before), Some(name)) = (parts.next(), parts.next()) {
+                if is_path(name, is_relative) {
+                    file =
+                        folders.iter().map(|folder| folder.join(name)).find(|path| path.exists());
+                    match &file {
+                        Some(path) if path.is_dir() => folders.push(path.clone()),
+                        Some(_) => {}
+                        None => missing(format!("file {name}")),
+                    }
+                } else if let Some(file) = &file
+                    && [": ", ", "].contains(&before)
+                {
+                    functions += 1;
+                    if !has_function(file, name) {
+                        missing(format!("function {name} in {}", file.display()));
+                    }
+                }
+            }
+            if !line.starts_with('|') {
+                section = folders;
+            }
+        }
+    }
+    assert!(functions > 30, "{functions} functions");
+    none(&violations);
+}
+
+/// Returns the anchors of a document's headings, as GitHub makes them.
+fn anchors(text: &str) -> impl Iterator<Item = String> {
+    let headings = text.lines().filter_map(|line| line.trim_start_matches('#').strip_prefix(' '));
+    headings.map(|heading| {
+        let kept = |c: &char| c.is_alphanumeric() || [' ', '-', '_'].contains(c);
+        heading.to_lowercase().chars().filter(kept).collect::<String>().replace(' ', "-")
+    })
+}
+
+#[test]
+fn documents_link_to_existing_files_and_sections() {
+    let (mut violations, mut links) = (Vec::new(), 0);
+    for document in documents() {
+        let text = std::fs::read_to_string(&document).unwrap();
+        let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for target in targets.filter(|target| !target.contains("://")) {
+            links += 1;
+            let (file, section) = target.split_once('#').unwrap_or((target, ""));
+            let file =
+                if file.is_empty() { document.clone() } else { document.with_file_name(file) };
+            let has_section = || {
+                let linked = std::fs::read_to_string(&file).unwrap_or_default();
+                section.is_empty() || anchors(&linked).any(|anchor| anchor == section)
+            };
+            if !file.exists() || !has_section() {
+                violations.push(format!("{}: no {target}", document.display()));
+            }
+        }
+    }
+    assert!(links > 100, "{links} links");
+    none(&violations);
+}
+
+#[test]
+fn readme_lists_all_pages_of_manual() {
+    let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
+    let mut violations = Vec::new();
+    for page in documents().iter().filter(|page| page.parent() != Some(top().as_path())) {
+        let name = page.file_name().unwrap().to_str().unwrap();
+        if !readme.contains(&format!("](docs/{name})")) {
+            violations.push(format!("README.md: no link to docs/{name}"));
+        }
+    }
+    none(&violations);
+}
+
+/// The module `manual` of `macula-workload` has the pages whose examples are doc tests.
+#[test]
+fn rust_examples_of_documents_are_compiled() {
+    let compiled = std::fs::read_to_string(top().join("macula-workload/src/manual.rs")).unwrap();
+    let is_example = |line: &str| line.starts_with("```rust") && !line.contains("ignore");
+    let mut violations = Vec::new();
+    for page in documents() {
+        let name = page.strip_prefix(top()).unwrap().display().to_string();
+        let has_example = std::fs::read_to_string(&page).unwrap().lines().any(is_example);
+        if has_example && !compiled.contains(&format!("/{name}\"")) {
+            violations.push(format!("{name}: add the page to macula-workload/src/manual.rs"));
+        }
+    }
+    none(&violations);
+}
+
+/// Begin of an example that is no doc test. It is the text of a file that is compiled and tested.
+const IGNORED: &str = "```rust,ignore\n";
+
+#[test]
+fn ignored_examples_are_texts_of_files() {
+    let (mut violations, mut files) = (Vec::new(), 0);
+    for document in documents() {
+        let text = std::fs::read_to_string(&document).unwrap();
+        let parts: Vec<&str> = text.split(IGNORED).collect();
+        for (before, after) in parts.iter().zip(parts.iter().skip(1)) {
+            let file = before.lines().last().unwrap_or_default();
+            let file = file.trim_start_matches("<!-- the text of ").trim_end_matches(" -->");
+            let source = std::fs::read_to_string(top().join(file)).unwrap_or_default();
+            files += 1;
+            if after.split("```\n").next() != Some(&source) {
+                violations.push(format!("{}: write the text of {file:?}", document.display()));
+            }
+        }
+    }
+    assert!(files > 0, "no file is quoted");
+    none(&violations);
+}

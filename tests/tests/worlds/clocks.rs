@@ -1,0 +1,209 @@
+//! Whole nodes whose wall clocks are set forward and back by up to an hour, while they run and while they
+//! are down. Once the clocks are right, each node is a full member: others see it, find what it provides
+//! and what it has put, and its subscriptions work.
+
+#![expect(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::topic::{Pattern, Topic};
+use macula_infra::dht::proto::node::Quorum;
+use macula_infra::dht::proto::records::RecordCondition;
+use macula_infra::dht::validation::space;
+use macula_infra::membership::proto::MembershipDefect;
+use macula_infra::membership::update::MemberStatus;
+use macula_infra::pubsub::{Event, PublishOptions, Subscription};
+use macula_tests::seeds::{self, FailedSeed};
+use macula_tests::world::{self, Faults, Life, Log, Look, Scenario, What, World};
+
+/// Default number of seeds.
+const SEEDS: u64 = 2;
+
+/// Maximum number of seeds for finding the planted bug.
+const BUG_SEEDS: u64 = 10;
+
+const NODES: usize = 3;
+
+/// Time for which the clocks of nodes are wrong.
+const STORM: Duration = Duration::from_secs(12);
+
+/// Nodes crash and start again, and their clocks are set.
+const FAULTS: Faults = Faults {
+    crash_every: Some(Duration::from_secs(3)),
+    down_max: Duration::from_secs(2),
+    clock_every: Some(Duration::from_secs(1)),
+    clock_max: Duration::from_secs(3_600),
+    ..Faults::NONE
+};
+
+/// Lifetime of a record and of a provider. Longer than any run, so that nothing heals by expiry.
+const TTL: Duration = Duration::from_secs(3_600);
+
+const ROUND: Duration = Duration::from_millis(500);
+
+/// The name under which all nodes provide.
+const PROVIDED: &[u8] = b"provided";
+
+/// Observation of another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Seen {
+    /// A message of it.
+    Heard(usize),
+    /// Provider record of the node.
+    Provides(usize),
+    /// A record that it has put.
+    Read(usize),
+}
+
+/// Each node provides, puts, publishes and subscribes, and looks for what the others do.
+#[derive(Debug, Clone, Copy)]
+struct Taking;
+
+impl Scenario for Taking {
+    type Seen = Seen;
+
+    async fn live(&self, life: Life<Seen>) {
+        let pattern: Pattern = "clocks.*".parse().unwrap();
+        let pubsub = life.node.mesh().pubsub();
+        let subscription = pubsub
+            .receive(pattern.as_str())
+            .acknowledge_on_arrival()
+            .into_future()
+            .into_inner()
+            .unwrap();
+        life.spawn(listen(life.clone(), subscription));
+        life.spawn(publish(life.clone()));
+        life.spawn(put(life.clone()));
+        life.spawn(look(life.clone()));
+    }
+
+    fn healed(&self, look: &Look<'_, Seen>) -> bool {
+        are_members(look)
+            && look.log().read(|entries| {
+                let calm = entries.iter().filter(|entry| entry.at >= look.since());
+                let seen: BTreeSet<(usize, Seen)> = calm
+                    .filter_map(|entry| match entry.what {
+                        What::Seen(seen) => Some((entry.node, seen)),
+                        _ => None,
+                    })
+                    .collect();
+                // Each node has seen all three kinds from every node, itself included.
+                seen.len() == 3 * NODES * NODES
+            })
+    }
+
+    fn check(&self, _log: &Log<Seen>) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// Returns true if each node considers all others alive.
+fn are_members(look: &Look<'_, Seen>) -> bool {
+    look.nodes().iter().all(|node| {
+        let members = node.iter().flat_map(|node| node.mesh().membership().members());
+        members.filter(|member| member.status == MemberStatus::Alive).count() == NODES - 1
+    })
+}
+
+fn place(life: &Life<Seen>, node: macula_workload::NodeId) -> usize {
+    life.ids.iter().position(|id| *id == node).unwrap()
+}
+
+async fn listen(life: Life<Seen>, mut subscription: Subscription) {
+    while let Some(event) = subscription.next().await {
+        if let Event::Message(message) = event {
+            life.saw(Seen::Heard(place(&life, message.publisher)));
+        }
+    }
+}
+
+async fn publish(life: Life<Seen>) {
+    let topic: Topic = format!("clocks.{}", life.index).parse().unwrap();
+    loop {
+        let options = PublishOptions::default();
+        drop(
+            life.node
+                .mesh()
+                .pubsub()
+                .send_bytes(&topic, Bytes::new())
+                .options(options)
+                .outcome()
+                .await,
+        );
+        tokio::time::sleep(ROUND).await;
+    }
+}
+
+/// Provides until that succeeds, and puts a record again and again: one that was put while the clock was an
+/// hour behind has expired.
+async fn put(life: Life<Seen>) {
+    let (dht, index) = (life.node.mesh().dht().clone(), u8::try_from(life.index).unwrap());
+    drop(dht.start_providing((space::ANY, PROVIDED), Bytes::new(), TTL, Quorum::One).await);
+    loop {
+        let place = (space::ANY, &[index][..]);
+        drop(dht.put(place, Bytes::new(), TTL, RecordCondition::Any, Quorum::One).await);
+        tokio::time::sleep(ROUND).await;
+    }
+}
+
+async fn look(life: Life<Seen>) {
+    let dht = life.node.mesh().dht().clone();
+    loop {
+        if let Ok(found) = dht.get_providers(space::ANY, PROVIDED, 2 * NODES).await {
+            for provider in found.providers {
+                life.saw(Seen::Provides(place(&life, provider.provider().node())));
+            }
+        }
+        for index in 0..NODES {
+            let name = [u8::try_from(index).unwrap()];
+            if let Ok(got) = dht.get(space::ANY, &name, true).await
+                && got.record.is_some()
+            {
+                life.saw(Seen::Read(index));
+            }
+        }
+        tokio::time::sleep(ROUND).await;
+    }
+}
+
+fn world(seed: u64) -> World {
+    World::builder(seed)
+        .nodes(NODES)
+        .joins()
+        .storm(STORM)
+        .faults(FAULTS)
+        .healing_max(Duration::from_secs(15))
+        .config(world::meet_quickly)
+}
+
+fn run(world: World) -> Result<Duration, String> {
+    let run = world.run(&Taking).map_err(|broken| broken.to_string())?;
+    Ok(run.healed_after)
+}
+
+#[test]
+fn node_rejoins_within_seconds_after_clock_correction() -> Result<(), FailedSeed> {
+    world::check_all(SEEDS, |seed| {
+        let healed_after = run(world(seed))?;
+        if seeds::is_replay() {
+            seeds::tell(&format!("seed {seed} is whole after {healed_after:?}"));
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn node_rejoins_after_loss_of_its_counters() -> Result<(), FailedSeed> {
+    world::check_all(SEEDS, |seed| run(world(seed).loses_counters()).map(drop))
+}
+
+#[test]
+fn injected_wall_clock_incarnation_is_detected() {
+    let bug = MembershipDefect::KeepsIncarnation;
+    seeds::must_find(0..BUG_SEEDS, bug, |seed| {
+        let world = world(seed).loses_counters();
+        run(world.config(|config| config.membership.bug = Some(bug))).map(drop)
+    });
+}

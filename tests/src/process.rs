@@ -1,5 +1,6 @@
 //! Tests that need a process of their own, because they measure its memory, read its log or send it signals.
 
+use std::io::Write as _;
 use std::process::Command;
 
 /// Environment variable that is set in the process of such a test.
@@ -25,9 +26,11 @@ pub fn ran_alone() -> bool {
     let mut again = Command::new(std::env::current_exe().expect("the test has no path"));
     let output = again.args(["--exact", &test_name(), "--nocapture"]).env(ALONE, "1").output();
     let output = output.expect("the test did not start");
-    let text = [output.stdout, output.stderr]
-        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+    let text = [&output.stdout, &output.stderr]
+        .map(|bytes| String::from_utf8_lossy(bytes).into_owned())
         .concat();
     assert!(output.status.success() && text.contains(" 1 passed;"), "{text}");
+    // Figures, and notices of checks that were left out.
+    drop(std::io::stderr().write_all(&output.stderr));
     true
 }

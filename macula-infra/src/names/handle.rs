@@ -103,8 +103,8 @@ impl<Q, R> NamedHandle<Q, R> {
 impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
     /// Finds a node that serves the name, sends the request, and waits for the response; for at
     /// most five seconds in all. Nodes that cannot be reached in their share of the time, no
-    /// longer serve the name, refuse the request or cannot decode it are skipped. So are nodes with an open circuit.
-    /// A request that may have been handled is sent to no other node.
+    /// longer serve the name or cannot decode the request are skipped. A request that may have been
+    /// handled is sent to no other node.
     ///
     /// # Errors
     ///
@@ -117,7 +117,7 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
     /// be handled.
     pub async fn call(&self, request: &Q) -> Result<R, CallError> {
         let target = CallTarget::new(Arc::clone(&self.name), self.timeout, Headers::default());
-        // Each provider may refuse the request, and none is idempotent.
+        // No actor is idempotent, so only attempts that were not handled are followed by others.
         let policy =
             CallPolicy { balance: self.balance.clone(), attempts_max: usize::MAX, hedges: false };
         let len_max = self.names.calling().body_len_max();

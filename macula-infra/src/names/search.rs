@@ -58,29 +58,45 @@ pub(super) struct ProviderSearch<'a> {
     /// Outcome of the last repeated lookup. `None` before the first one has ended.
     outcome: Option<Result<(), LocateError>>,
     is_over: bool,
+    /// True while the call knows only this node, and has not read the cache.
+    is_local: bool,
 }
 
 impl<'a> ProviderSearch<'a> {
     pub(super) fn new(names: &'a Resolver, name: &'a str, deadline: Instant) -> Self {
         let since = TokioClock.now();
         let until = deadline - deadline.saturating_duration_since(since) / 8;
-        Self { names, name, since, until, published_at: None, outcome: None, is_over: false }
+        Self {
+            names,
+            name,
+            since,
+            until,
+            published_at: None,
+            outcome: None,
+            is_over: false,
+            is_local: false,
+        }
     }
 
     /// Returns the providers for the first attempt.
     ///
     /// A draining node is its own provider only if it knows no other.
-    pub(super) async fn first(&self, balance: &Balance) -> Vec<AnnouncedProvider> {
+    pub(super) async fn first(&mut self, balance: &Balance) -> Vec<AnnouncedProvider> {
         let is_draining = self.names.calling().served.is_draining();
         if *balance == Balance::First && !is_draining {
             // A node that serves the name itself needs no directory, unless it does not take the request.
             let own = self.names.with_own(self.name, &[]);
             if !own.is_empty() {
+                self.is_local = true;
                 return own;
             }
         }
         // All callers should have the same providers for a key.
-        let is_recent = matches!(balance, Balance::Sticky(_));
+        self.known(matches!(balance, Balance::Sticky(_))).await
+    }
+
+    /// Returns the providers of the cache, which is first renewed if it is too old.
+    async fn known(&self, is_recent: bool) -> Vec<AnnouncedProvider> {
         let needed = Freshness::Within(if is_recent { RECENT } else { TTL });
         let mut found = self.names.lookup(self.name, needed, Some(self.until)).await;
         if is_recent && found.checked_at.is_none() {
@@ -89,7 +105,7 @@ impl<'a> ProviderSearch<'a> {
             found = self.names.lookup(self.name, needed, Some(self.until)).await;
         }
         let mut providers = self.names.with_own(self.name, &found.nodes);
-        if providers.len() > 1 && is_draining {
+        if providers.len() > 1 && self.names.calling().served.is_draining() {
             providers.retain(|provider| provider.node != self.names.calling().node());
         }
         providers
@@ -100,6 +116,9 @@ impl<'a> ProviderSearch<'a> {
         &mut self,
         shortage: ProviderShortage,
     ) -> Option<Vec<AnnouncedProvider>> {
+        if std::mem::take(&mut self.is_local) {
+            return Some(self.known(false).await);
+        }
         if self.is_over || TokioClock.now() >= self.until {
             return None;
         }

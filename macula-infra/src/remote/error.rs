@@ -91,7 +91,7 @@ pub enum Unavailability {
         /// Time until the next attempt.
         retry_in: Duration,
     },
-    /// The last calls to each provider of the procedure have failed. The next attempt follows after `retry_in`.
+    /// The last calls to each provider of the name have failed. The next attempt follows after `retry_in`.
     #[error(
         "the last calls to each provider timed out or lost their connection; next attempt in {}",
         macula_core::clock::format_duration(*.retry_in)

@@ -159,7 +159,7 @@ fn ends(what: &What<Seen>) -> bool {
 
 #[test]
 fn nested_handler_stops_within_50_ms_after_first_call_ends() {
-    for seed in 0..3 {
+    for seed in macula_core::sim::seeds(3) {
         let world = World::builder(seed).nodes(3).storm(Duration::ZERO).faults(Faults::NONE);
         let world = world.joins().config(macula_tests::world::meet_quickly);
         let run = world.healing_max(Duration::from_secs(60)).run(&Nested);

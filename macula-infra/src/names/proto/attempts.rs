@@ -197,7 +197,9 @@ impl CallAttempts {
             return CallStep::Return;
         }
         self.may_have_run |= may_have_run;
-        self.is_final |= result == AttemptResult::Final;
+        let is_refused = matches!(result, AttemptResult::Failed { is_fault: false, .. });
+        self.is_final |=
+            result == AttemptResult::Final || (is_refused && self.plan.balance == Balance::First);
         if !self.under_way.is_empty() {
             return CallStep::Wait;
         }
@@ -295,8 +297,8 @@ impl CallAttempts {
         };
         let untried: Vec<CandidateProvider> =
             self.plan.candidates.iter().copied().filter(may).collect();
-        let called = (&self.plan.procedure, &self.plan.balance);
-        let pick = balancer.choose(now, called, &untried, reason)?;
+        let CallPlan { procedure, balance, .. } = &self.plan;
+        let pick = balancer.choose(now, procedure, balance, &untried, reason)?;
         self.tried.insert(pick.node);
         self.attempts += 1;
         self.under_way.insert(pick.node, pick);

@@ -186,7 +186,8 @@ impl LoadBalancer {
     pub(crate) fn choose(
         &mut self,
         now: Instant,
-        (procedure, balance): (&Arc<str>, &Balance),
+        procedure: &Arc<str>,
+        balance: &Balance,
         candidates: &[CandidateProvider],
         reason: AttemptReason,
     ) -> Result<Pick, SelectError> {
@@ -207,6 +208,7 @@ impl LoadBalancer {
         for candidate in candidates {
             let provider = entry.provider(now, candidate.node);
             let is_probe = match provider.breaker.admission(now) {
+                _ if *balance == Balance::First => false,
                 CircuitDecision::Free => false,
                 CircuitDecision::Probe => true,
                 CircuitDecision::Closed(_) if asks_open => false,

@@ -163,7 +163,7 @@ fn manager_without_wanted_reservations_is_idle() {
 /// reservations again, and the published relays are the reserved ones.
 #[test]
 fn number_of_reservations_converges_after_random_failures() {
-    for seed in 0..300 {
+    for seed in macula_core::sim::seeds(300) {
         let mut entropy = SeededRng::from_seed(seed);
         let mut now = TokioClock.now();
         let mut reserver = ReservationManager::new(now, 3, SeededRng::from_seed(seed + 1_000));

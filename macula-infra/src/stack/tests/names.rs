@@ -103,13 +103,14 @@ async fn named_calls_stay_with_one_node_unless_they_are_balanced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn circuit_of_named_actor_opens_after_five_timeouts() {
+async fn circuit_of_named_actor_opens_only_for_balanced_calls() {
     let [one, two, three] = three().await;
     let _served =
         two.infra.mesh.serve("silent", &two.counter, |_: (), reply| Ask::Slow(reply)).unwrap();
     two.infra.mesh.announced().await;
     assert_eq!(one.infra.mesh.resolve("silent").await.unwrap().node(), two.infra.mesh.node());
     let silent = one.infra.mesh.named::<(), u64>("silent").timeout(Duration::from_millis(300));
+    let (pinned, silent) = (silent.clone(), silent.balance(Balance::RoundRobin));
     let mut errors = Vec::new();
     while !matches!(errors.last(), Some(CallError::Unavailable(Unavailability::CircuitOpen { .. })))
     {
@@ -117,6 +118,7 @@ async fn circuit_of_named_actor_opens_after_five_timeouts() {
         errors.push(silent.call(&()).await.unwrap_err());
     }
     assert!(errors.len() > 5, "{errors:?}");
+    assert!(matches!(pinned.call(&()).await, Err(CallError::TimedOut { .. })));
     stop([one, two, three]).await;
 }
 

@@ -92,7 +92,8 @@ async fn expected_voters_form_one_cluster_and_accept_no_data_before() {
 #[tokio::test(start_paused = true)]
 async fn expected_voters_form_one_cluster_with_all_writes_under_faults() {
     let mut seeds_with_rivals = 0;
-    for seed in macula_core::sim::seeds(10) {
+    let seeds = macula_core::sim::seeds(10);
+    for seed in seeds.clone() {
         let (mut realm, mut random) = (Realm::expecting(3), SeededRng::from_seed(seed));
         // The nodes find each other only in the directory, where a silent node is no obstacle.
         let mut pick = || u8::try_from(random.gen_range(5)).unwrap() + 1;
@@ -128,7 +129,7 @@ async fn expected_voters_form_one_cluster_with_all_writes_under_faults() {
         }
         stop(nodes).await;
     }
-    assert!(seeds_with_rivals > 0, "no seed has led to two founders");
+    assert!(seeds_with_rivals > 0 || seeds.count() == 1, "no seed has led to two founders");
 }
 
 #[tokio::test(start_paused = true)]

@@ -164,7 +164,8 @@ fn deposed_leader_never_acts_or_writes_under_another_leader() {
     let each = usize::try_from(storms).unwrap().max(1);
     // Some leaders do not run for longer than their lease, and go on while another one leads.
     assert!(
-        all.elected / each > 5 && all.overslept * 2 > storms && all.writes / each > 50,
+        storms == 1
+            || (all.elected / each > 5 && all.overslept * 2 > storms && all.writes / each > 50),
         "{all:?}"
     );
 }

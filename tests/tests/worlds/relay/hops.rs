@@ -137,7 +137,7 @@ fn of_each(index: usize, config: &mut Config) {
 
 #[test]
 fn multi_hop_rpc_through_gateways() {
-    for seed in 0..5 {
+    for seed in macula_core::sim::seeds(5) {
         let world = World::builder(seed).nodes(NODES).joins().storm(Duration::ZERO);
         let world = world
             .faults(Faults::NONE)

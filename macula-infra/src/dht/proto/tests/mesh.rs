@@ -110,7 +110,7 @@ fn campaign() {
     let plan = DhtSimPlan {
         hostile: env("MESH_HOSTILE", 0.0),
         settings,
-        ..DhtSimPlan::honest(env("MESH_SEED", 1), env("MESH_NODES", 30))
+        ..DhtSimPlan::honest(env("MACULA_SEED", 1), env("MESH_NODES", 30))
     };
     let mut mesh = joined(&plan, None);
     let mut figures = mesh.measure(env("MESH_LOOKUPS", 5)).unwrap();

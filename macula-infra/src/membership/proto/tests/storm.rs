@@ -120,7 +120,7 @@ fn membership_recovers_after_network_faults() {
     let (seeds, nodes) = if full() { (1_000, 20) } else { (15, 12) };
     let mut longest = Duration::ZERO;
     let mut events = 0;
-    for seed in 0..seeds {
+    for seed in macula_core::sim::seeds(seeds) {
         let (told, healed) = storm(seed, nodes, secs(30));
         events += told;
         longest = longest.max(healed);

@@ -33,7 +33,7 @@ fn spread(
     let procedure = procedure();
     for _ in 0..1000 {
         let pick =
-            balancer.choose(now, (&procedure, balance), candidates, AttemptReason::First).unwrap();
+            balancer.choose(now, &procedure, balance, candidates, AttemptReason::First).unwrap();
         *asked.entry(pick.node).or_default() += 1;
         now += latency(pick.node);
         balancer.ended(now, &procedure, &pick, CallOutcome::Well);
@@ -85,8 +85,9 @@ fn power_of_two_keeps_maximum_load_near_mean() {
     let all = candidates(20, false);
     let mut asked: BTreeMap<NodeId, u32> = BTreeMap::new();
     for _ in 0..400 {
-        let called = (&procedure, &Balance::PowerOfTwo);
-        let pick = balancer.choose(now, called, &all, AttemptReason::First).unwrap();
+        let pick = balancer
+            .choose(now, &procedure, &Balance::PowerOfTwo, &all, AttemptReason::First)
+            .unwrap();
         *asked.entry(pick.node).or_default() += 1;
     }
     let fullest = asked.values().max().unwrap();
@@ -101,7 +102,7 @@ fn sticky_balancing_moves_only_keys_of_lost_provider() {
     let mut places = BTreeMap::new();
     let mut ask = |key: u32, among: &[CandidateProvider]| {
         let balance = Balance::Sticky(key.to_string().into());
-        balancer.choose(now, (&procedure, &balance), among, AttemptReason::First).unwrap().node
+        balancer.choose(now, &procedure, &balance, among, AttemptReason::First).unwrap().node
     };
     let mut load: BTreeMap<NodeId, u32> = BTreeMap::new();
     for key in 0..1000 {
@@ -124,7 +125,7 @@ fn open(balancer: &mut LoadBalancer, now: Instant, one: CandidateProvider) {
     let procedure = procedure();
     for _ in 0..5 {
         let pick =
-            balancer.choose(now, (&procedure, &Balance::RoundRobin), &[one], AttemptReason::First);
+            balancer.choose(now, &procedure, &Balance::RoundRobin, &[one], AttemptReason::First);
         balancer.ended(now, &procedure, &pick.unwrap(), CallOutcome::Badly);
     }
 }
@@ -136,29 +137,26 @@ fn open_circuit_is_skipped_and_probed_with_one_call() {
     open(&mut balancer, now, all[0]);
     let balance = Balance::PowerOfTwo;
     for _ in 0..20 {
-        let pick =
-            balancer.choose(now, (&procedure, &balance), &all, AttemptReason::First).unwrap();
+        let pick = balancer.choose(now, &procedure, &balance, &all, AttemptReason::First).unwrap();
         assert_eq!(pick.node, all[1].node);
         balancer.ended(now, &procedure, &pick, CallOutcome::Well);
     }
     open(&mut balancer, now, all[1]);
-    let none =
-        balancer.choose(now, (&procedure, &balance), &all, AttemptReason::First).unwrap_err();
+    let none = balancer.choose(now, &procedure, &balance, &all, AttemptReason::First).unwrap_err();
     let later = now + Duration::from_secs(1);
     assert_eq!(none, SelectError::Open(Some(later)));
     let mut probes = Vec::new();
     for _ in 0..2 {
         probes.push(
-            balancer.choose(later, (&procedure, &balance), &all, AttemptReason::First).unwrap(),
+            balancer.choose(later, &procedure, &balance, &all, AttemptReason::First).unwrap(),
         );
     }
     assert_ne!(probes[0].node, probes[1].node);
     let none =
-        balancer.choose(later, (&procedure, &balance), &all, AttemptReason::First).unwrap_err();
+        balancer.choose(later, &procedure, &balance, &all, AttemptReason::First).unwrap_err();
     assert_eq!(none, SelectError::Open(None));
     balancer.ended(later, &procedure, &probes[0], CallOutcome::Well);
-    let second =
-        balancer.choose(later, (&procedure, &balance), &all, AttemptReason::First).unwrap();
+    let second = balancer.choose(later, &procedure, &balance, &all, AttemptReason::First).unwrap();
     balancer.ended(later, &procedure, &second, CallOutcome::Well);
     let circuit = balancer.breaker(&procedure, probes[0].node);
     assert_eq!(circuit, Some(Breaker::Closed { failures: 0 }));
@@ -170,7 +168,7 @@ fn retries_and_hedges_share_a_budget_for_each_provider() {
     let (one, other) = (candidates(1, true), candidates(2, true).split_off(1));
     let balance = Balance::RoundRobin;
     let mut granted = |among: &[CandidateProvider], why| {
-        let pick = balancer.choose(now, (&procedure, &balance), among, why);
+        let pick = balancer.choose(now, &procedure, &balance, among, why);
         pick.map(|pick| balancer.ended(now, &procedure, &pick, CallOutcome::Unknown))
     };
     for _ in 0..10 {
@@ -196,7 +194,7 @@ fn hedges_leave_part_of_the_budget_for_retries() {
     let (mut balancer, now, procedure) = (balancer(1), TokioClock.now(), procedure());
     let (one, balance) = (candidates(1, true), Balance::RoundRobin);
     let mut granted = |why| {
-        let pick = balancer.choose(now, (&procedure, &balance), &one, why);
+        let pick = balancer.choose(now, &procedure, &balance, &one, why);
         pick.map(|pick| balancer.ended(now, &procedure, &pick, CallOutcome::Unknown))
     };
     for _ in 0..5 {
@@ -294,8 +292,9 @@ fn returned_provider_starts_without_history() {
     let one = candidates(1, false)[0];
     open(&mut balancer, now, one);
     balancer.gone(one.node);
-    let called = (&procedure(), &Balance::Nearest);
-    assert!(balancer.choose(now, called, &[one], AttemptReason::First).is_ok());
+    assert!(
+        balancer.choose(now, &procedure(), &Balance::Nearest, &[one], AttemptReason::First).is_ok()
+    );
 }
 
 #[test]
@@ -303,8 +302,9 @@ fn short_timeouts_do_not_open_circuit() {
     let (mut balancer, procedure, all) = (balancer(1), procedure(), candidates(1, false));
     let mut now = TokioClock.now();
     let mut late_after = |balancer: &mut LoadBalancer, within: Duration| {
-        let called = (&procedure, &Balance::RoundRobin);
-        let pick = balancer.choose(now, called, &all, AttemptReason::First).unwrap();
+        let pick = balancer
+            .choose(now, &procedure, &Balance::RoundRobin, &all, AttemptReason::First)
+            .unwrap();
         now += within;
         balancer.ended(now, &procedure, &pick, CallOutcome::Late);
         balancer.breaker(&procedure, node(1)).unwrap()
@@ -326,8 +326,9 @@ fn unusually_late_provider_opens_circuit_despite_short_timeouts() {
     spread(&mut balancer, &Balance::RoundRobin, &all, |_| ms(1));
     let mut now = TokioClock.now() + ms(10_000);
     for _ in 0..5 {
-        let called = (&procedure, &Balance::RoundRobin);
-        let pick = balancer.choose(now, called, &all, AttemptReason::First).unwrap();
+        let pick = balancer
+            .choose(now, &procedure, &Balance::RoundRobin, &all, AttemptReason::First)
+            .unwrap();
         now += ms(20);
         balancer.ended(now, &procedure, &pick, CallOutcome::Late);
     }
@@ -405,8 +406,9 @@ fn silent_provider_opens_circuit_after_repeated_hedge_wins() {
     let (mut balancer, procedure, all) = (balancer(1), procedure(), candidates(1, true));
     let mut now = TokioClock.now();
     let mut overtaken_after = |balancer: &mut LoadBalancer, waited: Duration| {
-        let called = (&procedure, &Balance::RoundRobin);
-        let pick = balancer.choose(now, called, &all, AttemptReason::First).unwrap();
+        let pick = balancer
+            .choose(now, &procedure, &Balance::RoundRobin, &all, AttemptReason::First)
+            .unwrap();
         now += waited;
         balancer.ended(now, &procedure, &pick, CallOutcome::Overtaken);
         balancer.breaker(&procedure, node(1)).unwrap()
@@ -506,7 +508,7 @@ fn balancer_forgets_unused_procedures_and_departed_providers() {
         );
         for name in [procedure(), minute.to_string().into()] {
             let pick =
-                balancer.choose(now, (&name, &Balance::RoundRobin), &one, AttemptReason::First);
+                balancer.choose(now, &name, &Balance::RoundRobin, &one, AttemptReason::First);
             balancer.ended(now, &name, &pick.unwrap(), CallOutcome::Well);
         }
         let (procedures, providers) = balancer.table_lens();
@@ -514,4 +516,22 @@ fn balancer_forgets_unused_procedures_and_departed_providers() {
     }
     (0..100).for_each(|number| balancer.gone(node(number)));
     assert_eq!(balancer.table_lens(), (0, 0));
+}
+
+#[test]
+fn refusal_ends_call_to_first_provider_and_moves_balanced_call() {
+    for (balance, moves) in [(Balance::First, false), (Balance::RoundRobin, true)] {
+        let (now, mut balancer) = (TokioClock.now(), balancer(1));
+        let plan = CallPlan {
+            procedure: procedure(),
+            candidates: candidates(2, false),
+            balance,
+            attempts_max: 3,
+            hedges: false,
+        };
+        let mut call = CallAttempts::new(plan);
+        let CallStep::Ask(first) = call.start(now, &mut balancer) else { panic!("no provider") };
+        let step = call.ended(now, &mut balancer, first, REFUSED);
+        assert_eq!((matches!(step, CallStep::Ask(_)), call.may_resume()), (moves, moves));
+    }
 }

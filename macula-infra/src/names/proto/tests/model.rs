@@ -213,7 +213,7 @@ fn run(seed: u64, bug: Option<BalancerDefect>) -> Option<String> {
 
 #[test]
 fn call_invariants_hold_for_random_provider_faults() {
-    for seed in 0..300 {
+    for seed in macula_core::sim::seeds(300) {
         assert_eq!(run(seed, None), None, "seed {seed}");
     }
 }

@@ -390,7 +390,7 @@ fn storm(seed: u64, bug: Option<PoolDefect>) -> Result<(), String> {
 }
 
 fn holds(seeds: u64, run: impl Fn(u64, Option<PoolDefect>) -> Result<(), String>) {
-    for seed in 0..seeds {
+    for seed in macula_core::sim::seeds(seeds) {
         if let Err(why) = run(seed, None) {
             panic!("seed {seed} fails: {why}");
         }

@@ -195,7 +195,7 @@ fn is_full() -> bool {
 #[test]
 fn subscribers_miss_no_message_under_loss_and_churn() {
     let (subscribers, messages, seeds) = if is_full() { (1_000, 200, 5) } else { (300, 20, 1) };
-    for seed in 0..seeds {
+    for seed in sim::seeds(seeds) {
         let shown = broadcast(seed, subscribers + 1, messages, false);
         println!("{subscribers} subscribers, {messages} messages, seed {seed}: {shown:?}");
         assert_eq!(shown.whole, 1_000, "{shown:?}");

@@ -16,6 +16,7 @@ mod failure;
 pub(crate) mod http;
 mod limits;
 mod naming;
+#[doc(hidden)]
 pub mod nodes;
 #[doc(hidden)]
 pub mod op;
@@ -25,9 +26,11 @@ mod short;
 mod stream;
 mod table;
 mod token_leases;
+#[doc(hidden)]
 pub mod txn;
 
 pub(crate) use actor::worker;
+#[doc(hidden)]
 pub use any_value::AnyValue;
 #[expect(
     clippy::module_name_repetitions,
@@ -37,7 +40,9 @@ pub use client::{AdminRequest, Error};
 pub(crate) use context::{AdminEndpointAddress, NodeContext};
 pub use exact_value::ExactValue;
 pub(crate) use limits::{AdminLimits, CONNECTIONS_MIN};
+#[doc(hidden)]
 pub use op::CrdtUpdate;
+#[doc(hidden)]
 pub use operation::{Operation, WITHIN_MAX};
 #[expect(
     clippy::module_name_repetitions,

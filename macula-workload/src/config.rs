@@ -49,8 +49,12 @@ mod tests;
 
 pub use crate::identity::Tls;
 pub use crate::setting::Setting;
+#[doc(hidden)]
 pub use address::{dialled, listened};
-pub use error::{Diagnostic, Error, FAULTS_MAX, NoChildrenReason, Problem, SourceLocation};
+#[doc(hidden)]
+pub use error::FAULTS_MAX;
+pub use error::{Diagnostic, Error, NoChildrenReason, Problem, SourceLocation};
+#[doc(hidden)]
 pub use layers::FILE_LEN_MAX;
 pub use macula_core::features::{Feature, Rollout};
 pub(crate) use sections::CONSENSUS;

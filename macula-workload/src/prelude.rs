@@ -3,13 +3,19 @@
 //! Only distinctive names are here, so that they do not collide with those of a program. Import [`Result`](crate::Result),
 //! [`Error`](crate::Error) and [`Config`](crate::Config) by name.
 
+#[doc(no_inline)]
 pub use macula_core::supervision::{
     Backoff, ExitReason, Handle, Mailbox, PoolHandle, Restart, Shutdown, Strategy, Supervisor,
     Worker, WorkerPool,
 };
 
+#[doc(no_inline)]
 pub use crate::names::ServiceRequest;
+#[doc(no_inline)]
 pub use crate::node::Node;
+#[doc(no_inline)]
 pub use crate::remote::{CallError, RemoteHandle, ReplyTo};
+#[doc(no_inline)]
 pub use macula_core::identity::NodeId;
+#[doc(no_inline)]
 pub use macula_platform::election::Leadership;

@@ -23,8 +23,13 @@ mod supervision;
 pub(crate) use events::{EventLog, Numbered};
 #[cfg(feature = "log")]
 pub use log::{LogGuard, LogSetupError, log_layer, start_log};
+#[doc(hidden)]
+pub use log_level::name_log;
+pub use log_level::on_log_level;
 pub(crate) use log_level::set_log_level;
-pub use log_level::{name_log, on_log_level};
+#[doc(hidden)]
 pub use members::log_members;
-pub use recorder::{AlreadyInstalled, declared, install, set_recording};
+pub use recorder::{AlreadyInstalled, install};
+#[doc(hidden)]
+pub use recorder::{declared, set_recording};
 pub(crate) use recorder::{render, upkeep};

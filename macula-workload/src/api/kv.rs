@@ -29,8 +29,6 @@
 //! | [`ClusterAdmin`] | voters and leader |
 
 #[doc(inline)]
-pub use macula_platform::kv::limits;
-#[doc(inline)]
 pub use macula_platform::kv::{
     Backup, ClusterAdmin, ClusterMemberStatus, Config, Consistency, Entries, Entry, Error,
     ForEachLive, ForeignVoter, InvalidBackup, InvalidStoreConfig, Kv, LeaseGrant, LeasePage,
@@ -54,6 +52,21 @@ pub use macula_platform::kv::{
     ForeignVoter as Stranger, InvalidStoreConfig as InvalidConfig, LeaseGrant as Held,
     StoreClientParts as Parts, StoreServer as Service, TxnResponse as Done,
 };
+
+/// Limits of keys, values, transactions and leases.
+pub mod limits {
+    #[doc(inline)]
+    pub use macula_platform::kv::limits::{
+        ALL_LEN_MAX, FOUND_LEN_MAX, KEY_LEN_MAX, LEASE_KEYS_MAX, LEASE_TTL_MS, LEASES_MAX, OPS_MAX,
+        PAGE_MAX, TXN_LEN_MAX, VALUE_LEN_MAX,
+    };
+
+    #[doc(hidden)]
+    pub use macula_platform::kv::limits::{
+        ANSWERS_LEN_MAX, ANSWERS_MAX, CLAIMS, DEPARTED, DEPARTED_MAX, EVENTS_LEN_MAX, EVENTS_MAX,
+        EVENTS_SCAN_MAX, PAGE_LEN_MAX, PRESENCE, PRESENCE_TTL_MS, RESTORING, SESSIONS_MAX,
+    };
+}
 
 /// Values, transactions and events.
 pub mod command {

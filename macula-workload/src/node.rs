@@ -1,5 +1,6 @@
 //! A node: the tree of the three tiers, and a user's way into it.
 
+mod ballast;
 mod builder;
 mod drain;
 mod error;
@@ -291,13 +292,13 @@ fn tree(
         return Err(Error::Workloads(workloads.len()));
     }
     let mut rng = infrastructure.seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
-    let (new_life, counters) = (infrastructure.incarnation, infrastructure.counters.clone());
+    let (incarnation, counters) = (infrastructure.incarnation, infrastructure.counters.clone());
     let contacts = voter::contacts(config, &infrastructure.discovery.saved);
     let (infrastructure_spec, infrastructure) =
         macula_infra::stack::spec_with(infrastructure, config.nat.clone())?;
     let mesh = &infrastructure.mesh;
     mesh.membership().set_features(FeatureSet::ALL.without(&config.runtime.held_features));
-    let parts = consensus_parts(config, mesh, contacts, new_life, counters, rng.next_u64());
+    let parts = consensus_parts(config, mesh, contacts, incarnation, counters, rng.next_u64());
     let (mut consensus, mut settings) = (config.consensus(), config.crdt());
     if is_bootstrap {
         // A bootstrap node is a client of the voters, and stores nothing.
@@ -305,7 +306,11 @@ fn tree(
             consensus::Config { role: consensus::ClusterRole::Client, folder: None, ..consensus };
         settings = crdt::ReplicationConfig::default();
     }
-    let origin = crdt::tree::ReplicaOrigin { node: mesh.node(), new_life, seed: rng.next_u64() };
+    let origin = crdt::tree::ReplicaOrigin {
+        node: mesh.node(),
+        new_life: incarnation,
+        seed: rng.next_u64(),
+    };
     let wiring = crdt::tree::ReplicationTransport {
         call: Arc::new(mesh.port_client(CRDT)),
         near: mesh.membership().peers(),
@@ -345,7 +350,7 @@ fn consensus_parts(
     config: &Config,
     mesh: &Mesh,
     contacts: BTreeSet<NodeId>,
-    new_life: u64,
+    incarnation: u64,
     counters: Counters,
     seed: u64,
 ) -> consensus::RaftKvParts {
@@ -361,7 +366,7 @@ fn consensus_parts(
         change: Arc::new(mesh.port_client(CHANGE)),
         known_voters: Arc::new(mesh.port_client(KNOWN_VOTERS)),
         directory: mesh.directory(),
-        new_life,
+        new_life: incarnation,
         counters,
         seed,
         drain: mesh.drain_signal().clone(),

@@ -50,11 +50,14 @@ macula_core::settings! {
     #[non_exhaustive]
     pub struct StoreSize {
         /// Size of all keys and values in KiB, above which the leader refuses writes that add to it. Deletions
-        /// continue, and elections and presence have 4 MiB more, within 1 GiB in total. The folder of a voter needs three times this size, and 128 MB.
+        /// continue, and elections and presence have 4 MiB more, within 1 GiB in total. The folder of a voter needs three times this size, 128 MB, and its ballast.
         pub quota_kib: u64 = 1_048_576, 64..=1_048_576;
         /// Size of the latest changes in KiB that the store keeps for watches, if these are at most 100,000. A watch
         /// that is further behind reports a gap. Each KiB takes up to three in the folder of a voter.
         pub history_kib: u64 = 16_384, 64..=65_536;
+        /// Size of the file `ballast` in the folder of a voter, in KiB, or 0 for none. On a full disk, remove that file to
+        /// delete keys. Unlike the other sizes, this one may differ between voters.
+        pub ballast_kib: u64 = 32_768, 0..=16_777_216;
     }
 }
 

@@ -124,6 +124,10 @@ impl AdminInterfaces {
             tasks.spawn(Arc::clone(reloader).watch_files());
         }
         tasks.spawn(Arc::clone(reloader).follow_hangups(hangups));
+        let has_ballast = check.consensus.voter.is_some() && config.store_size.ballast_kib > 0;
+        if let Some(folder) = config.consensus().folder.filter(|_| has_ballast) {
+            tasks.spawn(super::ballast::maintain(folder, config.store_size.ballast_kib << 10));
+        }
         let has_operator = config.admin_socket().is_some() || config.admin_endpoint().is_some();
         if has_operator || config.data_folder().is_some() {
             let limits = NodeLimits {

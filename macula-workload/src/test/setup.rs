@@ -62,6 +62,7 @@ impl MeshSetup {
     /// Returns the configuration of a node, without addresses. Its files are in `data`.
     pub(super) fn config(&self, index: usize, mut config: Config, data: &Path) -> Config {
         config.node.name = format!("node{index}");
+        config.store_size.ballast_kib = 0;
         meet_quickly(&mut config);
         if let Some(change) = &self.change {
             change(index, &mut config);

@@ -1,0 +1,59 @@
+//! File that reserves disk space in the folder of a voter.
+//!
+//! A deletion of keys is an entry of the log, so it needs space too. On a full disk, the operator removes this file first.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::health::DiskSpace;
+
+/// Name of the file.
+const FILE: &str = "ballast";
+
+/// Interval at which a missing file is created again.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// Free space that the creation needs, as a multiple of the file. So the file does not return right after its removal.
+const FREE_FACTOR: u64 = 4;
+
+/// Keeps the file in a folder while the disk has enough space for it, until the future is dropped.
+pub(super) async fn maintain(folder: PathBuf, len: u64) {
+    let mut was_missing = false;
+    loop {
+        let within = folder.clone();
+        let reserved = tokio::task::spawn_blocking(move || reserve(&within, len)).await;
+        // The voter may not have created its folder yet.
+        let error =
+            reserved.ok().and_then(Result::err).filter(|error| error.kind() != ErrorKind::NotFound);
+        if let (Some(error), false) = (&error, was_missing) {
+            tracing::warn!(
+                %error, folder = %folder.display(),
+                "no ballast file, so keys cannot be deleted if the disk fills. Free disk space, or lower `consensus.ballast_kib`"
+            );
+        }
+        was_missing = error.is_some();
+        tokio::time::sleep(CHECK_EVERY).await;
+    }
+}
+
+fn reserve(folder: &Path, len: u64) -> io::Result<()> {
+    let path = folder.join(FILE);
+    if path.metadata().is_ok_and(|file| file.len() == len) {
+        return Ok(());
+    }
+    if DiskSpace::of(folder).is_some_and(|space| space.free_bytes < FREE_FACTOR * len) {
+        return Err(ErrorKind::StorageFull.into());
+    }
+    allocate(File::create(path)?, len)
+}
+
+/// Gives an empty file its blocks. A sparse file would reserve nothing.
+fn allocate(mut file: File, len: u64) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    if rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len).is_ok() {
+        return Ok(());
+    }
+    io::copy(&mut io::Read::take(io::repeat(1), len), &mut file).map(drop)
+}

@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use macula_workload::supervision::policy::ChildKind;
 use macula_workload::supervision::{ChildState, TreeNode};
+use std::cmp::Reverse;
 
 use crate::output::is_terminal;
 
@@ -74,7 +75,8 @@ impl AnsiStyle {
         let purpose = purpose.map(|purpose| self.dim(&format!(": {purpose}"))).unwrap_or_default();
         let mut lines = vec![format!("{name} {}{purpose}", self.describe(node))];
         let mut children: Vec<_> = node.children.iter().enumerate().collect();
-        children.sort_by_cached_key(|(_, child)| (child.is_healthy(), child.restarts == 0));
+        children
+            .sort_by_cached_key(|(_, child)| (child.is_healthy(), Reverse(restarts_within(child))));
         let folded = children.split_off(children_max.min(children.len()));
         children.sort_by_key(|(index, _)| *index);
         let subtree = |(_, child): (_, &TreeNode)| {
@@ -155,6 +157,11 @@ impl Words for String {
     }
 }
 
+/// Returns the restarts of an actor and of all actors below it.
+fn restarts_within(node: &TreeNode) -> u64 {
+    node.children.iter().map(restarts_within).fold(node.restarts, u64::saturating_add)
+}
+
 #[cfg(test)]
 mod tests {
     use macula_workload::supervision::TreeNode;
@@ -192,5 +199,18 @@ a running
         let end = "├─ 18 running\n├─ 700 down\n└─ 980 more, 0 of them failing: --all shows them";
         assert!(style.tree(&tree, false).ends_with(end), "{}", style.tree(&tree, false));
         assert_eq!(style.tree(&tree, true).lines().count(), 1_001);
+    }
+
+    #[test]
+    fn folded_tree_keeps_child_with_most_restarts_below_it() {
+        let child = |number| {
+            let mut worker = node(&format!("a/{number}/w"), &[]);
+            worker["restarts"] = if number == 29 { 500 } else { 1 }.into();
+            node(&format!("a/{number}"), &[worker])
+        };
+        let children: Vec<_> = (0..30).map(child).collect();
+        let tree: TreeNode = serde_json::from_value(node("a", &children)).unwrap();
+        let text = AnsiStyle::new(Color::Never).tree(&tree, false);
+        assert!(text.contains("─ 29 ") && !text.contains("─ 28 "), "{text}");
     }
 }

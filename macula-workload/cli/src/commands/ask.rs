@@ -320,6 +320,11 @@ impl JsonFailure {
     }
 }
 
+/// Returns the failure of a command whose response lacks the thing that it names.
+pub(super) fn not_found(target: &TargetArgs, message: String) -> CommandFailure {
+    unanswered(target, admin::Error::Failed { code: ErrorCode::NotFound, message })
+}
+
 /// Converts the error of a request. Invalid requests are wrong usage.
 pub(super) fn unanswered(target: &TargetArgs, error: admin::Error) -> CommandFailure {
     let failure = if error.code() == ErrorCode::Invalid {

@@ -329,7 +329,7 @@ fn get(key: &str, raw: bool, terms: &LevelArgs, target: &TargetArgs) -> Result<(
     let (level, within_ms) = (terms.level.clone(), terms.within_ms());
     let found = ask(target, op::CrdtGet { key: key.to_owned(), level, within_ms })?;
     if list(&found, "found").is_empty() {
-        return Err(CommandFailure::Ran(anyhow!("there is no key {key:?}")));
+        return Err(super::ask::not_found(target, format!("there is no key {key:?}")));
     }
     if target.json {
         return Ok(print_json(&found)?);

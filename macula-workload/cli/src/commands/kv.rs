@@ -280,7 +280,7 @@ fn get(
     let (level, within_ms) = (level.to_owned(), within.map(millis));
     let mut found = ask(target, op::KvGet { key: key.to_owned(), level, within_ms })?;
     if found.is_null() {
-        return Err(CommandFailure::Ran(anyhow!("there is no key {key:?}")));
+        return Err(super::ask::not_found(target, format!("there is no key {key:?}")));
     }
     add_json(&mut found);
     match form {

@@ -185,9 +185,10 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
             serde_json::from_value(ask(&args.target, op::Tree {})?).map_err(anyhow::Error::from)?;
         let path = args.path.clone().unwrap_or_default();
         let tree = root.find(&path).ok_or_else(|| {
-            CommandFailure::Ran(anyhow::anyhow!(
-                "no actor has the path {path}: `macula tree` lists the paths"
-            ))
+            super::ask::not_found(
+                &args.target,
+                format!("no actor has the path {path}: `macula tree` lists the paths"),
+            )
         })?;
         match args.target.json {
             true => print_json(&serde_json::json!(tree))?,

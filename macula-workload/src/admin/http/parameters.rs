@@ -105,6 +105,12 @@ impl ApiRoute {
         let unknown = query.iter().map(|(name, _)| name).find(|name| !is_in_query(name));
         match unknown.or_else(|| body.keys().next()) {
             None => Ok(fields),
+            Some(name) if self.parameters.iter().any(|of| of.name == *name) => {
+                let place = if unknown.is_some() { "query" } else { "body" };
+                Err(format!(
+                    "parameter {name:?} does not belong in the {place}: /api/v1/openapi.json shows its place"
+                ))
+            }
             Some(name) => {
                 let names: Vec<_> =
                     self.parameters.iter().map(|parameter| parameter.name.as_str()).collect();

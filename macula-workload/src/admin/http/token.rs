@@ -11,7 +11,7 @@ use crate::admin::scope::Grant;
 pub(crate) const FILE: &str = "admin.token";
 
 /// The digest of a token. Digests are compared in constant time.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BearerDigest(blake3::Hash);
 
 impl BearerDigest {
@@ -49,13 +49,22 @@ pub(super) fn load_all(unlimited: Option<&Path>, limited: &[AdminToken]) -> Vec<
         })
     });
     // The first match counts, so a copy of a limited token gains no rights.
-    limited
+    let tokens: Vec<_> = limited
         .chain(unlimited.and_then(load).map(|digest| BearerToken {
             digest,
             grant: Grant::All,
             name: None,
         }))
-        .collect()
+        .collect();
+    for (index, token) in tokens.iter().enumerate() {
+        if tokens.iter().skip(index + 1).any(|later| later.digest == token.digest) {
+            tracing::warn!(
+                file = token.name,
+                "two admin tokens are equal, so only the rights of this one apply. Give each table of admin.tokens a file of its own"
+            );
+        }
+    }
+    tokens
 }
 
 /// Reads a token, or makes one.

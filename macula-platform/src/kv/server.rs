@@ -140,6 +140,12 @@ impl StoreServer {
         self.0.size.get_or_init(|| size);
     }
 
+    /// Returns the size of all keys and values above which this voter refuses writes as leader, in bytes.
+    #[must_use]
+    pub fn quota(&self) -> u64 {
+        self.size().quota_kib << 10
+    }
+
     fn size(&self) -> StoreSize {
         self.0.size.get().copied().unwrap_or_default()
     }

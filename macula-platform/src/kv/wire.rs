@@ -340,6 +340,9 @@ pub(crate) struct VoterReport {
     pub(crate) expected_voters: usize,
     /// True if the cluster has no data, and waits for further voters before it accepts any.
     pub(crate) is_forming: bool,
+    /// Quota of the store that the member applies as leader, in bytes.
+    #[serde(default)]
+    pub(crate) quota: Option<u64>,
     /// True if the node runs release 0.1.0, which checks no change and reports only its status.
     #[serde(skip)]
     pub(crate) is_legacy: bool,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use macula_platform::consensus::VoterHandles;
 use macula_platform::kv::VoterHealth;
-use macula_platform::kv::limits::{ALL_LEN_MAX, LEASES_MAX};
+use macula_platform::kv::limits::LEASES_MAX;
 
 use super::check::HealthCheck;
 use super::finding::NodeFinding;
@@ -75,13 +75,17 @@ pub(super) fn near_limits(voter: &VoterHandles) -> Vec<NodeFinding> {
         let state = member.state();
         (state.len(), state.leases().count())
     };
-    usage(len, leases)
+    usage(len, voter.service.quota(), leases)
 }
 
-fn usage(len: u64, leases: usize) -> Vec<NodeFinding> {
+fn usage(len: u64, quota: u64, leases: usize) -> Vec<NodeFinding> {
     let mut findings = Vec::new();
-    if len >= ALL_LEN_MAX / 100 * u64::from(WARN_FROM_PERCENT) {
-        let reason = format!("keys and values take {} of {} MiB", len >> 20, ALL_LEN_MAX >> 20);
+    if len >= quota / 100 * u64::from(WARN_FROM_PERCENT) {
+        let reason = format!(
+            "keys and values take {} of {} KiB (consensus.quota_kib)",
+            len >> 10,
+            quota >> 10
+        );
         findings.push(NodeFinding::new(FindingKind::StoreSizeLimit, reason));
     }
     if leases >= LEASES_MAX / 100 * usize::from(WARN_FROM_PERCENT) {
@@ -93,13 +97,15 @@ fn usage(len: u64, leases: usize) -> Vec<NodeFinding> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ALL_LEN_MAX, FindingKind as Kind, LEASES_MAX, usage};
+    use super::{FindingKind as Kind, LEASES_MAX, usage};
 
     #[test]
     fn store_warns_before_one_node_reaches_a_limit() {
-        let kinds = |len, leases| usage(len, leases).iter().map(|of| of.kind).collect::<Vec<_>>();
-        assert_eq!(kinds(ALL_LEN_MAX / 2, LEASES_MAX / 2), []);
-        assert_eq!(kinds(ALL_LEN_MAX / 8 * 7, 0), [Kind::StoreSizeLimit]);
+        const QUOTA: u64 = 1 << 20;
+        let kinds =
+            |len, leases| usage(len, QUOTA, leases).iter().map(|of| of.kind).collect::<Vec<_>>();
+        assert_eq!(kinds(QUOTA / 2, LEASES_MAX / 2), []);
+        assert_eq!(kinds(QUOTA / 8 * 7, 0), [Kind::StoreSizeLimit]);
         assert_eq!(kinds(0, LEASES_MAX / 8 * 7), [Kind::LeaseLimit]);
     }
 }

@@ -254,6 +254,12 @@ impl VoterDirectory {
         hint.is_some() || known.next < known.voters.len()
     }
 
+    /// Returns true if no request has failed at a voter since it was chosen.
+    pub(super) fn is_next(&self, voter: NodeId) -> bool {
+        let known = self.known.lock();
+        known.voters.get(known.next) == Some(&voter)
+    }
+
     /// Returns the known voters except one.
     pub(super) fn others(&self, than: NodeId) -> Vec<NodeId> {
         let known = self.known.lock();

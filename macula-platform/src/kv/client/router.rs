@@ -303,6 +303,32 @@ impl VoterRouter {
             biased;
             tried = self.sender.send(&self.voters, attempt) => tried,
             result = interrupted, if target == KvRequestTarget::Leader => result,
+            result = async { Box::pin(self.silence(attempt)).await }, if matches!(ask, KvRequest::Events { .. }) => result,
+        }
+    }
+
+    /// Completes when the voter of a long request for events turns out to be silent.
+    ///
+    /// The voter is asked only while there are signs of a fault, so that an idle watch causes no further traffic.
+    async fn silence(
+        &self,
+        KvAttempt { to, may_batch: is_first, .. }: KvAttempt<'_>,
+    ) -> KvAttemptResult {
+        let voters = &self.voters;
+        if to == voters.parts.node {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(PATIENCE).await;
+        loop {
+            // A node with a voter asks another one only if its own has lost the leader.
+            let is_suspect = voters.parts.local.is_some() || !is_first || !voters.is_next(to);
+            if is_suspect && voters.status_of(to, FORMER_WITHIN).await.is_none() {
+                return KvAttemptResult::Silent {
+                    why: "no response".to_owned(),
+                    may_be_done: false,
+                };
+            }
+            tokio::time::sleep(FORMER_WITHIN).await;
         }
     }
 

@@ -65,6 +65,7 @@ impl StoreServer {
             is_draining: self.0.intent.is_draining.load(Ordering::Relaxed),
             expected_voters: self.0.intent.expected_voters.load(Ordering::Relaxed),
             is_forming: self.awaited_voters(member).is_some(),
+            quota: Some(self.quota()),
             is_legacy: false,
         }
     }

@@ -101,7 +101,7 @@ impl StoreServer {
         }
         match &once.command {
             Command::Grant { .. } => self.0.leases.check_share(node)?,
-            Command::Txn(txn) => member.state().check_quota(txn, self.size().quota_kib << 10)?,
+            Command::Txn(txn) => member.state().check_quota(txn, self.quota())?,
             _ => {}
         }
         self.0.leases.check_claims(member, &once.command).await?;

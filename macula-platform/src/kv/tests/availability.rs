@@ -81,6 +81,28 @@ async fn voter_that_is_cut_off_from_leader_only_reads_and_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn watch_on_voter_that_is_cut_off_from_leader_only_gets_events_in_time() {
+    // Each follower tries the other voters in another order.
+    for (step, leader_number) in
+        [1, 2].into_iter().flat_map(|step| [1, 2, 3].map(|number| (step, number)))
+    {
+        let (world, _, writer) = cluster().await;
+        writer.operator().transfer(node(leader_number)).await.unwrap();
+        let leader = world.leader().await;
+        let follower = (leader + step - 1) % 3 + 1;
+        let mut watch = world.client_at(follower, true).watch("key", None).await.unwrap();
+        let cuts = [(node(leader), node(follower)), (node(follower), node(leader))];
+        world.group.wires.one_way_cuts.lock().extend(cuts);
+        for _ in 0..20 {
+            let revision = writer.put("key", "next").await.unwrap();
+            let event = tokio::time::timeout(OUTAGE_MAX, watch.next()).await;
+            assert_eq!(event.expect("the watch stalls").unwrap().revision, revision);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_that_forwards_follows_the_next_leader() {
     let (mut world, leader, kv) = cluster().await;
     world.group.wires.cut_pair(CLIENT, leader, true);

@@ -123,3 +123,15 @@ async fn voter_reports_progress_while_it_copies_the_store() {
     tokio::join!(operator.add_learner(node(2)), halfway).0.unwrap();
     assert_eq!(member.copied(), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn restore_beyond_quota_changes_no_key() {
+    let (_source, large) = single_voter(StoreSize::default()).await;
+    large.put("large", value(100_000)).await.unwrap();
+    let backup = large.backup().await.unwrap();
+    let (_world, kv) = single_voter(StoreSize { quota_kib: 64, ..StoreSize::default() }).await;
+    let revision = kv.put("live", "1").await.unwrap();
+    let refused = kv.restore(&backup).force().await.unwrap_err();
+    assert!(matches!(refused, Error::Refused(KvRejection::Full { len: 100_005, .. })), "{refused}");
+    assert_eq!(kv.get("live").await.unwrap().unwrap().modified, revision);
+}

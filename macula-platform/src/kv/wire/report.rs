@@ -13,7 +13,15 @@ impl VoterReport {
     pub(crate) const fn legacy(status: ClusterMemberStatus) -> Self {
         let is_current = status.is_in_touch;
         let (is_draining, is_forming) = (false, false);
-        Self { status, is_current, is_draining, expected_voters: 0, is_forming, is_legacy: true }
+        Self {
+            status,
+            is_current,
+            is_draining,
+            expected_voters: 0,
+            is_forming,
+            quota: None,
+            is_legacy: true,
+        }
     }
 
     /// Returns true if the member leads, and a majority has acknowledged that.

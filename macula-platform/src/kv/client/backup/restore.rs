@@ -14,9 +14,14 @@ use crate::kv::client::Kv;
 use crate::kv::client::error::Error;
 use crate::kv::command::{Compare, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{OPS_MAX, PAGE_LEN_MAX, RESTORING};
+use crate::kv::validate::size;
+use crate::kv::wire::report::report_of;
 
 /// Maximum number of leases that are restored concurrently, so that their entries share syncs of the disk.
 const LEASES_IN_FLIGHT_MAX: usize = 16;
+
+/// Time limit for the leader's report of its quota.
+const REPORT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Restore of a backup, which runs when it is awaited.
 ///
@@ -49,7 +54,8 @@ impl Kv {
     ///
     /// # Errors
     ///
-    /// [`Error::NotEmpty`] and [`Error::Restoring`], unless the restore is [forced](Restore::force). After an error
+    /// [`Error::NotEmpty`] and [`Error::Restoring`], unless the restore is [forced](Restore::force). [`Error::Refused`] if the
+    /// backup exceeds the quota. After an error
     /// that [may be done](Error::may_have_run), the store may have a part of the backup: force the restore again.
     pub fn restore(&self, backup: &Backup) -> Restore {
         Restore { kv: self.clone(), backup: backup.clone(), is_forced: false }
@@ -62,6 +68,7 @@ impl IntoFuture for Restore {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
+            self.check_quota().await?;
             let began = self.begin().await?;
             let state =
                 "the store may have only a part of the backup: force the restore again (--force)";
@@ -75,6 +82,23 @@ impl Restore {
     pub const fn force(mut self) -> Self {
         self.is_forced = true;
         self
+    }
+
+    /// Checks that the backup fits into the store, before any key is deleted. A leader of release 0.1.0 has no quota.
+    async fn check_quota(&self) -> Result<(), Error> {
+        let call = &*self.kv.inner.router.voters.parts.call;
+        let leader = self.kv.operator().status(None).await?.member.node();
+        let Ok(leader) = leader else { return Ok(()) };
+        let report = report_of(call, leader, REPORT_WITHIN).await;
+        let Some(max) = report.ok().and_then(|report| report.quota) else { return Ok(()) };
+        let items = self.backup.groups().flatten().flat_map(|group| group.items);
+        let len = items.map(|(key, value)| size(key.len() + value.len())).sum();
+        if len > max {
+            let what =
+                "bytes in the backup (raise consensus.quota_kib; no key was changed)".to_owned();
+            return Err(Error::Refused(KvRejection::Full { what, len, max }));
+        }
+        Ok(())
     }
 
     /// Marks the store as being restored, and returns the revision of the mark.

@@ -357,12 +357,6 @@ impl Resolver {
         self.0.calling.pool.is_gone(node)
     }
 
-    /// Returns a handle to the actor served under a name, with requests `Q` and responses `R`.
-    #[must_use]
-    pub fn handle<Q, R>(&self, name: &str) -> NamedHandle<Q, R> {
-        NamedHandle::new(self.clone(), name)
-    }
-
     pub(crate) fn remote(&self, node: NodeId) -> Remote {
         Remote { calling: self.0.calling.clone(), node }
     }

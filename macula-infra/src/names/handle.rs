@@ -50,10 +50,12 @@ impl<Q, R> Debug for NamedHandle<Q, R> {
     }
 }
 
-impl<Q, R> NamedHandle<Q, R> {
-    pub(super) fn new(names: Resolver, name: &str) -> Self {
-        Self {
-            names,
+impl Resolver {
+    /// Returns a handle to the actor served under a name, with requests `Q` and responses `R`.
+    #[must_use]
+    pub fn handle<Q, R>(&self, name: &str) -> NamedHandle<Q, R> {
+        NamedHandle {
+            names: self.clone(),
             name: name.into(),
             waits: false,
             timeout: WITHIN,
@@ -61,7 +63,9 @@ impl<Q, R> NamedHandle<Q, R> {
             _types: PhantomData,
         }
     }
+}
 
+impl<Q, R> NamedHandle<Q, R> {
     /// Returns a handle to the same name, for other types.
     pub(super) fn with_types<Request, Reply>(&self) -> NamedHandle<Request, Reply> {
         NamedHandle {

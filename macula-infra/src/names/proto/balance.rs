@@ -25,8 +25,8 @@ pub enum Balance {
     /// *Using Name-Based Mappings to Increase Hit Rates*): when a provider leaves or joins, only its keys
     /// move.
     Sticky(Arc<str>),
-    /// This node if it is a provider, and otherwise the member with the lowest id. For providers with a state: another one
-    /// gets a request only if that one is missing or cannot decode it. Overload and timeouts move no call, and open no circuit.
+    /// The caller's node if it is a provider, or else the member with the lowest id. For providers with a state: another
+    /// one gets a request only if that one is missing or cannot decode it. Overload and timeouts move no call, and open no circuit.
     First,
 }
 

@@ -170,8 +170,8 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
 
 /// The relay is in a container that publishes only its TCP port.
 #[test]
-fn relay_without_udp_is_used_over_tcp_and_paths_show_the_reason() {
-    with_programs("relay_without_udp_is_used_over_tcp_and_paths_show_the_reason", &[], || {
+fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
+    with_programs("relay_without_udp_is_reached_over_tcp_and_coordinates_punching", &[], || {
         let folders = Folders::new("nat-tcp-relay");
         two_sites([Network::Cone; 2]);
         firewall(
@@ -179,9 +179,9 @@ fn relay_without_udp_is_used_over_tcp_and_paths_show_the_reason() {
             "table inet lab { chain own { type filter hook input priority filter; meta l4proto udp drop; }; }",
         );
         let [seed, a, b] = start(&folders, &[]);
-        a.until_path(&b, "relayed_tcp");
+        // The relay sees no UDP port, but these routers keep the ports that the nodes listen on.
+        a.until_path(&b, "punched");
         assert_eq!([a.sees(&seed, "path"), a.sees(&seed, "path_reason")], ["tcp", "udp_blocked"]);
-        until("the reason", || a.sees(&b, "path_reason") == "udp_blocked");
     });
 }
 

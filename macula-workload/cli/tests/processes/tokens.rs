@@ -165,7 +165,8 @@ fn failure_has_the_same_code_over_http_and_in_json_of_command() {
     assert_eq!((failed.status.code(), text(&failed.stdout).is_empty()), (Some(1), true));
     let last: Value = serde_json::from_str(text(&failed.stderr).lines().last().unwrap()).unwrap();
     assert_eq!(last, over_http);
-    for words in [&["kv", "get", "none"][..], &["crdt", "get", "none"], &["tree", "workload/none"]]
+    for words in
+        [&["kv", "get", "none"][..], &["crdt", "get", "none/none"], &["tree", "workload/none"]]
     {
         let failed = run(&node.folders, "a", &[words, &["--json"]].concat());
         let last: Value =

@@ -13,7 +13,6 @@ mod found;
 mod handle;
 pub(crate) mod metrics;
 mod proto;
-mod search;
 #[expect(clippy::module_name_repetitions, reason = "programs import the types without the module")]
 pub mod service;
 
@@ -42,9 +41,9 @@ use crate::remote::{
     CallContext, CallError, Headers, OutboundCall, Remote, Unavailability, WITHIN, as_procedure,
     is_peer_draining,
 };
+use caller::{ProviderSearch, ProviderShortage};
 use found::{CachedNodes, FoundNodes, FoundReceiver, Freshness, NameLookup, ResolverCache};
 use proto::load_balancer::LoadBalancer;
-use search::{ProviderSearch, ProviderShortage};
 
 /// Maximum age of a result on which all callers should agree.
 const RECENT: Duration = Duration::from_millis(1_500);

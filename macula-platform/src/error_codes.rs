@@ -8,7 +8,7 @@ use macula_core::error_code::ErrorCode::{
 use crate::crdt::limits;
 use crate::election::fence;
 use crate::kv::command;
-use crate::{consensus, crdt, election, kv, registers, singleton};
+use crate::{consensus, crdt, election, entity, kv, registers, singleton};
 
 macula_core::error_codes! {
     command::KvRejection {
@@ -45,6 +45,23 @@ macula_core::error_codes! {
         Self::NotReached { .. } | Self::MembersUnknown { .. } | Self::Busy { .. } => Failed,
         Self::NotCovered | Self::Leaving | Self::NotLoaded => Unavailable,
         Self::Used => Conflict,
+    }
+    entity::Error + may_have_run {
+        Self::Invalid(_) => Invalid,
+        Self::Forbidden(_) => Forbidden,
+        Self::Unsupported(_) => Unsupported,
+        Self::Undecodable(_) => Undecodable,
+        Self::Failed(_) => Failed,
+        Self::Cycle(_) | Self::Conflict(_) => Conflict,
+        Self::Full(_) => Full,
+        Self::Overloaded(_) => Overloaded,
+        Self::Unavailable(_) => Unavailable,
+        Self::Unknown(_) => Unknown,
+    }
+    entity::StoreError + may_have_run {
+        Self::Fenced => Conflict,
+        Self::Full(_) => Full,
+        Self::Failed(_) => Unknown,
     }
     election::Error + may_have_run {
         Self::Name { .. } | Self::Ttl(_) | Self::Shutdown { .. } => Invalid,

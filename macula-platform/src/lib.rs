@@ -23,6 +23,7 @@ pub mod compat;
 pub mod consensus;
 pub mod crdt;
 pub mod election;
+pub mod entity;
 mod error_codes;
 pub mod kv;
 pub mod metrics;

@@ -60,7 +60,7 @@ pub use macula_core::features::{Feature, Rollout};
 pub(crate) use sections::CONSENSUS;
 pub use sections::{
     AdminEndpointSection, AdminSection, Config, ConsensusSection, CrdtSection, DataPath,
-    DhtSection, Listen, MeshSection, NodeSection, RuntimeSection,
+    DhtSection, EntitiesSection, Listen, MeshSection, NodeSection, RuntimeSection,
 };
 
 // Names of release 546fc10.

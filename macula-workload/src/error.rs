@@ -19,7 +19,7 @@ use macula_platform::election::fence::{GuardError, Stale};
 use macula_platform::election::{self, LeaderDeposed};
 use macula_platform::kv::{self, WatchError};
 use macula_platform::singleton::ElectedChildError;
-use macula_platform::{crdt, registers};
+use macula_platform::{crdt, entity, registers};
 
 use crate::node::{CancelDrainError, RunError, SingletonError, StopError};
 #[cfg(feature = "log")]
@@ -114,6 +114,9 @@ pub enum Error {
     /// An operation on a register failed.
     #[error(transparent)]
     Register(#[from] registers::Error),
+    /// An operation on an entity has failed.
+    #[error(transparent)]
+    Entity(#[from] entity::Error),
     /// A message was not published.
     #[error(transparent)]
     Publish(#[from] PublishError),

@@ -61,6 +61,7 @@
 //! | [`prelude`] | common imports |
 //! | [`node`] | start and stop of a node |
 //! | [`supervision`] | tasks, worker pools, actors, and their restarts |
+//! | [`entity`] | actors with stored state, which continue on another node |
 //! | [`rpc`] | procedures that any node can provide |
 //! | [`names`], [`remote`] | calls of actors on other nodes |
 //! | [`pubsub`], [`topic`] | messages for all subscribers of a topic |
@@ -91,6 +92,7 @@
 //! | feature | effect |
 //! |---|---|
 //! | `opentelemetry` | calls and messages are parts of the traces that a program records with `tracing-opentelemetry` |
+//! | `postgres` | entities can be stored in PostgreSQL |
 //! | `test-util` | the module `test`, for `[dev-dependencies]` |
 //!
 //! The manual in the folder `docs` of the sources describes each subject on a page, and the `macula` command.
@@ -102,12 +104,15 @@ mod api;
 mod compat;
 pub mod config;
 mod drain;
+pub mod entity;
 mod error;
 pub mod health;
 pub mod identity;
 #[cfg(doctest)]
 mod manual;
 pub mod node;
+#[cfg(feature = "postgres")]
+mod postgres;
 pub mod prelude;
 mod setting;
 pub mod telemetry;

@@ -3,6 +3,7 @@
 mod ballast;
 mod builder;
 mod drain;
+mod entities;
 mod error;
 mod hand_over;
 mod notices;
@@ -50,6 +51,7 @@ use macula_platform::consensus::{self, Consensus};
 use macula_platform::crdt::state::Kinds;
 use macula_platform::crdt::{self, Crdts};
 use macula_platform::election::Elections;
+use macula_platform::entity::EntityRuntime;
 use macula_platform::kv::Kv;
 use macula_platform::registers::Registers;
 use macula_platform::singleton::Singleton;
@@ -163,10 +165,10 @@ impl Builder {
             seed,
             access: config.access.clone(),
         };
-        let TierTree { root, infrastructure, platform, workload } =
+        let TierTree { root, infrastructure, platform, entities, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
         connect_audit(&config, infrastructure.mesh.access().audit(), &platform);
-        let about = admin.connect(&config, &infrastructure.mesh, &platform, started_at);
+        let about = admin.connect(&config, &infrastructure.mesh, &platform, &entities, started_at);
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let (overrides, awaited) =
             config.overrides_here(&ChildSpec::from(root.clone()), tree_spec)??;
@@ -174,8 +176,8 @@ impl Builder {
         let environment = tree_environment(&infrastructure.mesh, lease.as_deref())?;
         let root = root.start_in(TreeOptions { overrides, entropy }, environment).await?;
         let runtime = NodeRuntime::new(lease.as_ref());
-        let ending = infrastructure.mesh.ending();
-        let guards = NodeGuards { _mesh: ending, _detector: detector, _lease: lease };
+        let ending = (infrastructure.mesh.ending(), entities::Closer(entities.clone()));
+        let guards = NodeGuards { _ending: ending, _detector: detector, _lease: lease };
         tokio::spawn(end(root.events(), guards));
         tokio::spawn(about.events.record(root.events(), infrastructure.mesh.membership().events()));
         drop(about.tree.set(root.observer()));
@@ -192,6 +194,7 @@ impl Builder {
             root,
             infrastructure,
             platform,
+            entities,
             workload,
             config,
             reloader,
@@ -247,7 +250,7 @@ fn discovery(config: &Config) -> Result<Discovery, Error> {
 
 /// Resources that a node holds until its tree has ended.
 struct NodeGuards {
-    _mesh: ShutdownGuard,
+    _ending: (ShutdownGuard, entities::Closer),
     _detector: Option<BlockingDetector>,
     _lease: Option<Arc<RuntimeLease>>,
 }
@@ -276,6 +279,7 @@ struct TierTree {
     root: Supervisor,
     infrastructure: Infrastructure,
     platform: Platform,
+    entities: EntityRuntime,
     workload: SupervisorHandle,
 }
 
@@ -318,7 +322,9 @@ fn tree(
     };
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
+    let entities = entities::runtime(&config.entities, mesh, &platform.agreement.kv, rng.next_u64())?;
     if !is_bootstrap {
+        entities::serve(mesh, &entities)?;
         if let Some(path) = config.bucket_members_file() {
             platform.types.remember_members_in(path);
         }
@@ -342,7 +348,7 @@ fn tree(
     let root =
         Supervisor::new("root")?.intensity(10, Duration::from_secs(60)).child(infrastructure_spec);
     let root = if is_bootstrap { root } else { root.child(platform_spec).child(workload_spec) };
-    Ok(TierTree { root, infrastructure, platform, workload })
+    Ok(TierTree { root, infrastructure, platform, entities, workload })
 }
 
 /// Returns the dependencies of consensus on the mesh.
@@ -437,6 +443,7 @@ struct RunningNode {
     root: RunningTree,
     infrastructure: Infrastructure,
     platform: Platform,
+    entities: EntityRuntime,
     workload: SupervisorHandle,
     /// Configuration with which the node has started.
     config: Arc<Config>,
@@ -677,6 +684,18 @@ impl Node {
     #[must_use]
     pub fn kv(&self) -> &Kv {
         &self.0.platform.agreement.kv
+    }
+
+    /// Returns views of all entities for operators: their placement, and what is stored.
+    ///
+    /// [`spawn_entities`](Self::spawn_entities) hosts a kind, and [`entity`](Self::entity) calls one.
+    #[must_use]
+    pub fn entities(&self) -> &EntityRuntime {
+        &self.0.entities
+    }
+
+    pub(crate) fn entity_version(&self) -> Option<&str> {
+        self.0.config.entities.version.as_deref()
     }
 
     /// The elections of the realm: who leads in what, with a token that only grows.

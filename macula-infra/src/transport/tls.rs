@@ -15,6 +15,8 @@ mod expiry;
 mod join_token;
 mod lists;
 mod name;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod refusal;
 mod revocation;
 mod rustls_glue;
@@ -26,6 +28,8 @@ pub(crate) use credentials::{CertificateChain, TrustStatus};
 pub use credentials::{Credentials, IncompleteCredentials, KeyAndChain};
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use lists::UnusableList;
+#[cfg(feature = "postgres")]
+pub use postgres::postgres_connector;
 pub use refusal::PeerVerifyError;
 pub use trust::{Enforcement, RealmAuthorities, Trust};
 pub use verify::{VerifiedPeer, verify_peer};

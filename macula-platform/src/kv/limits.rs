@@ -31,6 +31,18 @@ pub const DEPARTED_MAX: usize = 16;
 /// Key that exists from the beginning of a [restore](super::Kv::restore) until its end.
 pub const RESTORING: &str = "macula/restoring";
 
+/// Prefix of the keys that say which nodes own the shards of [entities](crate::entity).
+pub const PLACEMENT: &str = "macula/placement/";
+
+/// Key that names the store of the entities.
+pub const ENTITY_STORE: &str = "macula/placement/store";
+
+/// Prefix of the data of entities in this store.
+pub const ENTITIES: &str = "macula/entities/";
+
+/// Prefix of the keys whose revisions are the epochs of shards.
+pub const ENTITY_FENCES: &str = "macula/entities/fence/";
+
 /// TTL of the lease of a node that is present, in milliseconds, unless its worker has another one.
 pub const PRESENCE_TTL_MS: u64 = 5_000;
 

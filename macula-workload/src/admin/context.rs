@@ -8,6 +8,7 @@ use macula_core::supervision::{Observer, TreeNode};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::Consensus;
 use macula_platform::crdt::Crdts;
+use macula_platform::entity::EntityRuntime;
 use parking_lot::Mutex;
 
 use super::limits::AdminLimits;
@@ -38,6 +39,7 @@ pub(crate) struct NodeContext {
     pub(crate) mesh: Mesh,
     pub(crate) consensus: Consensus,
     pub(crate) crdts: Crdts,
+    pub(crate) entities: EntityRuntime,
     /// The node's supervision tree, once it has started.
     pub(crate) tree: Arc<OnceLock<Observer>>,
     pub(crate) health: HealthCheck,

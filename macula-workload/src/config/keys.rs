@@ -20,7 +20,7 @@ use super::entry::{ConfigEntry, node_id, pin, seed, set};
 use super::error::{Error, Problem};
 use super::sections::RuntimeSection;
 use super::sections::{
-    AdminSection, Config, ConsensusSection, CrdtSection, DataPath, DhtSection, Listen, MeshSection,
+    AdminSection, Config, ConsensusSection, CrdtSection, DataPath, DhtSection, EntitiesSection, Listen, MeshSection,
     NodeSection,
 };
 use super::supervision::{SECTION, parse as parse_section};
@@ -98,6 +98,7 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
         )
         .table("consensus", |config| config, consensus())
         .table("crdt", |config| &mut config.crdt, crdt())
+        .table("entities", |config| &mut config.entities, entities())
         .table("admin", |config| config, admin)
         .table("supervision", |config| config, supervision)
 });
@@ -245,6 +246,17 @@ fn crdt() -> Table<CrdtSection> {
     Table::<CrdtSection>::new()
         .key("folder", AUTO, |crdt, entry| set(&mut crdt.folder, data_path(entry)))
         .part(|crdt| &mut crdt.settings, settings)
+}
+
+fn entities() -> Table<EntitiesSection> {
+    Table::<EntitiesSection>::new()
+        .settings(|entities| &mut entities.settings)
+        .key("version", AUTO, |entities, entry| {
+            let version = entry.string("a text in quotes, or \"auto\"")?;
+            set(&mut entities.version, Ok((version != "auto").then(|| version.to_owned())))
+        })
+        .key("postgres_url_file", NONE, |entities, entry| set(&mut entities.postgres_url_file, entry.file_or_none()))
+        .key("postgres_ca_file", NONE, |entities, entry| set(&mut entities.postgres_ca_file, entry.file_or_none()))
 }
 
 fn admin() -> Table<AdminSection> {

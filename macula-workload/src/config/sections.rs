@@ -11,7 +11,7 @@ use macula_core::path::Path;
 use macula_core::settings::{GIB, KIB, MIB, secs};
 use macula_infra::membership::update::MemberRole;
 use macula_infra::{access, bootstrap, dht, membership, nat, pool, pubsub, relay, transport};
-use macula_platform::{consensus, crdt};
+use macula_platform::{consensus, crdt, entity};
 
 use super::entry::DURATION_MAX;
 use super::sources::Sources;
@@ -106,6 +106,10 @@ macula_core::settings! {
         /// messages between replicas as calls of `macula.crdt`, and of `macula.crdt.carts` for the bucket
         /// `carts` if they name a bucket.
         pub crdt: CrdtSection = CrdtSection::default();
+        /// Entities: actors with stored state that run on one node of those that host their kind. Access rules see
+        /// calls as calls of `macula.entity`, and can name kinds and prefixes of ids, with dots in place of slashes:
+        /// `macula.entity.match.acme.**`.
+        pub entities: EntitiesSection = EntitiesSection::default();
         /// Admin interfaces of a running node: the socket of the `macula` command, and HTTP.
         pub admin: AdminSection = AdminSection::default();
         /// Further keys of the table `admin`: limits, and access to metrics.
@@ -281,6 +285,26 @@ macula_core::settings! {
         pub folder: DataPath = DataPath::Auto;
         /// All other settings. The folder in them is ignored.
         pub settings: crdt::ReplicationConfig = crdt::ReplicationConfig::default();
+    }
+}
+
+macula_core::settings! {
+    /// Settings of entities.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct EntitiesSection {
+        /// Version of the program. For ten minutes after a host has joined or left, only hosts of the version that
+        /// joined last receive shards. "auto": a hash of the program's file. Set it if one version has several builds.
+        pub version: Option<String> = None;
+        /// File with the URL of a PostgreSQL database, such as `postgresql://USER:PASSWORD@HOST/DATABASE`. The program
+        /// needs the feature `postgres`. A cluster without entities stores them there, and `macula entity copy` moves
+        /// existing ones. Connections use TLS, unless the URL has `sslmode=disable`.
+        pub postgres_url_file: Option<PathBuf> = None;
+        /// File with the authorities, in PEM, that may have issued the certificate of the database server. "none":
+        /// those of the system.
+        pub postgres_ca_file: Option<PathBuf> = None;
+        /// All other settings.
+        pub settings: entity::Config = entity::Config::default();
     }
 }
 

@@ -66,6 +66,7 @@ macula_core::error_codes! {
         Self::Stale(error) => error.code(),
         Self::Crdt(error) => error.code(),
         Self::Register(error) => error.code(),
+        Self::Entity(error) => error.code(),
         Self::Publish(error) => error.code(),
         Self::Subscribe(error) => error.code(),
         Self::Payload(error) => error.code(),

@@ -34,6 +34,10 @@ impl Node {
             deadline_after(began, share * end).saturating_duration_since(TokioClock.now())
         };
         // Each actor logs the messages that are left at its end.
+        // Entities finish their requests while their supervisors, which began later, still run.
+        if let Ok(host) = ChildId::new(macula_platform::entity::HOST_ID) {
+            drop(timeout(until(MAILBOXES_END), self.workload().terminate_child(host)).await);
+        }
         drop(timeout(until(MAILBOXES_END), root.flush_mailboxes()).await);
         drop(timeout(until(SUBSCRIBERS_END), self.pubsub().leave()).await);
         // Actors may publish, and write replicated data, until they have ended. The stop of the tree waits for the rest.

@@ -8,6 +8,7 @@ use macula_core::supervision::ChildSpec;
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::Mesh;
 use macula_platform::crdt::Crdts;
+use macula_platform::entity::EntityRuntime;
 use macula_platform::tier::Platform;
 use tokio::task::JoinSet;
 
@@ -69,12 +70,14 @@ impl AdminInterfaces {
         config: &Config,
         mesh: &Mesh,
         platform: &Platform,
+        entities: &EntityRuntime,
         started_at: Instant,
     ) -> NodeContext {
         let (tree, consensus) = (Arc::default(), &platform.agreement);
         let health = HealthCheck {
             mesh: mesh.clone(),
             consensus: consensus.clone(),
+            entities: entities.clone(),
             tree: Arc::clone(&tree),
             reported: self.reported.clone(),
         };
@@ -82,6 +85,7 @@ impl AdminInterfaces {
             mesh: mesh.clone(),
             consensus: consensus.clone(),
             crdts: platform.types.crdts.clone(),
+            entities: entities.clone(),
             drain: NodeDrain::new(mesh, platform, &tree),
             tree,
             health,

@@ -196,7 +196,7 @@ impl Watch {
     /// # Cancel safety
     ///
     /// If the future is dropped no event is lost.
-    pub(in crate::kv) async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
+    pub(crate) async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
         if self.ready.is_empty() {
             if let Some(error) = &self.ended {
                 return Err(error.clone());

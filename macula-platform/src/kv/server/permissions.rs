@@ -7,7 +7,7 @@ use macula_core::identity::NodeId;
 use macula_core::network::{Caller, OPERATOR, ReservedOperation, VOTER};
 
 use crate::kv::command::{Command, KvRejection, LeaseId, TxnOp};
-use crate::kv::limits::CLAIMS;
+use crate::kv::limits::{CLAIMS, ENTITIES, PLACEMENT};
 use crate::kv::state::{LeaseOwner, State, after_prefix};
 use crate::kv::wire::{ClusterChange, KvErrorResponse, KvRequest, RawNodeId};
 use crate::raft::ConsensusNode;
@@ -66,6 +66,10 @@ pub(super) fn check_command_keys(caller: &Caller, command: &Command) -> Result<(
         Command::Txn(txn) => {
             let conditions = txn.conditions.iter().map(|condition| &condition.key);
             let ops = txn.then.iter().chain(&txn.otherwise).map(TxnOp::key);
+            // Callers of entities read the placement. Only a node with the right to their data may own them.
+            if caller.has_part_rules() && ops.clone().any(|key| key.starts_with(PLACEMENT.as_bytes())) {
+                caller.check_part(&access_pattern(ENTITIES.as_bytes()))?;
+            }
             conditions.chain(ops).try_for_each(|key| check_key(caller, key))
         }
         // The events of all keys are deleted.

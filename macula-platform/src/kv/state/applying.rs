@@ -11,7 +11,7 @@ use super::super::command::{
     LeaseCheckpoint, LeaseId, Txn, TxnCondition, TxnOp,
 };
 use super::super::limits::{
-    ALL_LEN_MAX, CLAIMS, DEPARTED, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX,
+    ALL_LEN_MAX, CLAIMS, DEPARTED, ENTITIES, ENTITY_FENCES, PLACEMENT, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX,
     LEASES_MAX, PRESENCE, TXN_LEN_MAX,
 };
 use super::super::validate::{self, event_len, item_len, size};
@@ -116,17 +116,24 @@ impl State {
     }
 
     /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. The keys by which nodes
-    /// coordinate have a reserve.
+    /// coordinate have a reserve, and entities leave an eighth to other keys.
     pub(in crate::kv) fn check_quota(&self, txn: &Txn, quota: u64) -> Result<(), KvRejection> {
         let held = txn.conditions.iter().all(|condition| self.holds(condition));
         let ops = if held { &txn.then } else { &txn.otherwise };
         let coordinates = |op: &TxnOp| {
-            [CLAIMS, PRESENCE, DEPARTED]
+            [CLAIMS, PRESENCE, DEPARTED, PLACEMENT, ENTITY_FENCES]
                 .iter()
                 .any(|prefix| op.key().starts_with(prefix.as_bytes()))
         };
-        let reserve = if ops.iter().all(coordinates) { RESERVE_LEN } else { 0 };
-        let max = quota.min(ALL_LEN_MAX - RESERVE_LEN) + reserve;
+        let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
+        let max = match ops.iter().find(|op| !coordinates(op)) {
+            None => quota + RESERVE_LEN,
+            Some(op) if op.key().starts_with(ENTITIES.as_bytes()) => {
+                let what = "bytes of keys and values (entities may fill seven eighths of consensus.quota_kib)";
+                return self.check_growth(ops, quota - quota / 8, what);
+            }
+            Some(_) => quota,
+        };
         self.check_growth(ops, max, "bytes of keys and values (consensus.quota_kib; delete keys)")
     }
 

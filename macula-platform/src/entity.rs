@@ -1,0 +1,53 @@
+//! Entities: supervised actors that are addressed by kind and id, run on at most one node, and lose nothing that they
+//! have acknowledged.
+//!
+//! This module works on bytes. The typed API is `macula_workload::entity`.
+//!
+//! | part | files |
+//! |---|---|
+//! | who owns a shard | `table`, `directory`, `proto::placement` |
+//! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
+//! | calls | `client`, `session`, `cycles`, `service` |
+//! | storage | `record`, `store` |
+
+mod actor;
+mod address;
+#[cfg(test)]
+mod bug;
+mod client;
+mod config;
+mod cycles;
+mod directory;
+mod error;
+mod inspect;
+mod job;
+pub mod limits;
+pub(crate) mod metrics;
+mod proto;
+mod record;
+mod runtime;
+mod service;
+mod session;
+mod store;
+mod table;
+#[cfg(test)]
+mod tests;
+mod wire;
+mod worker;
+
+pub use actor::HOST_ID;
+pub use address::EntityAddress;
+pub use client::EntityRequest;
+pub use config::{Config, KindOptions};
+pub use error::{Error, StoreError};
+pub use inspect::{
+    EntityPage, EntityPlacement, HostShards, KindShards, KindStatus, StoredEntity, StoredReminder,
+};
+pub use job::{EntityBehavior, EntityInstance, EntityJob, JobActions, JobOutcome};
+pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeParts};
+pub use store::copy::CopyReport;
+pub use store::embedded::EmbeddedStore;
+pub use store::selection::EntityStores;
+pub use store::{EntityStore, RowPage, StoreCommit, StoreFuture};
+pub use table::ShardMove;
+pub use wire::EntityMessage;

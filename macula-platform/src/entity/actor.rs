@@ -1,0 +1,339 @@
+//! Actor that hosts the entities of a node: it does the IO of the [machines](super::proto).
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::metrics::gauge_value;
+use macula_core::path::InvalidId;
+use macula_core::stopping::DrainHold;
+use macula_core::supervision::{ChildSpec, Shutdown, SupervisorHandle, Worker};
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use super::address::{EntityAddress, check_kind};
+use super::config::KindOptions;
+use super::directory::owner_in;
+use super::error::{Error, StoreError};
+use super::job::EntityBehavior;
+use super::limits::PAGE_ROWS;
+use super::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
+use super::proto::host::{self, KindReport, ShardHost};
+use super::proto::placement::{self, LeaseRenewal, ShardPlacement};
+use super::proto::{EntityNode, Input, Output};
+use super::runtime::EntityRuntime;
+use super::store::{EntityStore, StoreCommit, rows};
+use super::table::StoreMarker;
+use super::wire::Request;
+use super::worker::{EntityWorker, KindRuntime};
+use crate::kv::command::{KvRejection, Revision};
+use crate::kv::{self, Kv};
+
+/// Id of the host in its supervisor.
+pub const HOST_ID: &str = "entities";
+
+/// Time in which the host finishes running requests and gives up its lease.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time limit of a notification. A sweep finds the messages of one that is lost.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl EntityRuntime {
+    /// Returns the worker that owns shards for this node. Its `version` tells new hosts from old ones in a deploy.
+    ///
+    /// # Errors
+    ///
+    /// Never: [`HOST_ID`] is an id.
+    #[doc(hidden)]
+    pub fn host_worker(&self, version: String) -> Result<ChildSpec, InvalidId> {
+        let runtime = self.clone();
+        let worker = Worker::new(HOST_ID, move || {
+            let (parts, inbox) = (&runtime.0.parts, InputQueue::new(usize::MAX));
+            let node = EntityNode {
+                placement: ShardPlacement::new(parts.node, version.clone(), parts.config),
+                host: ShardHost::new(parts.config, read_clocks()),
+            };
+            #[cfg(test)]
+            let node = node.with_bug(*runtime.0.bug.lock());
+            let effects = HostEffects::new(runtime.clone(), &inbox);
+            (MachineActor::default(), MachineParts::new(node, effects, TokioClock, inbox))
+        });
+        Ok(worker?.shutdown(Shutdown::Timeout(SHUTDOWN_TIMEOUT)).into())
+    }
+
+    /// Checks whether this node can begin to host a kind.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an invalid or reserved name.
+    #[doc(hidden)]
+    pub fn check_kind(kind: &str) -> Result<(), Error> {
+        if kind == HOST_ID {
+            return Err(Error::Invalid(format!("the kind {HOST_ID:?} is reserved")));
+        }
+        check_kind(kind)
+    }
+
+    /// Hosts a kind, whose actors are children of a dynamic supervisor. Once that is gone, the kind's shards move on.
+    #[doc(hidden)]
+    pub fn host_kind(&self, kind: &str, options: KindOptions, behavior: Arc<dyn EntityBehavior>, supervisor: SupervisorHandle) {
+        let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor));
+        // The lock orders this with the start of the host.
+        let mut kinds = self.0.kinds.write();
+        kinds.insert(kind.into(), hosted);
+        self.send_to_host(Input::Host(host::Input::Kind(kind.into(), options)));
+        self.send_to_host(Input::Placement(placement::Input::Kind { kind: kind.into(), is_hosted: true }));
+    }
+
+    /// Returns the store of a marker, or chooses a store for a cluster without one.
+    async fn open_store(&self, marker: Option<&StoreMarker>) -> Result<Option<Arc<dyn EntityStore>>, Error> {
+        let parts = &self.0.parts;
+        match marker {
+            Some(marker) => parts.stores.marked(marker).await.map(Some),
+            None => parts.stores.choose(&parts.kv.for_new_user()).await.map(|()| None),
+        }
+    }
+
+    fn set_store_problem(&self, problem: Option<String>) {
+        let before = std::mem::replace(&mut *self.0.store_problem.lock(), problem.clone());
+        if let (None, Some(why)) = (before, problem) {
+            tracing::warn!(%why, "this node takes no shards of entities, because it cannot use their store");
+        }
+    }
+}
+
+/// Returns the time, and what the wall clock showed just before.
+fn read_clocks() -> (Instant, Duration) {
+    let since_epoch = TokioClock.since_epoch();
+    (TokioClock.now(), since_epoch)
+}
+
+struct HostEffects {
+    runtime: EntityRuntime,
+    kv: Kv,
+    /// Store that has last passed its check.
+    store: Arc<Mutex<Option<Arc<dyn EntityStore>>>>,
+    workers: HashMap<u64, EntityWorker>,
+    drain_hold: Option<DrainHold>,
+    inbox: InputQueue<Input>,
+    tasks: JoinSet<()>,
+    is_stopped: bool,
+}
+
+impl HostEffects {
+    fn new(runtime: EntityRuntime, inbox: &InputQueue<Input>) -> Self {
+        let (shared, mut tasks) = (&runtime.0, JoinSet::new());
+        let kinds = shared.kinds.read();
+        *shared.host.write() = Some(inbox.clone());
+        for (kind, hosted) in kinds.iter() {
+            inbox.push_unbounded(Input::Host(host::Input::Kind(Arc::clone(kind), hosted.options)));
+            inbox.push_unbounded(Input::Placement(placement::Input::Kind { kind: Arc::clone(kind), is_hosted: true }));
+        }
+        drop(kinds);
+        let (drain, drains) = (shared.parts.drain.clone(), inbox.clone());
+        tasks.spawn(async move {
+            loop {
+                drain.begun().await;
+                drains.push_unbounded(Input::Placement(placement::Input::Drain(true)));
+                drain.cancelled().await;
+                drains.push_unbounded(Input::Placement(placement::Input::Drain(false)));
+            }
+        });
+        let (mut view, tables) = (shared.directory.subscribe(), inbox.clone());
+        view.mark_changed();
+        tasks.spawn(async move {
+            while view.changed().await.is_ok() {
+                let table = view.borrow_and_update().clone();
+                if let Ok(table) = table {
+                    tables.push_unbounded(Input::Placement(placement::Input::Table(table)));
+                }
+            }
+        });
+        let kv = shared.parts.kv.for_new_user().timeout(shared.parts.config.lease_ttl);
+        let (store, workers, inbox) = (Arc::default(), HashMap::new(), inbox.clone());
+        Self { runtime, kv, store, workers, drain_hold: None, inbox, tasks, is_stopped: false }
+    }
+
+    fn spawn(&mut self, work: impl Future<Output = Input> + Send + 'static) {
+        while self.tasks.try_join_next().is_some() {}
+        let inbox = self.inbox.clone();
+        self.tasks.spawn(async move { inbox.push_unbounded(work.await) });
+    }
+
+    fn spawn_for_placement(&mut self, work: impl Future<Output = placement::Input> + Send + 'static) {
+        self.spawn(async move { Input::Placement(work.await) });
+    }
+
+    /// Runs an operation of the store, and gives its result to the host.
+    fn use_store<T, F: Future<Output = Result<T, StoreError>> + Send>(
+        &mut self,
+        operation: impl FnOnce(Arc<dyn EntityStore>) -> F + Send + 'static,
+        input: impl FnOnce(Result<T, StoreError>) -> host::Input + Send + 'static,
+    ) {
+        let store = self.store.lock().clone();
+        self.spawn(async move {
+            Input::Host(input(match store {
+                Some(store) => operation(store).await,
+                None => Err(StoreError::Failed("it is not open".to_owned())),
+            }))
+        });
+    }
+
+    fn apply_placement(&mut self, output: placement::Output) {
+        let kv = self.kv.clone();
+        match output {
+            placement::Output::Grant(ttl) => self.spawn_for_placement(async move {
+                let granted = kv.grant(ttl).await.inspect_err(|error| tracing::debug!(%error, "no lease for entities"));
+                placement::Input::Granted(granted.ok().map(|grant| (grant.lease, grant.until)))
+            }),
+            placement::Output::Renew(lease) => {
+                self.observe_node();
+                // A voter that has died must not use up the lease.
+                let kv = kv.timeout(self.runtime.0.parts.config.lease_ttl / 3);
+                self.spawn_for_placement(async move {
+                    let renewal = match kv.keep_alive(lease).await {
+                        Ok(grant) => LeaseRenewal::Until(grant.until),
+                        Err(kv::Error::Refused(KvRejection::NoLease(_)) | kv::Error::ClusterReplaced { .. }) => LeaseRenewal::Ended,
+                        Err(_) => LeaseRenewal::Failed,
+                    };
+                    placement::Input::Renewed { lease, renewal }
+                });
+            }
+            // If this fails, the lease expires.
+            placement::Output::Revoke(lease) => self.spawn_for_placement(async move {
+                drop(kv.revoke(lease).await);
+                placement::Input::Revoked
+            }),
+            placement::Output::Txn(txn) => self.spawn_for_placement(async move {
+                if let Err(error) = kv.txn(txn).await {
+                    tracing::debug!(%error, "a change of the placement of entities has failed");
+                }
+                placement::Input::TxnDone
+            }),
+            placement::Output::CheckStore(marker) => self.check_store(marker),
+            placement::Output::RefreshTable => self.runtime.0.directory.refresh(),
+            placement::Output::HoldDrain(holds) => {
+                self.drain_hold = holds.then(|| self.runtime.0.parts.drain.hold("shards of entities"));
+            }
+            placement::Output::Stopped => self.is_stopped = true,
+        }
+    }
+
+    /// Tells the machines what changes without an event: the wall clock, and the supervisors of the kinds.
+    fn observe_node(&self) {
+        let (at, since_epoch) = read_clocks();
+        self.inbox.push_unbounded(Input::Host(host::Input::Clock(at, since_epoch)));
+        for (kind, hosted) in self.runtime.0.kinds.read().iter() {
+            let input = placement::Input::Kind { kind: Arc::clone(kind), is_hosted: hosted.has_supervisor() };
+            self.inbox.push_unbounded(Input::Placement(input));
+        }
+    }
+
+    fn check_store(&mut self, marker: Option<(StoreMarker, Revision)>) {
+        let (runtime, store) = (self.runtime.clone(), Arc::clone(&self.store));
+        self.spawn_for_placement(async move {
+            let opened = runtime.open_store(marker.as_ref().map(|(marker, _)| marker)).await;
+            runtime.set_store_problem(opened.as_ref().err().map(ToString::to_string));
+            let is_usable = opened.ok().flatten().map(|opened| store.lock().replace(opened)).is_some();
+            placement::Input::StoreChecked { marker: marker.map(|(_, revision)| revision), is_usable }
+        });
+    }
+
+    fn apply_host(&mut self, output: host::Output) {
+        match output {
+            host::Output::Respond(responder, response) => responder.0(response),
+            host::Output::Acquire(fences) => {
+                self.use_store(|store| async move { store.acquire(fences).await }, host::Input::Acquired);
+            }
+            host::Output::Load(id) => {
+                let key = rows::state(&id.address);
+                self.use_store(|store| async move { store.get(key).await }, |row| host::Input::Loaded(id, row));
+            }
+            host::Output::Range { purpose, from, to } => self.use_store(
+                |store| async move { store.range(from, to, PAGE_ROWS).await },
+                |page| host::Input::Range(purpose, page),
+            ),
+            host::Output::Commit(number, commit) => {
+                self.use_store(|store| measured_commit(store, commit), move |done| host::Input::Committed(number, done));
+            }
+            host::Output::StartActor(id) => {
+                let (number, kind) = (id.number, self.runtime.0.kinds.read().get(id.address.kind()).cloned());
+                let worker = kind.and_then(|kind| EntityWorker::start(id, kind, self.inbox.clone()));
+                self.workers.extend(worker.map(|worker| (number, worker)));
+            }
+            host::Output::Run(number, job) => {
+                if let Some(worker) = self.workers.get(&number) {
+                    worker.run(job);
+                }
+            }
+            host::Output::StopActor(number) => drop(self.workers.remove(&number)),
+            host::Output::Notify(receivers) => self.notify(receivers),
+            host::Output::Publish(topic, body) => self.runtime.0.parts.publisher.publish(&topic, body),
+            host::Output::Problem(entity, why) => tracing::warn!(%entity, %why, "an entity fails"),
+            host::Output::Report(report) => self.record(report),
+        }
+    }
+
+    fn notify(&mut self, receivers: Vec<EntityAddress>) {
+        let (view, mut by_owner) = (self.runtime.0.directory.view(), BTreeMap::<_, Vec<_>>::new());
+        for receiver in receivers {
+            if let Ok(owner) = owner_in(&view, &receiver) {
+                by_owner.entry(owner.node).or_default().push(receiver);
+            }
+        }
+        for (owner, receivers) in by_owner {
+            let runtime = self.runtime.clone();
+            self.tasks.spawn(async move { drop(runtime.request(owner, Request::Notify(receivers), NOTIFY_TIMEOUT).await) });
+        }
+    }
+
+    fn record(&self, report: KindReport) {
+        for (name, value) in [(ACTIVE, report.active), (SHARDS, report.shards), (FAILING, report.problems.len())] {
+            metrics::gauge!(name, "kind" => Arc::clone(&report.kind)).set(gauge_value(value));
+        }
+        self.runtime.0.reports.lock().insert(Arc::clone(&report.kind), report);
+    }
+}
+
+async fn measured_commit(store: Arc<dyn EntityStore>, commit: StoreCommit) -> Result<(), StoreError> {
+    let began = TokioClock.now();
+    let result = store.commit(commit).await;
+    metrics::histogram!(COMMIT_DURATION).record(TokioClock.now().saturating_duration_since(began));
+    let outcome = match result {
+        Ok(()) => "ok",
+        Err(StoreError::Fenced) => "fenced",
+        Err(StoreError::Full(_)) => "full",
+        Err(StoreError::Failed(_)) => "failed",
+    };
+    metrics::counter!(COMMITS, "outcome" => outcome).increment(1);
+    result
+}
+
+impl Effects<EntityNode> for HostEffects {
+    fn apply(&mut self, _now: Instant, output: Output, _inbox: &InputQueue<Input>) {
+        match output {
+            Output::Placement(output) => self.apply_placement(output),
+            Output::Host(output) => self.apply_host(output),
+        }
+    }
+
+    fn shutdown_input(&mut self) -> Option<Input> {
+        Some(Input::Placement(placement::Input::Stop))
+    }
+
+    fn finished(&self) -> bool {
+        self.is_stopped
+    }
+}
+
+impl Drop for HostEffects {
+    fn drop(&mut self) {
+        *self.runtime.0.host.write() = None;
+        let reports = std::mem::take(&mut *self.runtime.0.reports.lock());
+        for kind in reports.into_keys() {
+            self.record(KindReport { kind, active: 0, shards: 0, problems: Vec::new() });
+        }
+    }
+}

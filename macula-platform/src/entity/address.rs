@@ -1,0 +1,150 @@
+//! Addresses of entities, and the function that maps them to shards.
+
+use std::fmt;
+use std::sync::Arc;
+
+use macula_core::path::{self, ChildId};
+use serde::{Deserialize, Serialize};
+
+use super::error::Error;
+use super::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
+
+/// Kind and id of an entity. Its text is `KIND/ID`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct EntityAddress {
+    // In this order, the entities of a shard are neighbours in a map.
+    shard: ShardId,
+    id: Arc<str>,
+}
+
+/// Shard of a kind: the unit of placement.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct ShardId {
+    pub(super) number: u8,
+    pub(super) kind: Arc<str>,
+}
+
+impl EntityAddress {
+    /// Validates a kind and an id.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] unless the kind has 1 to 64 ASCII letters, digits, `_` and `-`, and the id has 1 to 256 bytes
+    /// without control characters.
+    pub fn new(kind: &str, id: &str) -> Result<Self, Error> {
+        check_kind(kind)?;
+        check_name("the id of an entity", id)?;
+        let [first, ..] = *blake3::hash(id.as_bytes()).as_bytes();
+        Ok(Self { shard: ShardId { number: first % SHARDS, kind: kind.into() }, id: id.into() })
+    }
+
+    /// Returns the kind.
+    #[must_use]
+    pub fn kind(&self) -> &str {
+        &self.shard.kind
+    }
+
+    /// Returns the id.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the number of the shard: the first byte of the BLAKE3 hash of the id, modulo 128.
+    #[must_use]
+    pub const fn shard_number(&self) -> u8 {
+        self.shard.number
+    }
+
+    /// Returns the part of the id before its first `/`, or the empty text if it has none.
+    #[must_use]
+    pub fn tenant(&self) -> &str {
+        self.id.split_once('/').map_or("", |(tenant, _)| tenant)
+    }
+
+    /// Returns the name of the entity in access rules: `match.acme.7` for `match/acme/7`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn access_name(&self) -> String {
+        // A dot in an id must not pass for the end of a tenant.
+        format!("{}.{}", self.kind(), self.id.replace('.', ":").replace('/', "."))
+    }
+
+    pub(super) const fn shard(&self) -> &ShardId {
+        &self.shard
+    }
+
+    /// Returns a bound that is less than all addresses in a shard.
+    pub(super) fn before(shard: &ShardId) -> Self {
+        Self { shard: shard.clone(), id: "".into() }
+    }
+
+    /// Returns a number that identifies the tenant in queues.
+    pub(super) fn tenant_key(&self) -> u64 {
+        // FNV-1a.
+        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        self.tenant().bytes().fold(0xcbf2_9ce4_8422_2325, step)
+    }
+
+    /// Returns the id of the entity's actor in its supervisor. Different entities have different ones.
+    pub(super) fn child_id(&self) -> Result<ChildId, path::InvalidId> {
+        let is_plain = |c: char| c.is_alphanumeric() || "_-.@/".contains(c);
+        let legal = |c| if c == '/' { ':' } else if is_plain(c) { c } else { '_' };
+        let mut text: String = self.id.chars().map(legal).collect();
+        if text.len() > path::ID_LEN_MAX || !self.id.chars().all(is_plain) {
+            let hash = format!("#{:.16}", blake3::hash(self.id.as_bytes()).to_hex().as_str());
+            text.truncate(text.floor_char_boundary(path::ID_LEN_MAX - hash.len()));
+            text.push_str(&hash);
+        }
+        ChildId::new(text)
+    }
+}
+
+/// Validates a kind.
+///
+/// # Errors
+///
+/// [`Error::Invalid`].
+pub(super) fn check_kind(kind: &str) -> Result<(), Error> {
+    let is_legal = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    if (1..=KIND_LEN_MAX).contains(&kind.len()) && kind.chars().all(is_legal) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "a kind of entity has 1 to {KIND_LEN_MAX} ASCII letters, digits, `_` and `-`, and {kind:?} has not"
+    )))
+}
+
+/// Validates an id, the key of `once`, or the name of a reminder.
+pub(super) fn check_name(what: &str, name: &str) -> Result<(), Error> {
+    if !(1..=ID_LEN_MAX).contains(&name.len()) {
+        let len = name.len();
+        return Err(Error::Invalid(format!("{what} has {len} bytes, and needs 1 to {ID_LEN_MAX}")));
+    }
+    if name.contains(char::is_control) {
+        return Err(Error::Invalid(format!("{what} has a control character: {name:?}")));
+    }
+    Ok(())
+}
+
+impl fmt::Display for EntityAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.kind(), self.id)
+    }
+}
+
+impl From<EntityAddress> for String {
+    fn from(address: EntityAddress) -> Self {
+        [address.kind(), "/", address.id()].concat()
+    }
+}
+
+impl TryFrom<String> for EntityAddress {
+    type Error = Error;
+
+    fn try_from(text: String) -> Result<Self, Error> {
+        let (kind, id) = text.split_once('/').unwrap_or((&text, ""));
+        Self::new(kind, id)
+    }
+}

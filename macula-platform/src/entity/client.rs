@@ -1,0 +1,145 @@
+//! Calls to entities: each goes to the owner of its shard, and is repeated until it has an outcome.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_core::backoff::exponential_delay;
+use macula_core::clock::{Clock as _, TokioClock, deadline_after, format_duration};
+use tokio::sync::watch;
+use tokio::time::{sleep_until, timeout_at};
+
+use super::address::EntityAddress;
+use super::directory::{TableView, owner_in};
+use super::error::Error;
+use super::limits::{RETRY_WINDOW, millis};
+use super::metrics::CALL_ERRORS;
+use super::runtime::EntityRuntime;
+use super::table::ShardClaim;
+use super::wire::{CallAttempt, EntityMessage, Request, Response};
+use super::worker::CALLER;
+
+/// Shortest and longest delay between two attempts, unless the placement changes.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(250));
+
+/// Time without an outcome after which a caller doubts its copy of the placement.
+const DOUBT_DELAY: Duration = Duration::from_secs(1);
+
+/// Part of the time limit that is kept for the way back, so that the owner can say that a call has not run.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
+
+/// Call to an entity.
+#[derive(Debug, Clone)]
+pub struct EntityRequest {
+    /// The entity.
+    pub to: EntityAddress,
+    /// The request.
+    pub message: EntityMessage,
+    /// Key under which the reply is stored.
+    pub once: Option<String>,
+    /// Time limit. The call of a handler also ends with the call that it handles.
+    pub timeout: Duration,
+}
+
+impl EntityRuntime {
+    /// Calls an entity, and returns its encoded reply.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`], which says whether the request may have been committed.
+    #[doc(hidden)]
+    pub async fn call(&self, request: EntityRequest) -> Result<Bytes, Error> {
+        let result = self.call_once(request).await;
+        if let Err(error) = &result {
+            metrics::counter!(CALL_ERRORS, "code" => error.code().to_string()).increment(1);
+        }
+        result
+    }
+
+    async fn call_once(&self, request: EntityRequest) -> Result<Bytes, Error> {
+        let EntityRequest { to, message, once, timeout } = request;
+        self.check_access(&to)?;
+        let (chain, outer_deadline) = CALLER.try_with(|job| (job.chain.clone(), job.deadline)).unwrap_or_default();
+        if let Some(first) = chain.iter().position(|waiting| *waiting == to) {
+            return Err(Error::Cycle(chain.iter().skip(first).chain([&to]).map(ToString::to_string).collect()));
+        }
+        let deadline = deadline_after(TokioClock.now(), timeout);
+        let deadline = outer_deadline.map_or(deadline, |outer| outer.min(deadline));
+        let ticket = self.0.sessions.begin(&to);
+        let (id, done_below, caller) = (ticket.id, ticket.done_below, chain.last().cloned());
+        let attempt = CallAttempt { to: to.clone(), message, id, done_below, once, is_retry: false, chain, timeout_ms: 0 };
+        attempt.check()?;
+        let attempts = self.attempts(attempt, deadline);
+        match caller {
+            None => attempts.await,
+            Some(caller) => tokio::select! {
+                biased;
+                outcome = attempts => outcome,
+                never = Box::pin(self.break_cycles(caller, &to, id)) => match never {},
+            },
+        }
+    }
+
+    async fn attempts(&self, mut attempt: CallAttempt, mut deadline: Instant) -> Result<Bytes, Error> {
+        let (began, mut view, mut failures) = (TokioClock.now(), self.0.directory.subscribe(), 0);
+        loop {
+            let (sent, owner) = (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
+            let response = match owner {
+                Ok(claim) => self.attempt(&attempt, claim, &mut view, deadline).await,
+                Err(Error::Unavailable(why)) => Response::Retry { why, may_have_run: false },
+                Err(error) => Response::Refused(error),
+            };
+            let why = match response {
+                Response::Done(outcome) => return outcome,
+                Response::Refused(error) if attempt.is_retry => return Err(Error::Unknown(error.to_string())),
+                Response::Refused(error) => return Err(error),
+                Response::Retry { why, may_have_run } => {
+                    if may_have_run && !std::mem::replace(&mut attempt.is_retry, true) {
+                        deadline = deadline.min(sent + RETRY_WINDOW);
+                    }
+                    why
+                }
+                Response::NotOwner | Response::Callees(_) | Response::Accepted => "its shard moves".to_owned(),
+            };
+            failures += 1;
+            let resume = TokioClock.now() + exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures);
+            drop(timeout_at(resume.min(deadline).into(), view.changed()).await);
+            let now = TokioClock.now();
+            if now >= deadline {
+                let why = format!("no reply from {} within {}: {why}", attempt.to, format_duration(deadline.saturating_duration_since(began)));
+                return Err(if attempt.is_retry { Error::Unknown(why) } else { Error::Unavailable(why) });
+            }
+            if now >= began + DOUBT_DELAY {
+                self.0.directory.refresh();
+            }
+        }
+    }
+
+    /// Sends one attempt, and waits for its response while the shard has no other owner.
+    async fn attempt(
+        &self,
+        attempt: &CallAttempt,
+        claim: ShardClaim,
+        view: &mut watch::Receiver<TableView>,
+        deadline: Instant,
+    ) -> Response {
+        let left = deadline.saturating_duration_since(TokioClock.now());
+        let timeout_ms = millis(left - RESPONSE_MARGIN.min(left / 10));
+        let request = Request::Call(CallAttempt { timeout_ms, ..attempt.clone() });
+        let silence = async {
+            while TokioClock.now() + DOUBT_DELAY < deadline {
+                tokio::time::sleep(DOUBT_DELAY).await;
+                self.0.directory.refresh();
+            }
+            sleep_until(deadline.into()).await;
+        };
+        let has_moved = |view: &TableView| owner_in(view, &attempt.to).is_ok_and(|owner| owner != claim);
+        let moved = async { view.wait_for(has_moved).await.is_ok() };
+        let why = tokio::select! {
+            biased;
+            response = self.request(claim.node, request, left) => return response,
+            true = moved => "has lost the shard",
+            () = silence => "has not responded",
+        };
+        Response::Retry { why: format!("its owner {} {why}", claim.node.short()), may_have_run: true }
+    }
+}

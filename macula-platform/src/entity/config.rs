@@ -1,0 +1,41 @@
+//! Settings of entities: those of a node, and those of a kind.
+
+use std::time::Duration;
+
+use macula_core::settings::{MINUTE, ms, secs};
+
+macula_core::settings! {
+    /// Entities that this node hosts.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct Config {
+        /// Time to live of the lease on which this node owns shards. After a crash, its entities continue on other nodes
+        /// this much later. A node that cannot renew its lease for this long stops its entities.
+        pub lease_ttl: Duration = ms(2_500), secs(1)..=MINUTE;
+        /// Maximum number of entities in memory. At the limit, the one that was idle for the longest time leaves.
+        pub entities_max: usize = 100_000, 1..=1_000_000;
+        /// Maximum number of calls that wait at this node. One tenant may have seven eighths of them.
+        pub calls_max: usize = 16_384, 8..=10_000_000;
+        /// Maximum number of shards of a kind that move at the same time, when a node joins or drains.
+        pub moves_max: usize = 8, 1..=128;
+    }
+}
+
+/// Options of a kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KindOptions {
+    /// Time without a request after which an entity leaves memory.
+    pub idle: Duration,
+    /// Time for which the reply to a request with a key is stored.
+    pub once_ttl: Duration,
+    /// Time after which a handler counts as hung.
+    pub handler_timeout: Duration,
+    /// True if the state is only in memory.
+    pub is_volatile: bool,
+}
+
+impl Default for KindOptions {
+    fn default() -> Self {
+        Self { idle: secs(120), once_ttl: secs(600), handler_timeout: secs(30), is_volatile: false }
+    }
+}

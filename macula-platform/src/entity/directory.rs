@@ -1,0 +1,154 @@
+//! Copy of the placement table on a node, which follows the key-value store once something uses it.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::address::EntityAddress;
+use super::error::Error;
+use super::limits::millis;
+use super::table::{PlacementTable, ShardClaim};
+use crate::kv::command::Event;
+use crate::kv::limits::PLACEMENT;
+use crate::kv::{Kv, Watch};
+
+/// Minimum time between two reads of the whole table.
+const READ_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The table as last seen, or the reason why there is none.
+pub(super) type TableView = Result<Arc<PlacementTable>, Error>;
+
+#[derive(Debug)]
+pub(super) struct PlacementDirectory {
+    kv: Kv,
+    view: watch::Sender<TableView>,
+    doubt: Arc<Notify>,
+    /// Runtime of the node, which outlives the runtimes of callers.
+    runtime: Option<tokio::runtime::Handle>,
+    follower: OnceLock<parking_lot::Mutex<JoinSet<()>>>,
+}
+
+impl PlacementDirectory {
+    pub(super) fn new(kv: &Kv) -> Self {
+        let unread = Error::Unavailable("the store of the cluster has not responded".to_owned());
+        Self {
+            kv: kv.for_new_user(),
+            view: watch::Sender::new(Err(unread)),
+            doubt: Arc::default(),
+            runtime: tokio::runtime::Handle::try_current().ok(),
+            follower: OnceLock::new(),
+        }
+    }
+
+    /// Returns a receiver of the table, and starts to follow it if necessary.
+    pub(super) fn subscribe(&self) -> watch::Receiver<TableView> {
+        self.follower.get_or_init(|| {
+            let follower = follow(self.kv.clone(), self.view.clone(), Arc::clone(&self.doubt));
+            let runtime = self.runtime.clone().unwrap_or_else(tokio::runtime::Handle::current);
+            let mut tasks = JoinSet::new();
+            tasks.spawn_on(follower, &runtime);
+            tasks.into()
+        });
+        self.view.subscribe()
+    }
+
+    pub(super) fn view(&self) -> TableView {
+        self.view.borrow().clone()
+    }
+
+    /// Reads the table again soon, because the voter of the watch may be behind.
+    pub(super) fn refresh(&self) {
+        self.doubt.notify_one();
+    }
+
+    /// Stops following the table.
+    pub(super) fn close(&self) {
+        self.follower.get_or_init(Default::default).lock().abort_all();
+        drop(self.view.send_replace(Err(Error::Conflict("this node has stopped".to_owned()))));
+    }
+}
+
+/// Returns the claim to the shard of an entity.
+pub(super) fn owner_in(view: &TableView, address: &EntityAddress) -> Result<ShardClaim, Error> {
+    let table = view.as_ref().map_err(Clone::clone)?;
+    table.claim(address.shard()).copied().ok_or_else(|| {
+        let kind = address.kind();
+        Error::Unavailable(match table.kinds.get(kind) {
+            _ if table.is_copying => "the entities are being copied to another store".to_owned(),
+            Some(kind) if !kind.hosts.is_empty() => "its shard has no owner".to_owned(),
+            _ => format!("no node hosts the kind {kind:?}"),
+        })
+    })
+}
+
+/// Reads the table at one revision, and returns it with the watch of its changes.
+pub(super) async fn read(kv: &Kv) -> Result<(PlacementTable, Watch), Error> {
+    let (mut table, mut pages, mut first) = (PlacementTable::default(), kv.prefix(PLACEMENT), None);
+    let mut last = 0;
+    while let Some(page) = pages.next().await? {
+        page.items.iter().for_each(|(key, item)| table.apply(key, Some(item), 0));
+        first.get_or_insert(page.revision);
+        last = page.revision;
+    }
+    let mut watch = kv.watch_from(PLACEMENT.into(), first.unwrap_or(last));
+    // Later pages are newer than the first one.
+    while watch.revision() < last {
+        let events = watch.request(false).await;
+        let events = events.map_err(|error| Error::Unavailable(error.to_string()))?;
+        if events.is_empty() && watch.revision() < last {
+            sleep(Duration::from_millis(10)).await;
+        }
+        apply(&mut table, &events);
+    }
+    table.revision = watch.revision();
+    Ok((table, watch))
+}
+
+fn apply(table: &mut PlacementTable, events: &[Event]) {
+    let now_ms = millis(TokioClock.since_epoch());
+    for event in events {
+        table.apply(&event.key, event.item.as_ref(), now_ms);
+        table.revision = event.revision;
+    }
+}
+
+async fn follow(kv: Kv, view: watch::Sender<TableView>, doubt: Arc<Notify>) {
+    loop {
+        let mut pause = std::pin::pin!(sleep(READ_INTERVAL));
+        match read(&kv).await {
+            Ok((mut table, watch)) => {
+                if let Ok(before) = &*view.borrow() {
+                    table.moves.clone_from(&before.moves);
+                }
+                let doubted = async {
+                    pause.as_mut().await;
+                    doubt.notified().await;
+                };
+                tokio::select! {
+                    biased;
+                    () = publish_changes(table, watch, &view) => {}
+                    () = doubted => continue,
+                }
+            }
+            // An earlier table is still of use: owners know whether they are owners.
+            Err(error) if view.borrow().is_err() => drop(view.send_replace(Err(error))),
+            Err(error) => tracing::debug!(%error, "the placement of entities cannot be read"),
+        }
+        pause.await;
+    }
+}
+
+/// Publishes the table, and again after each change, until the watch fails.
+async fn publish_changes(mut table: PlacementTable, mut watch: Watch, view: &watch::Sender<TableView>) {
+    drop(view.send_replace(Ok(Arc::new(table.clone()))));
+    while let Ok(events) = watch.request(true).await {
+        if !events.is_empty() {
+            apply(&mut table, &events);
+            drop(view.send_replace(Ok(Arc::new(table.clone()))));
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Errors of entities.
+
+use serde::{Deserialize, Serialize};
+
+/// Error of a call to an entity, or of an operation on entities.
+///
+/// Only after [`Unknown`](Self::Unknown) may the request have been committed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Error {
+    /// A kind, an id, a key or a request is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The access rules do not allow the operation.
+    #[error("{0}")]
+    Forbidden(String),
+    /// The owner of the entity has no handler for this type of request.
+    #[error("{0}")]
+    Unsupported(String),
+    /// The stored state, the request or the reply is not of the expected type. Stored data is kept.
+    #[error("{0}")]
+    Undecodable(String),
+    /// The handler returned an error, panicked, or took too long. Nothing was committed.
+    #[error("{0}")]
+    Failed(String),
+    /// The call would wait for itself. Each of these entities calls the next one.
+    #[error("cycle of calls: {}; use `tell` for one of them", .0.join(" -> "))]
+    Cycle(Vec<String>),
+    /// The store or the entity has reached a size limit. Nothing was committed.
+    #[error("{0}")]
+    Full(String),
+    /// The owner of the entity has too many calls.
+    #[error("{0}")]
+    Overloaded(String),
+    /// No node handled the request in time.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The state of the cluster does not allow the operation.
+    #[error("{0}")]
+    Conflict(String),
+    /// The outcome is unknown. Repeat the request with the same key of `once`.
+    #[error("{0}; the request may have been committed")]
+    Unknown(String),
+}
+
+/// Error of an [`EntityStore`](super::EntityStore).
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum StoreError {
+    /// A fence has another epoch. Nothing was written.
+    #[error("the shard has a newer epoch")]
+    Fenced,
+    /// The store has no space. Nothing was written.
+    #[error("the entity store is full: {0}")]
+    Full(String),
+    /// The operation has failed, or its outcome is unknown.
+    #[error("the entity store has failed: {0}")]
+    Failed(String),
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Full(_) => Self::Full(error.to_string()),
+            StoreError::Fenced | StoreError::Failed(_) => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl From<crate::kv::Error> for Error {
+    fn from(error: crate::kv::Error) -> Self {
+        match error {
+            crate::kv::Error::Forbidden(why) => Self::Forbidden(why),
+            error => Self::Unavailable(error.to_string()),
+        }
+    }
+}

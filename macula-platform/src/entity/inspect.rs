@@ -1,0 +1,230 @@
+//! Views for operators: the placement, stored entities, and the kinds of this node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::wire;
+
+use super::address::{EntityAddress, check_kind};
+use super::directory;
+use super::error::Error;
+use super::limits::{PAGE_ROWS, SHARDS};
+use super::record::EntityRecord;
+use super::runtime::EntityRuntime;
+use super::store::copy::{CopyReport, copy};
+use super::store::{EntityStore, rows};
+use super::table::{KindTable, PlacementTable, ShardMove};
+
+/// Placement of all kinds in a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EntityPlacement {
+    /// Name of the store; `None` before the first host has started.
+    pub store: Option<String>,
+    /// True while the entities are copied to another store.
+    pub is_copying: bool,
+    /// Kinds that have a host.
+    pub kinds: Vec<KindShards>,
+    /// Latest moves that this node has seen, the oldest first.
+    pub moves: Vec<ShardMove>,
+}
+
+/// Placement of a kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KindShards {
+    /// The kind.
+    pub kind: String,
+    /// Its hosts.
+    pub hosts: Vec<HostShards>,
+    /// Number of shards without an owner.
+    pub free: usize,
+}
+
+/// Node that hosts a kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostShards {
+    /// The node.
+    pub node: NodeId,
+    /// Version of its program.
+    pub version: String,
+    /// True if it hands its shards over, because it drains or cannot use the store.
+    pub is_leaving: bool,
+    /// Number of its shards.
+    pub shards: usize,
+}
+
+/// Kind on this node, as of at most two seconds ago.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KindStatus {
+    /// The kind.
+    pub kind: String,
+    /// Number of entities in memory.
+    pub active: usize,
+    /// Entities that fail, each with the reason.
+    pub failing: Vec<(EntityAddress, String)>,
+}
+
+/// Committed data of an entity. Times are milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredEntity {
+    /// The state, in MessagePack.
+    pub state: Option<Bytes>,
+    /// The reminders.
+    pub reminders: Vec<StoredReminder>,
+    /// Time at which the entity is deleted.
+    pub expires_ms: Option<u64>,
+    /// Keys of the first 256 messages that wait for the entity.
+    pub messages: Vec<String>,
+}
+
+/// Reminder of a stored entity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredReminder {
+    /// Name of the reminder.
+    pub name: String,
+    /// Name of its request.
+    pub request: String,
+    /// Time at which it fires next.
+    pub due_ms: u64,
+    /// Its period, if it repeats.
+    pub period_ms: Option<u64>,
+}
+
+/// Ids of stored entities, in order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EntityPage {
+    /// The ids. A page may be empty although more follow.
+    pub ids: Vec<String>,
+    /// Id after which the next page begins; `None` on the last page.
+    pub next: Option<String>,
+}
+
+fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
+    let hosts = table.hosts.iter().map(|(node, host)| HostShards {
+        node: *node,
+        version: host.offer.version.clone(),
+        is_leaving: host.offer.is_leaving,
+        shards: table.claims.values().filter(|claim| claim.node == *node).count(),
+    });
+    KindShards { kind: kind.to_owned(), hosts: hosts.collect(), free: usize::from(SHARDS) - table.claims.len() }
+}
+
+impl EntityRuntime {
+    async fn read_table(&self) -> Result<PlacementTable, Error> {
+        Ok(directory::read(&self.0.parts.kv.for_new_user()).await?.0)
+    }
+
+    async fn current_store(&self) -> Result<Option<Arc<dyn EntityStore>>, Error> {
+        let Some((marker, _)) = self.read_table().await?.marker else { return Ok(None) };
+        self.0.parts.stores.marked(&marker).await.map(Some)
+    }
+
+    /// Reads the placement of all kinds.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] if the store of the cluster cannot be read.
+    pub async fn placement(&self) -> Result<EntityPlacement, Error> {
+        let table = self.read_table().await?;
+        let hosted = table.kinds.iter().filter(|(_, kind)| !kind.hosts.is_empty());
+        Ok(EntityPlacement {
+            store: table.marker.as_ref().map(|(marker, _)| marker.name.clone()),
+            is_copying: table.is_copying,
+            kinds: hosted.map(|(kind, table)| kind_shards(kind, table)).collect(),
+            moves: self.0.directory.view().map(|seen| seen.moves.clone().into()).unwrap_or_default(),
+        })
+    }
+
+    /// Reads which node owns the shard of an entity; `None` if the shard is free.
+    ///
+    /// # Errors
+    ///
+    /// As [`placement`](Self::placement).
+    pub async fn owner(&self, address: &EntityAddress) -> Result<Option<NodeId>, Error> {
+        Ok(self.read_table().await?.claim(address.shard()).map(|claim| claim.node))
+    }
+
+    /// Reads an entity from the store, without starting it; `None` if nothing is stored for it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] if the store cannot be read, or the record cannot be decoded.
+    pub async fn stored(&self, address: &EntityAddress) -> Result<Option<StoredEntity>, Error> {
+        self.check_access(address)?;
+        let Some(store) = self.current_store().await? else { return Ok(None) };
+        let record = store.get(rows::state(address)).await?;
+        let record = record.as_deref().map(wire::decode::<EntityRecord>).transpose();
+        let record = record.map_err(|error| Error::Undecodable(format!("the record of {address}: {error}")))?;
+        let (record, inbox) = (record.unwrap_or_default(), rows::inbox(address));
+        let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
+        let reminders = record.reminders.into_iter().map(|(name, reminder)| StoredReminder {
+            name,
+            request: reminder.message.name,
+            due_ms: reminder.due_ms,
+            period_ms: reminder.period_ms,
+        });
+        let stored = StoredEntity {
+            state: record.state,
+            reminders: reminders.collect(),
+            expires_ms: record.expires_ms,
+            messages: messages.into_iter().map(|(key, _)| key).collect(),
+        };
+        Ok((stored != StoredEntity::default()).then_some(stored))
+    }
+
+    /// Reads at most `max` ids of a kind that have a prefix, and come after an id.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] if the kind is invalid, or the store cannot be read.
+    pub async fn list(&self, kind: &str, prefix: &str, after: Option<&str>, max: usize) -> Result<EntityPage, Error> {
+        check_kind(kind)?;
+        let Some(store) = self.current_store().await? else { return Ok(EntityPage::default()) };
+        let states = rows::states(kind);
+        let first = format!("{states}{prefix}");
+        let from = after.map(|id| rows::after(&format!("{states}{id}"))).unwrap_or_default().max(first.clone());
+        let page = store.range(from, rows::end_of(&first), max.clamp(1, crate::kv::limits::PAGE_MAX)).await?;
+        let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
+        // An entity that has expired keeps its replies for some minutes.
+        let exists = |(_, value): &&(String, Bytes)| {
+            wire::decode::<EntityRecord>(value).map_or(true, |record| record.state.is_some() || !record.reminders.is_empty())
+        };
+        let next = page.rows.last().filter(|_| page.has_more).and_then(id);
+        Ok(EntityPage { ids: page.rows.iter().filter(exists).filter_map(id).collect(), next })
+    }
+
+    /// Copies all entities into the store with this name, which the cluster uses from then on. Calls wait meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Conflict`] if that store has entities and the copy is not forced. After any error but [`Error::Unknown`], the
+    /// cluster continues with its old store.
+    pub async fn copy_to(&self, store: &str, is_forced: bool) -> Result<CopyReport, Error> {
+        copy(&self.0.parts.kv.for_new_user(), &self.0.parts.stores, store, is_forced).await
+    }
+
+    /// Returns the kinds of which this node has had shards.
+    #[must_use]
+    pub fn local_kinds(&self) -> Vec<KindStatus> {
+        let reports = self.0.reports.lock();
+        let status = reports.values().map(|report| KindStatus {
+            kind: report.kind.to_string(),
+            active: report.active,
+            failing: report.problems.clone(),
+        });
+        status.collect()
+    }
+
+    /// Returns the reason why this node, as a host, cannot use the store of the entities.
+    #[must_use]
+    pub fn store_problem(&self) -> Option<String> {
+        self.0.store_problem.lock().clone()
+    }
+}

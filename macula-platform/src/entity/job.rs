@@ -1,0 +1,117 @@
+//! Interface between the runtime and the handlers of a kind: a job, and its outcome.
+
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_core::network::BoxedFuture;
+
+use super::address::{EntityAddress, check_name};
+use super::error::Error;
+use super::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, millis};
+use super::record::Reminder;
+use super::wire::EntityMessage;
+
+/// Handlers of a kind.
+pub trait EntityBehavior: Debug + Send + Sync {
+    /// Returns the handlers for one start of an entity's actor.
+    fn instantiate(&self) -> Box<dyn EntityInstance>;
+}
+
+/// Handlers of one entity, which may cache its decoded state.
+pub trait EntityInstance: Send {
+    /// Handles a request. After an error, the next job has the same state again.
+    fn handle(&mut self, job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>>;
+}
+
+/// Request, with the state to which it applies.
+#[derive(Debug, Clone)]
+pub struct EntityJob {
+    /// The entity.
+    pub address: EntityAddress,
+    /// The request.
+    pub message: EntityMessage,
+    /// The encoded state; `None` if the entity has none.
+    pub state: Option<Bytes>,
+    pub(super) number: u64,
+    pub(super) chain: Vec<EntityAddress>,
+    pub(super) deadline: Option<Instant>,
+}
+
+/// Result of a handler that has succeeded.
+#[derive(Debug, Clone, Default)]
+pub struct JobOutcome {
+    /// The encoded reply.
+    pub reply: Bytes,
+    /// The encoded state, if it has changed.
+    pub state: Option<Bytes>,
+    /// Everything else that belongs to the commit.
+    pub actions: JobActions,
+}
+
+/// Reminders, messages and expiry that a handler asks for. Times are durations since the Unix epoch.
+#[derive(Debug, Clone, Default)]
+pub struct JobActions {
+    /// Reminders to set, or to remove.
+    pub(super) reminders: Vec<(String, Option<Reminder>)>,
+    pub(super) expiry: Option<Option<u64>>,
+    pub(super) messages: Vec<(EntityAddress, EntityMessage)>,
+    pub(super) publications: Vec<(String, Bytes)>,
+}
+
+impl JobActions {
+    /// Sets a reminder, which repeats if it has a period.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an invalid name, a request that is too long, or a period of zero.
+    pub fn remind(
+        &mut self,
+        name: &str,
+        due: Duration,
+        period: Option<Duration>,
+        message: EntityMessage,
+    ) -> Result<(), Error> {
+        check_name("the name of a reminder", name)?;
+        message.check()?;
+        if period == Some(Duration::ZERO) {
+            return Err(Error::Invalid(format!("the period of the reminder {name:?} is zero")));
+        }
+        let reminder = Reminder { due_ms: millis(due), period_ms: period.map(millis), message };
+        self.reminders.push((name.to_owned(), Some(reminder)));
+        Ok(())
+    }
+
+    /// Removes a reminder.
+    pub fn forget(&mut self, name: &str) {
+        self.reminders.push((name.to_owned(), None));
+    }
+
+    /// Sets or removes the time at which the entity is deleted.
+    pub fn expire(&mut self, at: Option<Duration>) {
+        self.expiry = Some(at.map(millis));
+    }
+
+    /// Sends a message to an entity.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] if the messages of this request are too many or too long.
+    pub fn tell(&mut self, to: EntityAddress, message: EntityMessage) -> Result<(), Error> {
+        message.check()?;
+        let bodies = self.messages.iter().map(|(_, message)| message.body.len());
+        let len = bodies.sum::<usize>() + message.body.len();
+        if self.messages.len() == MESSAGES_MAX || len > REQUEST_LEN_MAX {
+            return Err(Error::Invalid(format!(
+                "a request may send {MESSAGES_MAX} messages with {REQUEST_LEN_MAX} bytes in total: send the rest from a reminder"
+            )));
+        }
+        self.messages.push((to, message));
+        Ok(())
+    }
+
+    /// Publishes a message on a topic after the commit.
+    pub fn publish(&mut self, topic: &str, body: Bytes) {
+        self.publications.push((topic.to_owned(), body));
+    }
+}

@@ -1,0 +1,45 @@
+//! Fixed limits of entities.
+
+use std::time::Duration;
+
+/// Number of shards of each kind. Stored rows depend on it, so it never changes.
+pub const SHARDS: u8 = 128;
+
+/// Maximum length of a kind, in bytes.
+pub const KIND_LEN_MAX: usize = 64;
+
+/// Maximum length of an id, of the key of `once` and of the name of a reminder, in bytes.
+pub const ID_LEN_MAX: usize = 256;
+
+/// Maximum length of an encoded request, in bytes.
+pub const REQUEST_LEN_MAX: usize = 256 << 10;
+
+/// Maximum length of the state of an entity together with its reminders and stored replies, in bytes.
+pub const RECORD_LEN_MAX: usize = 1_000_000;
+
+/// Maximum number of reminders of an entity.
+pub const REMINDERS_MAX: usize = 64;
+
+/// Maximum number of messages that one request sends to entities. Together they have at most [`REQUEST_LEN_MAX`] bytes.
+pub const MESSAGES_MAX: usize = 64;
+
+/// Time for which an entity stores the reply to a call, for the retries of the framework.
+pub(super) const SESSION_TTL: Duration = Duration::from_secs(600);
+
+/// Time after which a caller stops retrying a call with an unknown outcome. The rest of [`SESSION_TTL`] is the margin for
+/// differences between clocks.
+pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(300);
+
+/// Maximum number of rows in a commit.
+pub(super) const COMMIT_ROWS_MAX: usize = crate::kv::limits::OPS_MAX;
+
+/// Maximum length of the keys and values of a commit, in bytes.
+pub(super) const COMMIT_LEN_MAX: usize = crate::kv::limits::TXN_LEN_MAX - (64 << 10);
+
+/// Number of rows that one read of a range returns.
+pub(super) const PAGE_ROWS: usize = 256;
+
+/// Returns a duration in whole milliseconds, rounded up.
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}

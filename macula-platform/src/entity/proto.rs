@@ -1,0 +1,87 @@
+//! Decisions of a node that hosts entities, as state machines without IO.
+//!
+//! [`placement`] decides which shards the node owns, and [`host`] runs the entities of those shards.
+
+pub(super) mod balance;
+pub(super) mod host;
+pub(super) mod placement;
+
+use std::time::Instant;
+
+use macula_core::machine::Machine;
+
+use host::ShardHost;
+use placement::ShardPlacement;
+
+#[derive(Debug)]
+pub(super) enum Input {
+    Placement(placement::Input),
+    Host(host::Input),
+}
+
+#[derive(Debug)]
+pub(super) enum Output {
+    Placement(placement::Output),
+    Host(host::Output),
+}
+
+/// Both machines of a node. They share a step, so that no reply leaves between the end of a lease and that of its shards.
+#[derive(Debug)]
+pub(super) struct EntityNode {
+    pub(super) placement: ShardPlacement,
+    pub(super) host: ShardHost,
+}
+
+impl EntityNode {
+    #[cfg(test)]
+    pub(super) const fn with_bug(mut self, bug: Option<super::bug::EntityDefect>) -> Self {
+        (self.placement.bug, self.host.bug) = (bug, bug);
+        self
+    }
+
+    /// Passes on what the machines have to tell each other.
+    fn exchange(&mut self, now: Instant) {
+        loop {
+            if let Some(order) = self.placement.poll_order() {
+                self.host.handle(now, host::Input::Shard(order));
+            } else if let Some(shard) = self.host.poll_closed() {
+                self.placement.handle(now, placement::Input::Closed(shard));
+            } else {
+                return;
+            }
+        }
+    }
+}
+
+impl Machine for EntityNode {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, input: Input) {
+        // Inputs come before timers in a busy actor, and the process may have been paused.
+        if self.poll_timeout().is_some_and(|(at, _)| at <= now) {
+            self.handle_timeout(now);
+        }
+        match input {
+            Input::Placement(input) => self.placement.handle(now, input),
+            Input::Host(input) => self.host.handle(now, input),
+        }
+        self.exchange(now);
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        self.placement.handle_timeout(now);
+        self.exchange(now);
+        self.host.handle_timeout(now);
+        self.exchange(now);
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        let placement = self.placement.poll_output().map(Output::Placement);
+        placement.or_else(|| self.host.poll_output().map(Output::Host))
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        self.placement.poll_timeout().into_iter().chain(self.host.poll_timeout()).min()
+    }
+}

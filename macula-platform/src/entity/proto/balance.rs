@@ -1,0 +1,84 @@
+//! Plan for the shards of a kind. All hosts compute the same plan from the same table, and each does its own part.
+
+use crate::entity::limits::SHARDS;
+use crate::entity::table::KindTable;
+use crate::kv::command::LeaseId;
+
+/// Part of one host in the plan.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(in crate::entity) struct BalancePlan {
+    /// Free shards that the host takes.
+    pub(in crate::entity) claim: Vec<u8>,
+    /// Number of shards that it gives up.
+    pub(in crate::entity) release: usize,
+}
+
+#[derive(Debug)]
+struct HostLoad {
+    lease: LeaseId,
+    shards: usize,
+    is_leaving: bool,
+    receives: bool,
+}
+
+pub(in crate::entity) fn free_shards(table: &KindTable) -> impl Iterator<Item = u8> {
+    (0..SHARDS).filter(|shard| !table.claims.contains_key(shard))
+}
+
+/// Returns the part of the host with a lease. During a deploy, only hosts of the version that joined last receive shards.
+pub(in crate::entity) fn plan(
+    table: &KindTable,
+    own: LeaseId,
+    is_deploying: bool,
+    moves_max: usize,
+) -> BalancePlan {
+    let mut loads = loads(table, is_deploying);
+    let mut plan = BalancePlan::default();
+    let free: Vec<u8> = free_shards(table).collect();
+    // Each host takes a slice of the free shards, so that the claims of the others do not change its part.
+    let mut shares = vec![0; loads.len()];
+    for _ in &free {
+        let Some((at, load)) = least_loaded(&mut loads) else { break };
+        load.shards += 1;
+        shares.iter_mut().skip(at).take(1).for_each(|share| *share += 1);
+    }
+    let mut rest = free.iter().copied();
+    for (load, share) in loads.iter().zip(shares) {
+        let slice: Vec<u8> = rest.by_ref().take(share).collect();
+        if load.lease == own {
+            plan.claim = slice;
+        }
+    }
+    for _ in free.len()..moves_max {
+        let Some((_, receiver)) = least_loaded(&mut loads) else { break };
+        let (least, has_successor) = (receiver.shards, !receiver.is_leaving);
+        receiver.shards += 1;
+        let must_leave = |load: &HostLoad| load.is_leaving && has_successor && load.shards > 0;
+        let givers = loads.iter_mut().filter(|load| must_leave(load) || (has_successor && load.shards > least + 1));
+        let Some(giver) = givers.max_by_key(|load| (load.is_leaving, load.shards)) else { break };
+        giver.shards -= 1;
+        plan.release += usize::from(giver.lease == own);
+    }
+    plan
+}
+
+/// Returns the hosts in the order in which they joined.
+fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
+    let mut hosts: Vec<_> = table.hosts.values().collect();
+    hosts.sort_by_key(|host| host.joined);
+    let newest = hosts.iter().rfind(|host| !host.offer.is_leaving).map(|host| &host.offer.version);
+    let loads = hosts.iter().map(|host| HostLoad {
+        lease: host.lease,
+        shards: table.claims.values().filter(|claim| claim.lease == host.lease).count(),
+        is_leaving: host.offer.is_leaving,
+        // If all hosts leave, they serve as long as they run.
+        receives: newest.is_none_or(|newest| {
+            !host.offer.is_leaving && (!is_deploying || host.offer.version == *newest)
+        }),
+    });
+    loads.collect()
+}
+
+fn least_loaded(loads: &mut [HostLoad]) -> Option<(usize, &mut HostLoad)> {
+    loads.iter_mut().enumerate().filter(|(_, load)| load.receives).min_by_key(|(_, load)| load.shards)
+}

@@ -1,0 +1,344 @@
+//! Entities of the shards that a node owns: their life cycle, their requests and their commits.
+//!
+//! This file has the inputs and the life cycle of shards. A shard gets a new epoch before any of its entities is read, and
+//! again after each commit with an unknown outcome. So memory never differs from the store by a write that is still to come.
+
+mod activation;
+mod commits;
+mod dispatch;
+mod lifecycle;
+mod messages;
+mod outcome;
+mod wakeups;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use macula_core::deadlines::TimerQueue;
+use macula_core::fair_shares::FairShares;
+use macula_core::machine::Machine;
+
+use super::placement::ShardOrder;
+use crate::entity::address::{EntityAddress, ShardId};
+use crate::entity::config::{Config, KindOptions};
+use crate::entity::error::StoreError;
+use crate::entity::limits::COMMIT_ROWS_MAX;
+use crate::entity::store::rows;
+use crate::entity::wire::Response;
+use activation::Activation;
+use commits::CommitQueue;
+use wakeups::WakeQueue;
+
+pub(in crate::entity) use messages::{
+    ActivationId, ActorEvent, CallResponder, Input, KindReport, Output,
+};
+
+/// Time that running requests have to finish when their shard moves.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time after which a failed request for an epoch is repeated.
+const ACQUIRE_DELAY: Duration = Duration::from_millis(200);
+
+/// Maximum number of failing entities that a node names.
+const PROBLEMS_MAX: usize = 1_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Acquire,
+    Close(ShardId),
+    Scan(ShardId),
+    Sweep(Arc<str>),
+    Entity(EntityAddress),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShardEpoch {
+    Needed,
+    Requested,
+    Is(u64),
+}
+
+#[derive(Debug)]
+struct OwnedShard {
+    epoch: ShardEpoch,
+    is_closing: bool,
+    is_scanning: bool,
+}
+
+#[derive(Debug)]
+struct HostedKind {
+    options: KindOptions,
+    /// Number of entities in memory.
+    active: usize,
+    is_sweeping: bool,
+}
+
+#[derive(Debug)]
+pub(in crate::entity) struct ShardHost {
+    config: Config,
+    kinds: BTreeMap<Arc<str>, HostedKind>,
+    shards: BTreeMap<ShardId, OwnedShard>,
+    activations: BTreeMap<EntityAddress, Box<Activation>>,
+    /// Entities without work, by the number that they drew when their work ended.
+    idle: BTreeMap<u64, EntityAddress>,
+    /// Calls without a response, by tenant.
+    calls: FairShares<u64>,
+    commits: CommitQueue,
+    wakes: WakeQueue,
+    problems: BTreeMap<EntityAddress, String>,
+    /// A time, and what the wall clock showed just before.
+    clock: (Instant, Duration),
+    /// Source of the numbers of activations and jobs.
+    last_number: u64,
+    needs_epochs: bool,
+    is_acquiring: bool,
+    closed: VecDeque<ShardId>,
+    timers: TimerQueue<Timer>,
+    outputs: VecDeque<Output>,
+    #[cfg(test)]
+    pub(in crate::entity) bug: Option<crate::entity::bug::EntityDefect>,
+}
+
+impl ShardHost {
+    pub(in crate::entity) fn new(config: Config, clock: (Instant, Duration)) -> Self {
+        Self {
+            config,
+            kinds: BTreeMap::new(),
+            shards: BTreeMap::new(),
+            activations: BTreeMap::new(),
+            idle: BTreeMap::new(),
+            calls: FairShares::new(config.calls_max),
+            commits: CommitQueue::default(),
+            wakes: WakeQueue::default(),
+            problems: BTreeMap::new(),
+            clock,
+            last_number: 0,
+            needs_epochs: false,
+            is_acquiring: false,
+            closed: VecDeque::new(),
+            timers: TimerQueue::new(),
+            outputs: VecDeque::new(),
+            #[cfg(test)]
+            bug: None,
+        }
+    }
+
+    /// Returns a shard that has finished closing.
+    pub(super) fn poll_closed(&mut self) -> Option<ShardId> {
+        self.closed.pop_front()
+    }
+
+    const fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    /// Returns the time of the wall clock, rounded down.
+    fn wall_ms(&self, now: Instant) -> u64 {
+        let since_epoch = self.clock.1 + now.saturating_duration_since(self.clock.0);
+        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns when to look at the wall clock again for a time of it. The clock may be set in the meantime.
+    fn instant_of(&self, now: Instant, wall_ms: u64) -> Instant {
+        now + Duration::from_millis(wall_ms.saturating_sub(self.wall_ms(now)).min(60_000))
+    }
+
+    /// Sets a timer, unless it is set to an earlier time.
+    fn set_timer_by(&mut self, timer: Timer, at: Instant) {
+        if self.timers.get(timer.clone()).is_none_or(|set| set > at) {
+            self.timers.set(timer, at);
+        }
+    }
+
+    fn options(&self, kind: &str) -> KindOptions {
+        self.kinds.get(kind).map(|kind| kind.options).unwrap_or_default()
+    }
+
+    /// Returns the epoch of a shard that starts new work.
+    fn open_epoch(&self, shard: &ShardId) -> Option<u64> {
+        match self.shards.get(shard)? {
+            OwnedShard { epoch: ShardEpoch::Is(epoch), is_closing: false, .. } => Some(*epoch),
+            _ => None,
+        }
+    }
+
+    fn entities_of<'a>(&'a self, shard: &'a ShardId) -> impl Iterator<Item = &'a EntityAddress> {
+        let from = self.activations.range(EntityAddress::before(shard)..);
+        from.map(|(address, _)| address).take_while(move |address| address.shard() == shard)
+    }
+
+    fn advance_shard(&mut self, now: Instant, shard: &ShardId) {
+        for address in self.entities_of(shard).cloned().collect::<Vec<_>>() {
+            self.advance(now, &address);
+        }
+    }
+
+    fn end_entities(&mut self, now: Instant, shard: &ShardId, why: &str) {
+        for address in self.entities_of(shard).cloned().collect::<Vec<_>>() {
+            self.end_activation(now, &address, why, None);
+        }
+    }
+
+    fn order(&mut self, now: Instant, order: ShardOrder) {
+        match order {
+            ShardOrder::Open(shard) => {
+                let owned = OwnedShard { epoch: ShardEpoch::Needed, is_closing: false, is_scanning: false };
+                self.shards.insert(shard, owned);
+                self.needs_epochs = true;
+            }
+            ShardOrder::Close(shard) => {
+                let Some(owned) = self.shards.get_mut(&shard) else {
+                    return self.closed.push_back(shard);
+                };
+                owned.is_closing = true;
+                self.timers.set(Timer::Close(shard.clone()), now + CLOSE_TIMEOUT);
+                self.advance_shard(now, &shard);
+                self.finish_closing(&shard);
+            }
+            ShardOrder::Abort(shard) => self.abort(now, &shard, "the node has lost the shard"),
+        }
+    }
+
+    fn abort(&mut self, now: Instant, shard: &ShardId, why: &str) {
+        if let Some(owned) = self.shards.get_mut(shard) {
+            owned.is_closing = true;
+            self.end_entities(now, shard, why);
+            self.finish_closing(shard);
+        }
+    }
+
+    /// Removes a shard that closes, once it has no entities.
+    fn finish_closing(&mut self, shard: &ShardId) {
+        let is_closing = self.shards.get(shard).is_some_and(|owned| owned.is_closing);
+        if is_closing && self.entities_of(shard).next().is_none() {
+            self.shards.remove(shard);
+            self.timers.clear(Timer::Close(shard.clone()));
+            self.timers.clear(Timer::Scan(shard.clone()));
+            self.problems.retain(|address, _| address.shard() != shard);
+            self.closed.push_back(shard.clone());
+        }
+    }
+
+    /// Forgets all that memory has of a shard, and asks for a new epoch.
+    fn reset(&mut self, now: Instant, shard: &ShardId, why: &str) {
+        if let Some(owned) = self.shards.get_mut(shard) {
+            (owned.epoch, owned.is_scanning, self.needs_epochs) = (ShardEpoch::Needed, false, true);
+            self.end_entities(now, shard, why);
+        }
+    }
+
+    fn request_epochs(&mut self) {
+        if !self.needs_epochs || self.is_acquiring {
+            return;
+        }
+        let needy = self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Needed);
+        let fences: Vec<_> = needy
+            .take(COMMIT_ROWS_MAX)
+            .map(|(shard, owned)| {
+                owned.epoch = ShardEpoch::Requested;
+                rows::fence(shard)
+            })
+            .collect();
+        self.needs_epochs = fences.len() == COMMIT_ROWS_MAX;
+        if !fences.is_empty() {
+            self.is_acquiring = true;
+            self.outputs.push_back(Output::Acquire(fences));
+        }
+    }
+
+    fn set_epochs(&mut self, now: Instant, result: &Result<u64, StoreError>) {
+        let epoch = result.as_ref().map_or(ShardEpoch::Needed, |epoch| ShardEpoch::Is(*epoch));
+        let requested = self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Requested);
+        let shards: Vec<_> = requested
+            .map(|(shard, owned)| {
+                owned.epoch = epoch;
+                shard.clone()
+            })
+            .collect();
+        if result.is_err() {
+            self.needs_epochs = true;
+            return self.timers.set(Timer::Acquire, now + ACQUIRE_DELAY);
+        }
+        self.is_acquiring = false;
+        for shard in shards {
+            self.advance_shard(now, &shard);
+            self.set_timer_by(Timer::Sweep(Arc::clone(&shard.kind)), now);
+            self.set_timer_by(Timer::Scan(shard), now);
+        }
+    }
+
+    fn set_problem(&mut self, address: &EntityAddress, why: String) {
+        if self.problems.len() < PROBLEMS_MAX || self.problems.contains_key(address) {
+            let is_new = self.problems.insert(address.clone(), why.clone()).is_none();
+            self.outputs.extend(is_new.then(|| Output::Problem(address.clone(), why)));
+        }
+    }
+
+    fn report(&mut self, kind: &Arc<str>) {
+        let of_kind = self.problems.iter().filter(|(address, _)| address.kind() == &**kind);
+        self.outputs.push_back(Output::Report(KindReport {
+            kind: Arc::clone(kind),
+            active: self.kinds.get(kind).map_or(0, |kind| kind.active),
+            shards: self.shards.keys().filter(|shard| shard.kind == *kind).count(),
+            problems: of_kind.map(|(address, why)| (address.clone(), why.clone())).collect(),
+        }));
+    }
+
+    /// Responds to a call that was admitted.
+    fn respond(&mut self, address: &EntityAddress, responder: CallResponder, response: Response) {
+        self.calls.release(address.tenant_key(), 1);
+        self.outputs.push_back(Output::Respond(responder, response));
+    }
+}
+
+impl Machine for ShardHost {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, input: Input) {
+        match input {
+            Input::Kind(kind, options) => {
+                let hosted = HostedKind { options, active: 0, is_sweeping: false };
+                self.kinds.entry(kind).or_insert(hosted).options = options;
+            }
+            Input::Clock(at, since_epoch) => self.clock = (at, since_epoch),
+            Input::Shard(order) => self.order(now, order),
+            Input::Call(call, responder) => self.admit(now, *call, responder),
+            Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),
+            Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
+            Input::Acquired(result) => self.set_epochs(now, &result),
+            Input::Loaded(id, result) => self.load(now, &id, result),
+            Input::Range(purpose, result) => self.take_range(now, purpose, result),
+            Input::Actor(id, event) => self.take_actor_event(now, &id, event),
+            Input::Committed(number, result) => self.finish_commit(now, number, result),
+        }
+        self.start_wakes(now);
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        while let Some(timer) = self.timers.due(now) {
+            match timer {
+                Timer::Acquire => self.is_acquiring = false,
+                Timer::Close(shard) => self.abort(now, &shard, "the shard has moved during the request"),
+                Timer::Scan(shard) => self.start_scan(now, shard),
+                Timer::Sweep(kind) => self.start_sweep(now, kind),
+                Timer::Entity(address) => self.advance(now, &address),
+            }
+        }
+        self.start_wakes(now);
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        if self.outputs.is_empty() {
+            self.request_epochs();
+            self.send_commits();
+        }
+        self.outputs.pop_front()
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        self.timers.next().map(|(at, _)| (at, "entities"))
+    }
+}

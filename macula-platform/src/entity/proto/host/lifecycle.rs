@@ -1,0 +1,143 @@
+//! Beginning and end of an entity's stay in memory.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_core::clock::deadline_after;
+use macula_core::wire;
+
+use super::activation::{Activation, ActorPhase, JobSource, LoadPhase, WaitingCall};
+use super::messages::{ActivationId, CallResponder, Output};
+use super::{ShardHost, Timer};
+use crate::entity::address::EntityAddress;
+use crate::entity::error::{Error, StoreError};
+use crate::entity::record::EntityRecord;
+use crate::entity::store::rows;
+use crate::entity::wire::{CallAttempt, EntityCallId, Response};
+
+/// Time after which an entity that ended with work left is woken again.
+const REWAKE_DELAY: Duration = Duration::from_secs(1);
+
+impl ShardHost {
+    pub(super) fn admit(&mut self, now: Instant, attempt: CallAttempt, responder: CallResponder) {
+        let address = attempt.to.clone();
+        if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
+            return self.outputs.push_back(Output::Respond(responder, Response::NotOwner));
+        }
+        let overloaded = |why| Response::Refused(Error::Overloaded(format!("the owner of {address} {why}")));
+        if !self.calls.take(address.tenant_key(), 1) {
+            let response = overloaded("has too many calls that wait (entities.calls_max)");
+            return self.outputs.push_back(Output::Respond(responder, response));
+        }
+        let deadline = deadline_after(now, Duration::from_millis(attempt.timeout_ms));
+        let Some(activation) = self.activate(now, &address) else {
+            let response = overloaded("has too many busy entities (entities.entities_max)");
+            return self.respond(&address, responder, response);
+        };
+        activation.calls.push_back(WaitingCall { attempt, responder, deadline });
+        self.advance(now, &address);
+    }
+
+    pub(super) fn withdraw(&mut self, to: &EntityAddress, id: EntityCallId, cycle: Vec<String>) {
+        let Some(activation) = self.activations.get_mut(to) else { return };
+        let at = activation.calls.iter().rposition(|call| call.attempt.id == id);
+        if let Some(call) = at.and_then(|at| activation.calls.remove(at)) {
+            self.respond(to, call.responder, Response::Refused(Error::Cycle(cycle)));
+        }
+    }
+
+    /// Returns the entity in memory; `None` if there is no capacity for it.
+    pub(super) fn activate(&mut self, now: Instant, address: &EntityAddress) -> Option<&mut Activation> {
+        if !self.activations.contains_key(address) {
+            if self.activations.len() >= self.config.entities_max {
+                let oldest = self.idle.first_key_value()?.1.clone();
+                self.end_activation(now, &oldest, "the entity has left memory", None);
+            }
+            let activation = Box::new(Activation::new(self.next_number(), now));
+            self.activations.insert(address.clone(), activation);
+            self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active += 1);
+        }
+        self.activations.get_mut(address).map(AsMut::as_mut)
+    }
+
+    /// Returns an activation, unless it has ended.
+    pub(super) fn current(&mut self, id: &ActivationId) -> Option<&mut Activation> {
+        let activation = self.activations.get_mut(&id.address).map(AsMut::as_mut);
+        activation.filter(|activation| activation.number == id.number)
+    }
+
+    pub(super) fn load(&mut self, now: Instant, id: &ActivationId, result: Result<Option<Bytes>, StoreError>) {
+        let address = &id.address;
+        let Some(activation) = self.current(id) else { return };
+        let stored = match result {
+            Ok(stored) => stored,
+            Err(error) => return self.end_activation(now, address, &error.to_string(), None),
+        };
+        match stored.as_deref().map(wire::decode::<EntityRecord>).transpose() {
+            Ok(record) => activation.record = record.unwrap_or_default(),
+            Err(error) => {
+                let why = format!("the stored record of {address} cannot be decoded, and is kept: {error}");
+                self.set_problem(address, why.clone());
+                return self.end_activation(now, address, &why.clone(), Some(&Error::Undecodable(why)));
+            }
+        }
+        let due = activation.record.due_ms();
+        // The row that has woken the entity may be left from a record that an operator has deleted.
+        if let Some(seen) = std::mem::replace(&mut activation.indexed_due, due).filter(|seen| Some(*seen) != due) {
+            activation.pending.rows.push((rows::due(address, seen), None));
+        }
+        (activation.load, activation.is_stored) = (LoadPhase::Done, stored.is_some());
+        self.advance(now, address);
+    }
+
+    /// Removes an entity from memory, and responds to all of its calls.
+    ///
+    /// With a `refusal`, nothing that is in flight will be committed, and calls that cannot succeed get that error.
+    pub(super) fn end_activation(&mut self, now: Instant, address: &EntityAddress, why: &str, refusal: Option<&Error>) {
+        let Some(mut activation) = self.activations.remove(address) else { return };
+        let is_clean = activation.load == LoadPhase::Done && !activation.has_unfinished_work();
+        let retry = |may_have_run| Response::Retry { why: why.to_owned(), may_have_run };
+        let refuse = |fails: bool| refusal.filter(|_| fails).cloned().map_or_else(|| retry(false), Response::Refused);
+        for held in activation.committing.take().into_iter().flat_map(|changes| changes.replies) {
+            let response = if refusal.is_some() { refuse(held.has_written) } else { retry(held.has_written) };
+            self.respond(address, held.responder, response);
+        }
+        for held in std::mem::take(&mut activation.pending.replies) {
+            self.respond(address, held.responder, refuse(held.has_written));
+        }
+        if let Some((_, JobSource::Call(call))) = activation.running.take() {
+            activation.calls.push_front(call);
+        }
+        for call in std::mem::take(&mut activation.calls) {
+            self.respond(address, call.responder, refuse(activation.load != LoadPhase::Done));
+        }
+        self.outputs.extend((activation.actor != ActorPhase::NotRequested).then_some(Output::StopActor(activation.number)));
+        self.set_idle(address, &mut activation, false);
+        self.release_wake(address, &mut activation);
+        self.timers.clear(Timer::Entity(address.clone()));
+        self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active -= 1);
+        let forgets = planted!(self.bug, crate::entity::bug::EntityDefect::ForgetsReminderAtEviction);
+        let due = activation.indexed_due.map(|due| self.instant_of(now, due));
+        let scan_at = if is_clean && activation.failures.is_empty() { due } else { Some(now + REWAKE_DELAY) };
+        if let Some(at) = scan_at.filter(|_| !forgets) {
+            self.set_timer_by(Timer::Scan(address.shard().clone()), at);
+        }
+        self.finish_closing(address.shard());
+    }
+
+    /// Adds an entity to those that may leave memory for another one, or removes it.
+    pub(super) fn set_idle(&mut self, address: &EntityAddress, activation: &mut Activation, is_idle: bool) {
+        match (activation.idle_number, is_idle) {
+            (None, true) => {
+                let number = self.next_number();
+                self.idle.insert(number, address.clone());
+                activation.idle_number = Some(number);
+            }
+            (Some(number), false) => {
+                self.idle.remove(&number);
+                activation.idle_number = None;
+            }
+            (None, false) | (Some(_), true) => {}
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Waking of entities that are not in memory, for their reminders and messages.
+//!
+//! A scan reads the index of due times of one shard, when the earliest of them has come. A sweep looks for messages whose
+//! notification was lost. Neither reads an entity without work.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use macula_core::fair_shares::FairShares;
+
+use super::activation::Activation;
+use super::messages::{ActivationId, Output, RangePurpose};
+use super::{ShardHost, Timer};
+use crate::entity::address::{EntityAddress, ShardId};
+use crate::entity::error::StoreError;
+use crate::entity::store::{RowPage, rows};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time after which a scan is repeated that has failed, or has found more than the queue holds.
+const RESCAN_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum number of entities that wait to be woken.
+const QUEUED_MAX: usize = 16_384;
+
+/// Maximum number of entities that were woken and are still busy.
+const WAKING_MAX: usize = 256;
+
+#[derive(Debug, Clone, Copy, Default)]
+struct WakeReason {
+    due_ms: Option<u64>,
+    has_messages: bool,
+}
+
+/// Entities that have work. Tenants take turns.
+#[derive(Debug)]
+pub(super) struct WakeQueue {
+    reasons: BTreeMap<EntityAddress, WakeReason>,
+    tenants: BTreeMap<u64, VecDeque<EntityAddress>>,
+    last_tenant: u64,
+    queued: FairShares<u64>,
+    waking: FairShares<u64>,
+}
+
+impl Default for WakeQueue {
+    fn default() -> Self {
+        let (queued, waking) = (FairShares::new(QUEUED_MAX), FairShares::new(WAKING_MAX));
+        Self { reasons: BTreeMap::new(), tenants: BTreeMap::new(), last_tenant: 0, queued, waking }
+    }
+}
+
+impl WakeQueue {
+    /// Returns the entry of an entity; `None` if its tenant has no capacity for a new one.
+    fn entry(&mut self, address: &EntityAddress) -> Option<&mut WakeReason> {
+        if !self.reasons.contains_key(address) {
+            self.queued.take(address.tenant_key(), 1).then_some(())?;
+            self.tenants.entry(address.tenant_key()).or_default().push_back(address.clone());
+        }
+        Some(self.reasons.entry(address.clone()).or_default())
+    }
+
+    fn pop(&mut self) -> Option<(EntityAddress, WakeReason)> {
+        if self.waking.used() == WAKING_MAX {
+            return None;
+        }
+        let after = self.last_tenant.wrapping_add(1);
+        let in_turn = self.tenants.range(after..).chain(self.tenants.range(..after));
+        let tenant = in_turn.map(|(tenant, _)| *tenant).find(|tenant| self.waking.has_capacity(*tenant, 1))?;
+        let queue = self.tenants.get_mut(&tenant)?;
+        let address = queue.pop_front()?;
+        if queue.is_empty() {
+            self.tenants.remove(&tenant);
+        }
+        self.last_tenant = tenant;
+        self.queued.release(tenant, 1);
+        self.reasons.remove_entry(&address)
+    }
+}
+
+impl ShardHost {
+    /// Notes that an entity has messages.
+    pub(super) fn notify(&mut self, now: Instant, to: &EntityAddress) {
+        if self.activations.contains_key(to) {
+            self.change(now, to, |_, activation| activation.inbox.has_unread = true);
+        } else if let Some(reason) = self.shards.get(to.shard()).and_then(|_| self.wakes.entry(to)) {
+            reason.has_messages = true;
+        }
+    }
+
+    pub(super) fn start_wakes(&mut self, now: Instant) {
+        while self.activations.len() < self.config.entities_max || !self.idle.is_empty() {
+            let Some((address, reason)) = self.wakes.pop() else { return };
+            let is_new = !self.activations.contains_key(&address);
+            // A shard is scanned again when it gets its epoch.
+            if self.open_epoch(address.shard()).is_none() || self.activate(now, &address).is_none() {
+                continue;
+            }
+            self.change(now, &address, |host, activation| {
+                activation.inbox.has_unread |= reason.has_messages;
+                if is_new {
+                    activation.indexed_due = reason.due_ms;
+                    activation.is_waking = host.wakes.waking.take(address.tenant_key(), 1);
+                }
+            });
+        }
+    }
+
+    pub(super) fn release_wake(&mut self, address: &EntityAddress, activation: &mut Activation) {
+        if std::mem::take(&mut activation.is_waking) {
+            self.wakes.waking.release(address.tenant_key(), 1);
+        }
+    }
+
+    pub(super) fn start_scan(&mut self, now: Instant, shard: ShardId) {
+        let (Some(epoch), Some(owned)) = (self.open_epoch(&shard), self.shards.get_mut(&shard)) else { return };
+        if std::mem::replace(&mut owned.is_scanning, true) {
+            return self.timers.set(Timer::Scan(shard), now + RESCAN_DELAY / 20);
+        }
+        let from = rows::dues(&shard);
+        let (to, purpose) = (rows::end_of(&from), RangePurpose::Dues { shard, epoch });
+        self.outputs.push_back(Output::Range { purpose, from, to });
+    }
+
+    pub(super) fn start_sweep(&mut self, now: Instant, kind: Arc<str>) {
+        self.report(&kind);
+        self.timers.set(Timer::Sweep(Arc::clone(&kind)), now + SWEEP_INTERVAL);
+        let has_shards = self.shards.keys().any(|shard| shard.kind == kind);
+        let sweeps = has_shards && !planted!(self.bug, crate::entity::bug::EntityDefect::NoSweep);
+        if let Some(hosted) = self.kinds.get_mut(&kind).filter(|hosted| sweeps && !hosted.is_sweeping) {
+            hosted.is_sweeping = true;
+            let from = rows::kind_inboxes(&kind);
+            let (to, purpose) = (rows::end_of(&from), RangePurpose::Inboxes(kind));
+            self.outputs.push_back(Output::Range { purpose, from, to });
+        }
+    }
+
+    pub(super) fn take_range(&mut self, now: Instant, purpose: RangePurpose, result: Result<RowPage, StoreError>) {
+        match purpose {
+            RangePurpose::Inbox(id) => self.take_inbox(now, &id, result.unwrap_or_default()),
+            RangePurpose::Inboxes(kind) => self.take_inboxes(now, kind, &result.unwrap_or_default()),
+            RangePurpose::Dues { shard, epoch } if self.open_epoch(&shard) == Some(epoch) => {
+                let next = match result {
+                    Ok(page) => self.take_dues(now, &shard, &page),
+                    Err(_) => {
+                        self.set_timer_by(Timer::Scan(shard.clone()), now + RESCAN_DELAY);
+                        None
+                    }
+                };
+                if let Some(from) = next {
+                    let to = rows::end_of(&rows::dues(&shard));
+                    self.outputs.push_back(Output::Range { purpose: RangePurpose::Dues { shard, epoch }, from, to });
+                } else {
+                    self.shards.entry(shard).and_modify(|owned| owned.is_scanning = false);
+                }
+            }
+            RangePurpose::Dues { .. } => {}
+        }
+    }
+
+    /// Queues the messages of an entity. After a failed read, the next sweep finds them.
+    fn take_inbox(&mut self, now: Instant, id: &ActivationId, page: RowPage) {
+        if self.current(id).is_some() {
+            self.change(now, &id.address, |_, activation| {
+                let inbox = &mut activation.inbox;
+                (inbox.is_reading, inbox.queue) = (false, page.rows.into());
+                inbox.has_unread |= page.has_more;
+            });
+        }
+    }
+
+    fn take_inboxes(&mut self, now: Instant, kind: Arc<str>, page: &RowPage) {
+        let mut receivers: Vec<_> = page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)).collect();
+        receivers.dedup();
+        receivers.iter().for_each(|to| self.notify(now, to));
+        // The rest of an entity's messages, and of another node's shard, is skipped.
+        let next = receivers.last().filter(|_| page.has_more).map(|last| match self.shards.get(last.shard()) {
+            Some(_) => rows::end_of(&rows::inbox(last)),
+            None => rows::end_of(&rows::shard_inboxes(last.shard())),
+        });
+        if let Some(from) = next {
+            let to = rows::end_of(&rows::kind_inboxes(&kind));
+            self.outputs.push_back(Output::Range { purpose: RangePurpose::Inboxes(kind), from, to });
+        } else {
+            self.kinds.entry(kind).and_modify(|hosted| hosted.is_sweeping = false);
+        }
+    }
+
+    /// Queues the entities that are due, and returns the key at which the scan continues.
+    fn take_dues(&mut self, now: Instant, shard: &ShardId, page: &RowPage) -> Option<String> {
+        let (wall_ms, mut last_due) = (self.wall_ms(now), 0);
+        for (address, due_ms) in page.rows.iter().filter_map(|(key, _)| rows::parse_due(key)) {
+            last_due = due_ms;
+            // An entity in memory has its own timer.
+            if self.activations.contains_key(&address) {
+                continue;
+            }
+            if due_ms > wall_ms {
+                self.set_timer_by(Timer::Scan(shard.clone()), self.instant_of(now, due_ms));
+                return None;
+            }
+            match self.wakes.entry(&address) {
+                Some(reason) => reason.due_ms = Some(due_ms),
+                None => self.set_timer_by(Timer::Scan(shard.clone()), now + RESCAN_DELAY),
+            }
+        }
+        let (last, _) = page.rows.last().filter(|_| page.has_more)?;
+        if last_due > wall_ms {
+            self.set_timer_by(Timer::Scan(shard.clone()), self.instant_of(now, last_due));
+            return None;
+        }
+        Some(rows::after(last))
+    }
+}

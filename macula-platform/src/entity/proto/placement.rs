@@ -1,0 +1,471 @@
+//! Ownership of shards: the lease of a node, its offers as a host, and its claims.
+//!
+//! Each step compares the table with what should be, and sends at most one idempotent transaction. So no step depends on
+//! another node, or on the response to an earlier transaction.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_core::deadlines::TimerQueue;
+use macula_core::identity::NodeId;
+use macula_core::machine::Machine;
+use macula_core::wire;
+
+use super::balance::{self, BalancePlan};
+use crate::entity::address::ShardId;
+use crate::entity::config::Config;
+use crate::entity::table::{
+    COPY_KEY, HostOffer, KindTable, PlacementTable, StoreMarker, host_key, shard_key,
+};
+use crate::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use crate::kv::limits::ENTITY_STORE;
+
+/// Number of renewals of the lease within its time to live.
+const RENEWALS: u32 = 5;
+
+/// Time after which a request is repeated if it has failed, or if the table does not show its effect.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Time between two checks of the store.
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time after a change of the hosts during which only the newest version receives shards.
+const DEPLOY_WINDOW: Duration = Duration::from_secs(600);
+
+/// Time after which a host claims free shards that the plan gives to others.
+const CLAIM_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Maximum number of shards in a transaction.
+const CLAIMS_MAX: usize = 64;
+
+#[derive(Debug)]
+pub(in crate::entity) enum Input {
+    Table(Arc<PlacementTable>),
+    /// The node hosts this kind, or no longer does.
+    Kind { kind: Arc<str>, is_hosted: bool },
+    Drain(bool),
+    Stop,
+    /// A new lease and its end, unless the grant has failed.
+    Granted(Option<(LeaseId, Instant)>),
+    Renewed { lease: LeaseId, renewal: LeaseRenewal },
+    TxnDone,
+    Revoked,
+    /// Result of checking the store of the marker with this revision.
+    StoreChecked { marker: Option<Revision>, is_usable: bool },
+    /// No entity of this shard runs any longer.
+    Closed(ShardId),
+}
+
+#[derive(Debug)]
+pub(in crate::entity) enum LeaseRenewal {
+    Until(Instant),
+    Failed,
+    /// The lease no longer exists.
+    Ended,
+}
+
+#[derive(Debug)]
+pub(in crate::entity) enum Output {
+    Grant(Duration),
+    Renew(LeaseId),
+    Revoke(LeaseId),
+    Txn(Txn),
+    /// Opens and checks the store of a marker, or chooses a store.
+    CheckStore(Option<(StoreMarker, Revision)>),
+    RefreshTable,
+    /// True while a drain has to wait for this node's shards.
+    HoldDrain(bool),
+    Stopped,
+}
+
+/// Order to the host.
+#[derive(Debug)]
+pub(in crate::entity) enum ShardOrder {
+    Open(ShardId),
+    /// Finishes running requests, and reports the end.
+    Close(ShardId),
+    /// Stops at once.
+    Abort(ShardId),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Lapse,
+    Grant,
+    Renew,
+    CheckStore,
+    Retry,
+    /// A time that the plan depends on.
+    Plan,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ownership {
+    Open,
+    Closing,
+    /// Closed, and the claim is still to be deleted.
+    Closed,
+}
+
+#[derive(Debug, Default)]
+struct KindPlacement {
+    is_hosted: bool,
+    /// Own shards, each with the revision of its claim.
+    shards: BTreeMap<u8, (Revision, Ownership)>,
+    /// Hosts as last seen, and the end of the deploy that their change may belong to.
+    hosts: Vec<(LeaseId, bool)>,
+    deploy_until: Option<Instant>,
+    /// Time from which free shards are overdue.
+    claim_at: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NodePhase {
+    Running,
+    Draining,
+    Stopping,
+    Revoking,
+}
+
+#[derive(Debug)]
+pub(in crate::entity) struct ShardPlacement {
+    node: NodeId,
+    version: String,
+    config: Config,
+    phase: NodePhase,
+    table: Option<Arc<PlacementTable>>,
+    kinds: BTreeMap<Arc<str>, KindPlacement>,
+    lease: Option<LeaseId>,
+    /// Revision of the marker whose store has passed its last check.
+    usable_store: Option<Revision>,
+    /// Timers whose requests are in flight.
+    in_flight: BTreeSet<Timer>,
+    holds_drain: bool,
+    timers: TimerQueue<Timer>,
+    orders: VecDeque<ShardOrder>,
+    outputs: VecDeque<Output>,
+    #[cfg(test)]
+    pub(in crate::entity) bug: Option<crate::entity::bug::EntityDefect>,
+}
+
+impl ShardPlacement {
+    pub(in crate::entity) fn new(node: NodeId, version: String, config: Config) -> Self {
+        Self {
+            node,
+            version,
+            config,
+            phase: NodePhase::Running,
+            table: None,
+            kinds: BTreeMap::new(),
+            lease: None,
+            usable_store: None,
+            in_flight: BTreeSet::new(),
+            holds_drain: false,
+            timers: TimerQueue::new(),
+            orders: VecDeque::new(),
+            outputs: VecDeque::new(),
+            #[cfg(test)]
+            bug: None,
+        }
+    }
+
+    pub(super) fn poll_order(&mut self) -> Option<ShardOrder> {
+        self.orders.pop_front()
+    }
+
+    fn marker_revision(&self) -> Option<Revision> {
+        self.table.as_ref()?.marker.as_ref().map(|(_, revision)| *revision)
+    }
+
+    fn set_table(&mut self, table: Arc<PlacementTable>) {
+        let before = self.marker_revision();
+        let is_newer = self.table.as_ref().is_none_or(|known| known.revision != table.revision);
+        self.table = Some(table);
+        if is_newer {
+            self.timers.clear(Timer::Retry);
+        }
+        if self.marker_revision() != before {
+            // After a restore or a copy, memory no longer matches the store.
+            self.abort_shards();
+            self.usable_store = None;
+            self.timers.clear(Timer::CheckStore);
+        }
+    }
+
+    fn set_lease(&mut self, now: Instant, lease: LeaseId, until: Instant) {
+        self.lease = Some(lease);
+        self.timers.set(Timer::Lapse, until);
+        let asked = until.checked_sub(self.config.lease_ttl).unwrap_or(now);
+        self.timers.set(Timer::Renew, asked + self.config.lease_ttl / RENEWALS);
+    }
+
+    fn abort_shards(&mut self) {
+        for (kind, state) in &mut self.kinds {
+            for (number, (_, ownership)) in &mut state.shards {
+                *ownership = Ownership::Closed;
+                self.orders.push_back(ShardOrder::Abort(ShardId { number: *number, kind: Arc::clone(kind) }));
+            }
+        }
+    }
+
+    /// Stops all shards at once. Their claims end with the lease, by which time their handlers have been cancelled.
+    fn drop_lease(&mut self) {
+        self.abort_shards();
+        self.kinds.values_mut().for_each(|kind| kind.shards.clear());
+        self.timers.clear(Timer::Lapse);
+        self.timers.clear(Timer::Renew);
+        self.lease = None;
+    }
+
+    /// Sends a request, unless one of its type is in flight or has to wait.
+    fn request(&mut self, timer: Timer, output: Output) {
+        if self.timers.get(timer).is_none() && self.in_flight.insert(timer) {
+            self.outputs.push_back(output);
+        }
+    }
+
+    fn reconcile(&mut self, now: Instant) {
+        let has_shards = |kinds: &BTreeMap<_, KindPlacement>| {
+            kinds.values().flat_map(|kind| kind.shards.values()).any(|(_, state)| *state != Ownership::Closed)
+        };
+        if self.phase == NodePhase::Revoking {
+            return;
+        }
+        if let Some(table) = self.table.clone() {
+            self.request(Timer::CheckStore, Output::CheckStore(table.marker.clone()));
+            match self.lease {
+                None if self.phase == NodePhase::Stopping => {}
+                None => self.request(Timer::Grant, Output::Grant(self.config.lease_ttl)),
+                Some(lease) => {
+                    self.request(Timer::Renew, Output::Renew(lease));
+                    self.reconcile_kinds(now, &table, lease);
+                }
+            }
+        }
+        if self.phase == NodePhase::Stopping && !has_shards(&self.kinds) {
+            self.phase = NodePhase::Revoking;
+            self.timers.clear_all();
+            self.outputs.push_back(self.lease.take().map_or(Output::Stopped, Output::Revoke));
+        }
+        let holds = self.kinds.iter().any(|(kind, state)| {
+            !state.shards.is_empty() && (self.phase == NodePhase::Running || self.has_successor(kind))
+        });
+        if std::mem::replace(&mut self.holds_drain, holds) != holds {
+            self.outputs.push_back(Output::HoldDrain(holds));
+        }
+    }
+
+    fn has_successor(&self, kind: &str) -> bool {
+        let mut hosts = self.table.iter().filter_map(|table| table.kinds.get(kind)).flat_map(|kind| &kind.hosts);
+        hosts.any(|(node, host)| *node != self.node && !host.offer.is_leaving)
+    }
+
+    fn reconcile_kinds(&mut self, now: Instant, table: &PlacementTable, lease: LeaseId) {
+        let (mut kinds, empty) = (std::mem::take(&mut self.kinds), KindTable::default());
+        let mut next = None;
+        for (kind, state) in &mut kinds {
+            let step = KindStep { now, lease, kind, table: table.kinds.get(kind).unwrap_or(&empty) };
+            let serves = state.is_hosted && self.phase != NodePhase::Stopping && !table.is_copying;
+            step.observe_hosts(state);
+            self.follow_claims(&step, state, serves && self.usable_store.is_some());
+            let is_deploying = state.deploy_until.is_some();
+            let plan = balance::plan(step.table, lease, is_deploying, self.config.moves_max);
+            self.close_shards(kind, state, if serves { plan.release } else { usize::MAX });
+            next = next
+                .or_else(|| self.offer_txn(&step, state))
+                .or_else(|| step.release_txn(state))
+                .or_else(|| self.claim_txn(&step, state, plan).filter(|_| serves));
+        }
+        let times = kinds.values().flat_map(|state| [state.deploy_until, state.claim_at]);
+        if let Some(at) = times.flatten().filter(|at| *at > now).min() {
+            self.timers.set(Timer::Plan, at);
+        }
+        self.kinds = kinds;
+        let may_send = self.timers.get(Timer::Retry).is_none() && self.phase != NodePhase::Stopping;
+        if let Some(txn) = next.filter(|_| may_send && self.in_flight.insert(Timer::Retry)) {
+            // A newer table clears the timer.
+            self.timers.set(Timer::Retry, now + RETRY_DELAY);
+            self.outputs.push_back(Output::Txn(txn));
+        }
+    }
+
+    /// Opens the shards that the table gives to this lease, and forgets the others.
+    fn follow_claims(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, serves: bool) {
+        state.shards.retain(|number, (created, ownership)| {
+            let is_own = step.table.claims.get(number).is_some_and(|claim| claim.created == *created);
+            if !is_own && *ownership != Ownership::Closed {
+                self.orders.push_back(ShardOrder::Abort(step.shard(*number)));
+            }
+            is_own
+        });
+        for (number, claim) in step.table.claims.iter().filter(|(_, claim)| claim.lease == step.lease) {
+            state.shards.entry(*number).or_insert_with(|| {
+                self.orders.extend(serves.then(|| ShardOrder::Open(step.shard(*number))));
+                (claim.created, if serves { Ownership::Open } else { Ownership::Closed })
+            });
+        }
+    }
+
+    /// Closes shards until `count` of them are closing or closed.
+    fn close_shards(&mut self, kind: &Arc<str>, state: &mut KindPlacement, count: usize) {
+        let closing = state.shards.values().filter(|(_, state)| *state != Ownership::Open).count();
+        let open = state.shards.iter_mut().filter(|(_, (_, state))| *state == Ownership::Open);
+        for (number, (_, ownership)) in open.take(count.saturating_sub(closing)) {
+            *ownership = Ownership::Closing;
+            self.orders.push_back(ShardOrder::Close(ShardId { number: *number, kind: Arc::clone(kind) }));
+        }
+    }
+
+    /// Returns the transaction that corrects this node's key as a host.
+    fn offer_txn(&self, step: &KindStep<'_>, state: &KindPlacement) -> Option<Txn> {
+        let (key, found) = (host_key(step.kind, self.node), step.table.hosts.get(&self.node));
+        let is_leaving = self.phase != NodePhase::Running || self.usable_store.is_none();
+        let offer = HostOffer { version: self.version.clone(), is_leaving };
+        let op = match found {
+            Some(found) if !state.is_hosted && found.lease == step.lease => TxnOp::Delete(key),
+            _ if !state.is_hosted => return None,
+            Some(found) if found.offer == offer && found.lease == step.lease => return None,
+            // The key of an earlier lease would keep its place in the order of joining.
+            Some(found) if found.lease != step.lease => TxnOp::Delete(key),
+            None if self.usable_store.is_none() => return None,
+            _ => TxnOp::Put { key, value: wire::encode(&offer).ok()?, lease: Some(step.lease) },
+        };
+        Some(Txn { then: vec![op], ..Txn::default() })
+    }
+
+    fn claim_txn(&self, step: &KindStep<'_>, state: &KindPlacement, plan: BalancePlan) -> Option<Txn> {
+        let marker = self.usable_store?;
+        let is_overdue = state.claim_at.is_some_and(|at| at <= step.now) && self.phase == NodePhase::Running;
+        let shards = match plan.claim {
+            own if own.is_empty() && is_overdue => balance::free_shards(step.table).collect(),
+            own => own,
+        };
+        let keys = shards.iter().take(CLAIMS_MAX).map(|number| shard_key(&step.shard(*number)));
+        let absent = |key| TxnCondition { key, holds: Compare::Absent };
+        let mut conditions: Vec<_> = keys.clone().map(absent).collect();
+        conditions.push(absent(COPY_KEY.into()));
+        conditions.push(TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(marker) });
+        let value = Bytes::from(self.node.to_string());
+        let put = |key| TxnOp::Put { key, value: value.clone(), lease: Some(step.lease) };
+        (!shards.is_empty()).then(|| Txn { conditions, then: keys.map(put).collect(), ..Txn::default() })
+    }
+}
+
+/// Facts of one step for one kind.
+struct KindStep<'a> {
+    now: Instant,
+    lease: LeaseId,
+    kind: &'a Arc<str>,
+    table: &'a KindTable,
+}
+
+impl KindStep<'_> {
+    fn shard(&self, number: u8) -> ShardId {
+        ShardId { number, kind: Arc::clone(self.kind) }
+    }
+
+    fn observe_hosts(&self, state: &mut KindPlacement) {
+        let hosts = self.table.hosts.values().map(|host| (host.lease, host.offer.is_leaving));
+        if !hosts.clone().eq(state.hosts.iter().copied()) {
+            state.hosts = hosts.collect();
+            state.deploy_until = Some(self.now + DEPLOY_WINDOW);
+        }
+        state.deploy_until.take_if(|until| *until <= self.now);
+    }
+
+    fn release_txn(&self, state: &KindPlacement) -> Option<Txn> {
+        let closed = state.shards.iter().filter(|(_, (_, state))| *state == Ownership::Closed);
+        let mut txn = Txn::default();
+        for (number, (created, _)) in closed.take(CLAIMS_MAX) {
+            let key = shard_key(&self.shard(*number));
+            txn.conditions.push(TxnCondition { key: key.clone(), holds: Compare::CreatedAt(*created) });
+            txn.then.push(TxnOp::Delete(key));
+        }
+        (!txn.then.is_empty()).then_some(txn)
+    }
+}
+
+impl Machine for ShardPlacement {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, input: Input) {
+        match input {
+            Input::Table(table) => {
+                for (kind, state) in &mut self.kinds {
+                    let before = self.table.as_ref().and_then(|table| table.kinds.get(kind));
+                    let after = table.kinds.get(kind);
+                    if after.map(|kind| &kind.claims) != before.map(|kind| &kind.claims) {
+                        state.claim_at = Some(now + CLAIM_PATIENCE);
+                    }
+                }
+                self.set_table(table);
+            }
+            Input::Kind { kind, is_hosted } => self.kinds.entry(kind).or_default().is_hosted = is_hosted,
+            Input::Drain(is_draining) if matches!(self.phase, NodePhase::Running | NodePhase::Draining) => {
+                self.phase = if is_draining { NodePhase::Draining } else { NodePhase::Running };
+            }
+            Input::Stop if self.phase != NodePhase::Revoking => self.phase = NodePhase::Stopping,
+            Input::Revoked if self.phase == NodePhase::Revoking => self.outputs.push_back(Output::Stopped),
+            Input::Drain(_) | Input::Stop | Input::Revoked => {}
+            Input::Granted(granted) => {
+                self.in_flight.remove(&Timer::Grant);
+                match granted {
+                    Some((lease, until)) => self.set_lease(now, lease, until),
+                    None => self.timers.set(Timer::Grant, now + RETRY_DELAY),
+                }
+            }
+            Input::Renewed { lease, renewal } => {
+                self.in_flight.remove(&Timer::Renew);
+                match renewal {
+                    _ if self.lease != Some(lease) => {}
+                    LeaseRenewal::Until(until) => self.set_lease(now, lease, until),
+                    LeaseRenewal::Failed => self.timers.set(Timer::Renew, now + RETRY_DELAY / 4),
+                    LeaseRenewal::Ended => self.drop_lease(),
+                }
+            }
+            Input::TxnDone => drop(self.in_flight.remove(&Timer::Retry)),
+            Input::StoreChecked { marker, is_usable } => {
+                self.in_flight.remove(&Timer::CheckStore);
+                if marker == self.marker_revision() {
+                    self.usable_store = marker.filter(|_| is_usable);
+                    let delay = if self.usable_store.is_some() { STORE_CHECK_INTERVAL } else { RETRY_DELAY };
+                    self.timers.set(Timer::CheckStore, now + delay);
+                }
+            }
+            Input::Closed(shard) => {
+                let owned = self.kinds.get_mut(&shard.kind).and_then(|kind| kind.shards.get_mut(&shard.number));
+                if let Some((_, ownership @ Ownership::Closing)) = owned {
+                    *ownership = Ownership::Closed;
+                }
+            }
+        }
+        self.reconcile(now);
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        let mut is_due = false;
+        while let Some(timer) = self.timers.due(now) {
+            is_due = true;
+            match timer {
+                Timer::Lapse if planted!(self.bug, crate::entity::bug::EntityDefect::IgnoresLease) => {}
+                Timer::Lapse => self.drop_lease(),
+                Timer::Retry => self.outputs.push_back(Output::RefreshTable),
+                Timer::Grant | Timer::Renew | Timer::CheckStore | Timer::Plan => {}
+            }
+        }
+        if is_due {
+            self.reconcile(now);
+        }
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        self.timers.next().map(|(at, _)| (at, "placement"))
+    }
+}

@@ -1,0 +1,116 @@
+//! What the parts of entities on one node share.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use macula_core::driver::InputQueue;
+use macula_core::identity::NodeId;
+use macula_core::network::{CallerRights, RequestClient};
+use macula_core::stopping::DrainSignal;
+use parking_lot::{Mutex, RwLock};
+
+use super::address::EntityAddress;
+use super::config::Config;
+use super::directory::PlacementDirectory;
+use super::error::Error;
+use super::proto;
+use super::proto::host::KindReport;
+use super::session::CallSessions;
+use super::store::selection::EntityStores;
+use super::worker::KindRuntime;
+use crate::kv::Kv;
+
+/// Receiver of the messages that entities publish.
+pub trait EntityPublisher: Debug + Send + Sync {
+    /// Publishes a message without waiting.
+    fn publish(&self, topic: &str, body: Bytes);
+}
+
+/// Dependencies of an [`EntityRuntime`].
+#[derive(Debug)]
+pub struct EntityRuntimeParts {
+    /// This node.
+    pub node: NodeId,
+    /// Its settings.
+    pub config: Config,
+    /// The store of the cluster, which has the placement.
+    pub kv: Kv,
+    /// The stores that may have the entities.
+    pub stores: EntityStores,
+    /// Client of the [services](EntityRuntime::service) of other nodes.
+    pub port: Arc<dyn RequestClient>,
+    /// Receiver of publications.
+    pub publisher: Arc<dyn EntityPublisher>,
+    /// The drain of the node.
+    pub drain: DrainSignal,
+    /// Random number that no other process has.
+    pub client: u64,
+}
+
+/// Entities, as one node hosts and calls them. It does nothing until it is used.
+#[derive(Debug, Clone)]
+pub struct EntityRuntime(pub(super) Arc<Shared>);
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) parts: EntityRuntimeParts,
+    pub(super) rights: Option<Arc<dyn CallerRights>>,
+    pub(super) directory: PlacementDirectory,
+    pub(super) sessions: CallSessions,
+    /// Inputs of the host, while it runs.
+    pub(super) host: RwLock<Option<InputQueue<proto::Input>>>,
+    pub(super) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
+    /// Calls for which handlers of this node wait: the caller, and the entities that it calls.
+    pub(super) callees: Mutex<BTreeMap<EntityAddress, Vec<EntityAddress>>>,
+    pub(super) reports: Mutex<BTreeMap<Arc<str>, KindReport>>,
+    /// Reason why the host cannot use its store.
+    pub(super) store_problem: Mutex<Option<String>>,
+    #[cfg(test)]
+    pub(super) bug: Mutex<Option<super::bug::EntityDefect>>,
+}
+
+impl EntityRuntime {
+    /// Returns the runtime of a node.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn new(parts: EntityRuntimeParts) -> Self {
+        Self(Arc::new(Shared {
+            rights: parts.port.own_rights(),
+            directory: PlacementDirectory::new(&parts.kv),
+            sessions: CallSessions::new(parts.client),
+            parts,
+            host: RwLock::default(),
+            kinds: RwLock::default(),
+            callees: Mutex::default(),
+            reports: Mutex::default(),
+            store_problem: Mutex::default(),
+            #[cfg(test)]
+            bug: Mutex::default(),
+        }))
+    }
+
+    /// Checks whether the access rules of this node allow it to use an entity.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`].
+    #[doc(hidden)]
+    pub fn check_access(&self, address: &EntityAddress) -> Result<(), Error> {
+        let rights = self.0.rights.as_ref().filter(|rights| rights.has_part_rules());
+        rights.map_or(Ok(()), |rights| rights.check_part(&address.access_name())).map_err(Error::Forbidden)
+    }
+
+    /// Releases the handlers and the tasks of a node that has ended. Later calls fail.
+    #[doc(hidden)]
+    pub fn close(&self) {
+        self.0.directory.close();
+        drop(std::mem::take(&mut *self.0.kinds.write()));
+    }
+
+    /// Gives an input to the host. Returns false if none runs.
+    pub(super) fn send_to_host(&self, input: proto::Input) -> bool {
+        self.0.host.read().as_ref().map(|inbox| inbox.push_unbounded(input)).is_some()
+    }
+}

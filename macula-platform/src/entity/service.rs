@@ -1,0 +1,102 @@
+//! Requests of callers to this node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::network::{
+    BoxedFuture, Caller, RequestClientError, RequestHandler, RequestRefusal,
+};
+use macula_core::wire;
+use tokio::sync::oneshot;
+
+use super::error::Error;
+use super::proto::Input;
+use super::proto::host::{self, CallResponder};
+use super::runtime::EntityRuntime;
+use super::wire::{Request, Response};
+
+impl EntityRuntime {
+    /// Returns the handler of the requests of other nodes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn service(&self) -> Arc<dyn RequestHandler> {
+        Arc::new(self.clone())
+    }
+
+    /// Sends a request to a node, which may be this one.
+    pub(super) async fn request(&self, node: NodeId, request: Request, timeout: Duration) -> Response {
+        if node == self.0.parts.node {
+            return self.execute(request).await;
+        }
+        let request = match wire::encode(&request) {
+            Ok(request) => request,
+            Err(error) => return Response::Refused(Error::Invalid(error.to_string())),
+        };
+        let retry = |why: &dyn std::fmt::Display, may_have_run| Response::Retry {
+            why: format!("its owner {}: {why}", node.short()),
+            may_have_run,
+        };
+        match self.0.parts.port.call(node, request, timeout).await {
+            Ok(response) => wire::decode(&response).unwrap_or_else(|error| retry(&error, true)),
+            Err(RequestClientError::Forbidden(why)) => Response::Refused(Error::Forbidden(why)),
+            Err(RequestClientError::Refused(why)) => Response::Refused(Error::Unsupported(why)),
+            Err(error @ (RequestClientError::Unreachable(_) | RequestClientError::NotServed(_))) => retry(&error, false),
+            Err(error) => retry(&error, true),
+        }
+    }
+
+    async fn execute(&self, request: Request) -> Response {
+        let input = match request {
+            Request::Call(call) => {
+                let (sender, response) = oneshot::channel();
+                let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
+                if !self.send_to_host(Input::Host(host::Input::Call(Box::new(call), responder))) {
+                    return Response::NotOwner;
+                }
+                let ended = |_| Response::Retry { why: "its host has ended".to_owned(), may_have_run: true };
+                return response.await.unwrap_or_else(ended);
+            }
+            Request::Callees(caller) => {
+                return Response::Callees(self.0.callees.lock().get(&caller).cloned().unwrap_or_default());
+            }
+            Request::Notify(receivers) => host::Input::Notify(receivers),
+            Request::Withdraw { to, id, cycle } => host::Input::Withdraw { to, id, cycle },
+        };
+        self.send_to_host(Input::Host(input));
+        Response::Accepted
+    }
+}
+
+fn check_request(caller: &Caller, request: &Request) -> Result<(), RequestRefusal> {
+    let address = match request {
+        Request::Call(call) => {
+            call.check().map_err(|error| RequestRefusal::Failed(error.to_string()))?;
+            &call.to
+        }
+        Request::Callees(address) | Request::Withdraw { to: address, .. } => address,
+        // A notification makes an entity read its inbox, and nothing else.
+        Request::Notify(_) => return Ok(()),
+    };
+    if caller.has_part_rules() {
+        caller.check_part(&address.access_name()).map_err(RequestRefusal::Forbidden)?;
+    }
+    Ok(())
+}
+
+impl RequestHandler for EntityRuntime {
+    fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        let served = self.serve_caller(Caller::unrestricted(from), request);
+        Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
+    }
+
+    fn serve_caller(&self, caller: Caller, request: Bytes) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
+        let runtime = self.clone();
+        Box::pin(async move {
+            let request = wire::decode(&request).map_err(|error| RequestRefusal::Failed(error.to_string()))?;
+            check_request(&caller, &request)?;
+            wire::encode(&runtime.execute(request).await).map_err(|error| RequestRefusal::Failed(error.to_string()))
+        })
+    }
+}

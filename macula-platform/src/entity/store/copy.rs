@@ -1,0 +1,176 @@
+//! Copy of all entities into another store, which the cluster uses afterwards.
+//!
+//! Hosts give up their shards while the key `copy` exists, so calls wait. The key is on a lease: if the copy fails, the
+//! cluster continues with its old store, from which nothing is deleted.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use futures_util::stream::{self, Stream};
+use tokio::time::sleep;
+
+use super::selection::{EntityStores, put_marker};
+use super::{EntityStore, StoreCommit, rows};
+use crate::entity::address::ShardId;
+use crate::entity::directory;
+use crate::entity::error::Error;
+use crate::entity::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
+use crate::entity::table::{COPY_KEY, PlacementTable};
+use crate::kv::Kv;
+use crate::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use crate::kv::limits::ENTITY_STORE;
+
+const LEASE_TTL: Duration = Duration::from_secs(5);
+
+/// Time between two looks at the owners of shards, and the number of looks.
+const OWNER_POLLS: (Duration, u32) = (Duration::from_millis(100), 1_200);
+
+/// Fence in the target, which stops the writes of an earlier copy.
+const COPY_FENCE: &str = "copy";
+
+/// Result of a copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CopyReport {
+    /// Name of the store that the cluster has used.
+    pub from: String,
+    /// Number of entities that were copied.
+    pub entities: u64,
+    /// Number of messages that wait for their entities.
+    pub messages: u64,
+}
+
+type Row = (String, Bytes);
+
+pub(in crate::entity) async fn copy(
+    kv: &Kv,
+    stores: &EntityStores,
+    to: &str,
+    is_forced: bool,
+) -> Result<CopyReport, Error> {
+    let (table, _) = directory::read(kv).await?;
+    let (marker, chosen) = table
+        .marker
+        .ok_or_else(|| Error::Conflict("the cluster has no entities to copy".to_owned()))?;
+    if marker.name == to {
+        return Err(Error::Conflict(format!("the entities are already in the store {to:?}")));
+    }
+    let (source, (target, new_marker)) = (stores.marked(&marker).await?, stores.named(to).await?);
+    let first = std::pin::pin!(pages(&*target)).try_next().await?;
+    if let Some((key, _)) = first.iter().flatten().next().filter(|_| !is_forced) {
+        return Err(Error::Conflict(format!(
+            "the store {to:?} has entities, such as {key:?}: force the copy (--force) to delete them"
+        )));
+    }
+    let lease = kv.grant(LEASE_TTL).await?.lease;
+    let work = async {
+        let began = pause(kv, lease, chosen).await?;
+        fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect()).await?;
+        let (entities, messages) = replace_rows(&*source, &*target).await?;
+        let holds = Compare::CreatedAt(began);
+        let conditions = vec![TxnCondition { key: COPY_KEY.into(), holds }];
+        let txn = Txn { conditions, then: vec![put_marker(&new_marker)?], ..Txn::default() };
+        match kv.txn(txn).await {
+            Ok(done) if done.held => Ok(CopyReport { from: marker.name, entities, messages }),
+            Ok(_) => Err(Error::Unavailable("the copy has lost its lease".to_owned())),
+            Err(error) => Err(Error::Unknown(format!("the last step of the copy failed: {error}"))),
+        }
+    };
+    let copied = tokio::select! {
+        biased;
+        copied = work => copied,
+        error = keep_alive(kv, lease) => Err(error),
+    };
+    // If this fails, the lease expires.
+    drop(kv.revoke(lease).await);
+    copied
+}
+
+async fn keep_alive(kv: &Kv, lease: LeaseId) -> Error {
+    loop {
+        sleep(LEASE_TTL / 5).await;
+        if let Err(error) = kv.keep_alive(lease).await {
+            return Error::Unknown(format!("the copy has lost its lease: {error}"));
+        }
+    }
+}
+
+/// Tells the hosts to give up their shards, and returns the revision of that key.
+async fn pause(kv: &Kv, lease: LeaseId, chosen: Revision) -> Result<Revision, Error> {
+    let conditions = vec![
+        TxnCondition { key: COPY_KEY.into(), holds: Compare::Absent },
+        TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(chosen) },
+    ];
+    let put = TxnOp::Put { key: COPY_KEY.into(), value: Bytes::new(), lease: Some(lease) };
+    let done = kv.txn(Txn { conditions, then: vec![put], ..Txn::default() }).await?;
+    let busy = || Error::Conflict("another copy of the entities is in progress".to_owned());
+    done.held.then_some(done.revision).ok_or_else(busy)
+}
+
+async fn wait_for_owners(kv: &Kv) -> Result<PlacementTable, Error> {
+    for _ in 0..OWNER_POLLS.1 {
+        let (table, _) = directory::read(kv).await?;
+        if table.kinds.values().all(|kind| kind.claims.is_empty()) {
+            return Ok(table);
+        }
+        sleep(OWNER_POLLS.0).await;
+    }
+    Err(Error::Unavailable("the hosts of entities have not given up their shards".to_owned()))
+}
+
+/// Makes sure that no delayed commit of an earlier owner changes the source.
+async fn fence_owners(
+    source: &dyn EntityStore,
+    table: &PlacementTable,
+    earlier_kinds: &BTreeSet<std::sync::Arc<str>>,
+) -> Result<(), Error> {
+    for kind in table.kinds.keys().chain(earlier_kinds).collect::<BTreeSet<_>>() {
+        let fence = |number| rows::fence(&ShardId { number, kind: kind.clone() });
+        source.acquire((0..SHARDS).map(fence).collect()).await?;
+    }
+    Ok(())
+}
+
+/// Replaces the rows of the target, and returns the numbers of entities and messages.
+async fn replace_rows(source: &dyn EntityStore, target: &dyn EntityStore) -> Result<(u64, u64), Error> {
+    let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
+    let commit = |writes| target.commit(StoreCommit { fences: vec![(COPY_FENCE.to_owned(), epoch)], writes });
+    let mut old = std::pin::pin!(pages(target));
+    while let Some(page) = old.try_next().await? {
+        commit(page.into_iter().map(|(key, _)| (key, None)).collect()).await?;
+    }
+    let (mut new, mut entities, mut messages) = (std::pin::pin!(pages(source)), 0, 0);
+    while let Some(page) = new.try_next().await? {
+        let (mut writes, mut len) = (Vec::new(), 0);
+        for (key, value) in page {
+            entities += u64::from(key.starts_with("state/"));
+            messages += u64::from(key.starts_with("inbox/"));
+            if len + key.len() + value.len() > COMMIT_LEN_MAX {
+                commit(std::mem::take(&mut writes)).await?;
+                len = 0;
+            }
+            len += key.len() + value.len();
+            writes.push((key, Some(value)));
+        }
+        commit(writes).await?;
+    }
+    Ok((entities, messages))
+}
+
+/// Returns all rows of a store, in pages that are not empty.
+fn pages(store: &dyn EntityStore) -> impl Stream<Item = Result<Vec<Row>, Error>> + Send {
+    let ranges: Vec<_> =
+        rows::TABLES.iter().map(|table| ((*table).to_owned(), rows::end_of(table))).collect();
+    stream::try_unfold(ranges, move |mut ranges| async move {
+        while let Some((from, to)) = ranges.pop() {
+            let page = store.range(from, to.clone(), COMMIT_ROWS_MAX).await?;
+            if let Some((last, _)) = page.rows.last() {
+                ranges.extend(page.has_more.then(|| (rows::after(last), to)));
+                return Ok(Some((page.rows, ranges)));
+            }
+        }
+        Ok(None)
+    })
+}

@@ -1,0 +1,89 @@
+//! Entities in the key-value store of the cluster.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{EntityStore, RowPage, StoreCommit, StoreFuture};
+use crate::entity::error::StoreError;
+use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
+use crate::kv::limits::{ENTITIES, ENTITY_FENCES, RESTORING};
+use crate::kv::{self, Consistency, Kv};
+
+/// Time limit of an operation.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Store whose rows are keys below `macula/entities/`. An epoch is the revision at which its fence was written.
+#[derive(Debug, Clone)]
+pub struct EmbeddedStore(Kv);
+
+impl EmbeddedStore {
+    /// Returns the store in the cluster of this client.
+    #[must_use]
+    pub fn new(kv: &Kv) -> Self {
+        Self(kv.for_new_user().timeout(TIMEOUT))
+    }
+}
+
+fn key_of(prefix: &str, key: &str) -> Bytes {
+    [prefix, key].concat().into()
+}
+
+impl From<kv::Error> for StoreError {
+    fn from(error: kv::Error) -> Self {
+        match error {
+            kv::Error::Refused(full @ KvRejection::Full { .. }) => Self::Full(full.to_string()),
+            error => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+impl EntityStore for EmbeddedStore {
+    fn id(&self) -> StoreFuture<'_, String> {
+        Box::pin(async { Ok(String::new()) })
+    }
+
+    fn acquire(&self, fences: Vec<String>) -> StoreFuture<'_, u64> {
+        let put = |fence: &String| TxnOp::Put {
+            key: key_of(ENTITY_FENCES, fence),
+            value: Bytes::new(),
+            lease: None,
+        };
+        // During a restore, an entity may lack its row.
+        let conditions = vec![TxnCondition { key: RESTORING.into(), holds: Compare::Absent }];
+        let txn = Txn { conditions, then: fences.iter().map(put).collect(), ..Txn::default() };
+        Box::pin(async move {
+            let done = self.0.txn(txn).await?;
+            if done.held { Ok(done.revision) } else { Err(kv::Error::Restoring.into()) }
+        })
+    }
+
+    fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
+        Box::pin(async move { Ok(self.0.get(key_of(ENTITIES, &key)).await?.map(|item| item.value)) })
+    }
+
+    fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        Box::pin(async move {
+            let (from, to) = (key_of(ENTITIES, &from), key_of(ENTITIES, &to));
+            let page = self.0.range(from, Some(to), max, Consistency::Linearizable).await?;
+            let rows = page.items.into_iter().map(|(key, item)| {
+                let key = key.get(ENTITIES.len()..).unwrap_or_default();
+                (String::from_utf8_lossy(key).into_owned(), item.value)
+            });
+            Ok(RowPage { rows: rows.collect(), has_more: page.has_more })
+        })
+    }
+
+    fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
+        let conditions = commit.fences.iter().map(|(fence, epoch)| TxnCondition {
+            key: key_of(ENTITY_FENCES, fence),
+            holds: Compare::ModifiedAt(*epoch),
+        });
+        let then = commit.writes.into_iter().map(|(key, value)| match value {
+            Some(value) => TxnOp::Put { key: key_of(ENTITIES, &key), value, lease: None },
+            None => TxnOp::Delete(key_of(ENTITIES, &key)),
+        });
+        let txn = Txn { conditions: conditions.collect(), then: then.collect(), ..Txn::default() };
+        Box::pin(async move { self.0.txn(txn).await?.held.then_some(()).ok_or(StoreError::Fenced) })
+    }
+}

@@ -1,0 +1,159 @@
+//! Placement table: the hosts of each kind and the owners of its shards, as the key-value store has them.
+//!
+//! | key below `macula/placement/` | value | lease |
+//! |---|---|---|
+//! | `store` | the store that has the entities | none |
+//! | `copy` | none: entities are being copied | that of the copy |
+//! | `kinds/KIND/host/NODE` | version of the host, and whether it leaves | that of the host |
+//! | `kinds/KIND/shard/NUMBER` | the owner | that of the owner |
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::wire;
+use serde::{Deserialize, Serialize};
+
+use super::address::ShardId;
+use super::limits::SHARDS;
+use crate::kv::command::{KeyValue, LeaseId, Revision};
+use crate::kv::limits::PLACEMENT;
+
+pub(super) const COPY_KEY: &str = "macula/placement/copy";
+
+/// Number of moves that a table keeps.
+const MOVES_MAX: usize = 64;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct PlacementTable {
+    /// Revision of the last change, or of the read with which the table began.
+    pub(super) revision: Revision,
+    /// The store, and the revision at which it was chosen.
+    pub(super) marker: Option<(StoreMarker, Revision)>,
+    pub(super) is_copying: bool,
+    pub(super) kinds: BTreeMap<Arc<str>, KindTable>,
+    /// The latest moves, the oldest first.
+    pub(super) moves: VecDeque<ShardMove>,
+}
+
+/// Name and id of the store that has the entities of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoreMarker {
+    pub(super) name: String,
+    pub(super) id: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct KindTable {
+    pub(super) hosts: BTreeMap<NodeId, HostEntry>,
+    pub(super) claims: BTreeMap<u8, ShardClaim>,
+    /// Last owners of the shards that are free.
+    released: BTreeMap<u8, NodeId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct HostEntry {
+    pub(super) offer: HostOffer,
+    pub(super) lease: LeaseId,
+    pub(super) joined: Revision,
+}
+
+/// Value of a host's key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HostOffer {
+    pub(super) version: String,
+    pub(super) is_leaving: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ShardClaim {
+    pub(super) node: NodeId,
+    pub(super) lease: LeaseId,
+    pub(super) created: Revision,
+}
+
+/// Change of a shard's owner.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardMove {
+    /// Kind of the shard.
+    pub kind: String,
+    /// Number of the shard.
+    pub shard: u8,
+    /// Earlier owner.
+    pub from: NodeId,
+    /// New owner.
+    pub to: NodeId,
+    /// Time at which this node saw the move, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+}
+
+pub(super) fn host_key(kind: &str, node: NodeId) -> Bytes {
+    format!("{PLACEMENT}kinds/{kind}/host/{node}").into()
+}
+
+pub(super) fn shard_key(shard: &ShardId) -> Bytes {
+    format!("{PLACEMENT}kinds/{}/shard/{:03}", shard.kind, shard.number).into()
+}
+
+impl PlacementTable {
+    pub(super) fn claim(&self, shard: &ShardId) -> Option<&ShardClaim> {
+        self.kinds.get(&shard.kind)?.claims.get(&shard.number)
+    }
+
+    /// Applies the change of a key. Keys that this release does not know are skipped.
+    pub(super) fn apply(&mut self, key: &[u8], item: Option<&KeyValue>, now_ms: u64) {
+        let key = str::from_utf8(key).ok().and_then(|key| key.strip_prefix(PLACEMENT));
+        match key.unwrap_or_default().split('/').collect::<Vec<_>>().as_slice() {
+            // A marker that cannot be decoded names no store, so no host starts on the wrong one.
+            ["store"] => {
+                self.marker =
+                    item.map(|item| (wire::decode(&item.value).unwrap_or_default(), item.modified));
+            }
+            ["copy"] => self.is_copying = item.is_some(),
+            ["kinds", kind, "host", node] => {
+                if let Ok(node) = node.parse() {
+                    self.apply_host(kind, node, item);
+                }
+            }
+            ["kinds", kind, "shard", number] => {
+                if let Some(number) = number.parse().ok().filter(|number| *number < SHARDS) {
+                    self.apply_claim(kind, number, item, now_ms);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn apply_host(&mut self, kind: &str, node: NodeId, item: Option<&KeyValue>) {
+        let hosts = &mut self.kinds.entry(kind.into()).or_default().hosts;
+        let entry = item.and_then(|item| {
+            let (offer, lease) = (wire::decode(&item.value).ok()?, item.lease?);
+            Some(HostEntry { offer, lease, joined: item.created })
+        });
+        match entry {
+            Some(entry) => hosts.insert(node, entry),
+            None => hosts.remove(&node),
+        };
+    }
+
+    fn apply_claim(&mut self, kind: &str, shard: u8, item: Option<&KeyValue>, at_ms: u64) {
+        let table = self.kinds.entry(kind.into()).or_default();
+        if let Some(before) = table.claims.remove(&shard) {
+            table.released.insert(shard, before.node);
+        }
+        let claim = item.and_then(|item| {
+            let node = str::from_utf8(&item.value).ok()?.parse().ok()?;
+            Some(ShardClaim { node, lease: item.lease?, created: item.created })
+        });
+        let Some(claim) = claim else { return };
+        table.claims.insert(shard, claim);
+        if let Some(from) = table.released.remove(&shard).filter(|from| *from != claim.node) {
+            if self.moves.len() == MOVES_MAX {
+                self.moves.pop_front();
+            }
+            self.moves.push_back(ShardMove { kind: kind.to_owned(), shard, from, to: claim.node, at_ms });
+        }
+    }
+}

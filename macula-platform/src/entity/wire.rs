@@ -1,0 +1,92 @@
+//! Messages between callers and the owners of entities.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::address::EntityAddress;
+use super::error::Error;
+use super::limits::REQUEST_LEN_MAX;
+
+/// Encoded request to an entity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntityMessage {
+    /// Name of the request's type, which selects the handler.
+    pub name: String,
+    /// The request, in MessagePack.
+    pub body: Bytes,
+}
+
+impl EntityMessage {
+    pub(super) fn len(&self) -> usize {
+        self.name.len() + self.body.len()
+    }
+
+    pub(super) fn check(&self) -> Result<(), Error> {
+        super::address::check_name("the name of a request", &self.name)?;
+        let (name, len) = (&self.name, self.body.len());
+        if len > REQUEST_LEN_MAX {
+            return Err(Error::Invalid(format!(
+                "the request {name} has {len} bytes, and at most {REQUEST_LEN_MAX} are allowed"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Identity of a call, which is the same in all of its attempts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EntityCallId {
+    /// Random number of the caller's process.
+    pub(super) client: u64,
+    pub(super) serial: u64,
+}
+
+/// Attempt of a call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CallAttempt {
+    pub(super) to: EntityAddress,
+    pub(super) message: EntityMessage,
+    pub(super) id: EntityCallId,
+    /// The client no longer waits for its calls to this entity with a lower serial.
+    pub(super) done_below: u64,
+    pub(super) once: Option<String>,
+    /// True if an earlier attempt may still arrive. The outcome of this one is then stored, although it changes nothing.
+    pub(super) is_retry: bool,
+    /// Entities whose handlers wait for this call, the outermost first.
+    pub(super) chain: Vec<EntityAddress>,
+    pub(super) timeout_ms: u64,
+}
+
+impl CallAttempt {
+    pub(super) fn check(&self) -> Result<(), Error> {
+        self.message.check()?;
+        self.once.as_ref().map_or(Ok(()), |key| super::address::check_name("the key of `once`", key))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Request {
+    Call(CallAttempt),
+    /// Messages for these entities were committed.
+    Notify(Vec<EntityAddress>),
+    /// Asks which entities the handler of this one is calling.
+    Callees(EntityAddress),
+    /// Fails a call that closes a cycle, unless its handler has begun.
+    Withdraw { to: EntityAddress, id: EntityCallId, cycle: Vec<String> },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Response {
+    /// Outcome of the call, whichever attempt had it.
+    Done(Result<Bytes, Error>),
+    /// This attempt has had no effect, and another one is of no use.
+    Refused(Error),
+    /// The node does not own the shard. This attempt has had no effect.
+    NotOwner,
+    /// Another attempt may succeed.
+    Retry { why: String, may_have_run: bool },
+    Callees(Vec<EntityAddress>),
+    Accepted,
+}

@@ -1,0 +1,177 @@
+//! Actor of one entity, and the task that keeps it in its supervisor.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use macula_core::backoff::exponential_delay;
+use macula_core::clock::{Clock as _, TokioClock, format_duration};
+use macula_core::driver::InputQueue;
+use macula_core::supervision::{
+    AdminError, Availability, ChildKey, ChildSpec, Handle, Shutdown, StartedChild, SupervisorHandle, Worker,
+};
+use metrics::{Counter, Histogram};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::address::EntityAddress;
+use super::config::KindOptions;
+use super::job::{EntityBehavior, EntityInstance, EntityJob};
+use super::metrics::{HANDLER_DURATION, REQUESTS};
+use super::proto::Input;
+use super::proto::host::{self, ActivationId, ActorEvent};
+
+/// Shortest and longest delay before a request to the supervisor is repeated.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(500));
+
+/// Number of failed starts in a row from which an entity counts as failing.
+const START_FAILURES_MAX: u32 = 12;
+
+tokio::task_local! {
+    /// Job whose handler runs in this task.
+    pub(super) static CALLER: CallingJob;
+}
+
+#[derive(Debug)]
+pub(super) struct CallingJob {
+    /// Entities that wait for the calls of this handler. The last one is its own.
+    pub(super) chain: Vec<EntityAddress>,
+    pub(super) deadline: Option<Instant>,
+}
+
+/// Kind that this node hosts.
+#[derive(Debug)]
+pub(super) struct KindRuntime {
+    pub(super) options: KindOptions,
+    behavior: Arc<dyn EntityBehavior>,
+    supervisor: SupervisorHandle,
+    succeeded: Counter,
+    failed: Counter,
+    duration: Histogram,
+}
+
+impl KindRuntime {
+    pub(super) fn new(kind: &str, options: KindOptions, behavior: Arc<dyn EntityBehavior>, supervisor: SupervisorHandle) -> Self {
+        let counter = |outcome| metrics::counter!(REQUESTS, "kind" => kind.to_owned(), "outcome" => outcome);
+        let duration = metrics::histogram!(HANDLER_DURATION, "kind" => kind.to_owned());
+        Self { options, behavior, supervisor, succeeded: counter("ok"), failed: counter("failed"), duration }
+    }
+
+    /// Returns false once the supervisor of the kind has ended for good.
+    pub(super) fn has_supervisor(&self) -> bool {
+        !matches!(self.supervisor.presence(), Availability::Down | Availability::Gone)
+    }
+}
+
+#[derive(Debug, Clone)]
+struct EntityActor {
+    id: ActivationId,
+    kind: Arc<KindRuntime>,
+    host: InputQueue<Input>,
+}
+
+impl Actor for EntityActor {
+    type Msg = Box<EntityJob>;
+    type State = Box<dyn EntityInstance>;
+    type Arguments = ();
+
+    async fn pre_start(&self, _: ActorRef<Self::Msg>, (): ()) -> Result<Self::State, ActorProcessingErr> {
+        Ok(self.kind.behavior.instantiate())
+    }
+
+    async fn handle(&self, _: ActorRef<Self::Msg>, job: Self::Msg, instance: &mut Self::State) -> Result<(), ActorProcessingErr> {
+        // Boxed, so that an idle entity has no memory for it.
+        Box::pin(self.run(*job, &mut **instance)).await
+    }
+}
+
+impl EntityActor {
+    async fn run(&self, mut job: EntityJob, instance: &mut dyn EntityInstance) -> Result<(), ActorProcessingErr> {
+        let (number, began, limit) = (job.number, TokioClock.now(), self.kind.options.handler_timeout);
+        let mut chain = std::mem::take(&mut job.chain);
+        chain.push(job.address.clone());
+        let handler = CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(job));
+        let Ok(result) = timeout(limit, handler).await else {
+            return Err(format!("the handler has not finished within {}", format_duration(limit)).into());
+        };
+        self.kind.duration.record(TokioClock.now().saturating_duration_since(began));
+        if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed }.increment(1);
+        self.report(ActorEvent::Finished(number, result.map(Box::new)));
+        Ok(())
+    }
+
+    fn report(&self, event: ActorEvent) {
+        self.host.push_unbounded(Input::Host(host::Input::Actor(self.id.clone(), event)));
+    }
+
+    /// Adds the actor to its supervisor. Returns its key, and the incarnation of the supervisor.
+    async fn start(&self, spec: ChildSpec, stop: &mut oneshot::Receiver<()>) -> Option<(ChildKey, u64)> {
+        let mut failures = 0;
+        while stop.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
+            let incarnation = self.kind.supervisor.incarnation();
+            // The actor of the entity's last stay may still be there.
+            let error = match self.kind.supervisor.start_child(spec.clone()).await {
+                Ok(StartedChild::Running { key, .. }) => return Some((key, incarnation)),
+                Ok(StartedChild::Ignored) => AdminError::Unavailable,
+                Err(error) => error,
+            };
+            failures += 1;
+            if failures == START_FAILURES_MAX {
+                self.report(ActorEvent::StartFailed(error.to_string()));
+            }
+            sleep(exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures)).await;
+        }
+        None
+    }
+
+    /// Reports the starts and exits of the actor, until it is gone.
+    async fn follow(&self, handle: &Handle<Box<EntityJob>>) {
+        let mut last = 0;
+        while let Some(incarnation) = handle.wait_restarted(last).await {
+            self.report(ActorEvent::Started);
+            let reason = handle.wait_exit(incarnation).await;
+            self.kind.failed.increment(1);
+            self.report(ActorEvent::Exited(reason.map_or_else(|| "it was restarted".to_owned(), |reason| reason.to_string())));
+            last = incarnation;
+        }
+        self.report(ActorEvent::Gone);
+    }
+
+    async fn terminate(&self, key: ChildKey, incarnation: u64) {
+        let supervisor = &self.kind.supervisor;
+        while supervisor.incarnation() == incarnation && supervisor.terminate_child(key).await == Err(AdminError::Busy) {
+            sleep(RETRY_DELAYS.0).await;
+        }
+    }
+}
+
+/// Actor of an entity in memory. When this is dropped, the actor leaves its supervisor.
+#[derive(Debug)]
+pub(super) struct EntityWorker {
+    handle: Handle<Box<EntityJob>>,
+    _stop: oneshot::Sender<()>,
+}
+
+impl EntityWorker {
+    pub(super) fn start(id: ActivationId, kind: Arc<KindRuntime>, host: InputQueue<Input>) -> Option<Self> {
+        let (child, actor) = (id.address.child_id().ok()?, EntityActor { id, kind, host });
+        let template = actor.clone();
+        let worker = Worker::unnamed(move || (template.clone(), ())).id(child).shutdown(Shutdown::Brutal);
+        let ((spec, handle), (_stop, mut stop)) = (worker.split(), oneshot::channel());
+        let followed = handle.clone();
+        tokio::spawn(async move {
+            let Some((key, incarnation)) = Box::pin(actor.start(spec, &mut stop)).await else { return };
+            tokio::select! {
+                biased;
+                _ = stop => Box::pin(actor.terminate(key, incarnation)).await,
+                () = actor.follow(&followed) => {}
+            }
+        });
+        Some(Self { handle, _stop })
+    }
+
+    /// Gives the actor a job. If the actor has ended, the report of that fails the job.
+    pub(super) fn run(&self, job: Box<EntityJob>) {
+        drop(self.handle.cast(job));
+    }
+}

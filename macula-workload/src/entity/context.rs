@@ -1,0 +1,143 @@
+//! What a handler can do besides changing its state.
+
+use std::any::{Any, type_name};
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::topic::Topic;
+use macula_core::wire;
+use macula_infra::pubsub::PAYLOAD_LEN_MAX;
+use macula_platform::entity::{EntityAddress, EntityRuntime, Error, JobActions};
+use serde::Serialize;
+
+use super::call::EntityRef;
+use super::request::{self, Entity, Request};
+
+/// Values that a program provides to the handlers of a kind.
+pub(super) type ProvidedValues = Arc<[Box<dyn Any + Send + Sync>]>;
+
+/// Context of one request to an entity of kind `E`.
+///
+/// Reminders, messages and the expiry take effect with the commit of the request, and not at all if its handler fails.
+pub struct EntityContext<E> {
+    runtime: EntityRuntime,
+    address: EntityAddress,
+    provided: ProvidedValues,
+    pub(super) actions: JobActions,
+    kind: PhantomData<fn() -> E>,
+}
+
+impl<E> fmt::Debug for EntityContext<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EntityContext").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+fn from_now(delay: Duration) -> Duration {
+    TokioClock.since_epoch().saturating_add(delay)
+}
+
+impl<E: Entity> EntityContext<E> {
+    pub(super) fn new(runtime: EntityRuntime, address: EntityAddress, provided: ProvidedValues) -> Self {
+        Self { runtime, address, provided, actions: JobActions::default(), kind: PhantomData }
+    }
+
+    /// Returns the id of this entity.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        self.address.id()
+    }
+
+    /// Returns the part of the id before its first `/`, or the empty text if it has none.
+    #[must_use]
+    pub fn tenant(&self) -> &str {
+        self.address.tenant()
+    }
+
+    /// Returns the time of the node's wall clock, which is virtual in a simulated mesh.
+    #[must_use]
+    pub fn wall_clock(&self) -> SystemTime {
+        UNIX_EPOCH + TokioClock.since_epoch()
+    }
+
+    /// Returns the value of this type that the program has [provided](super::Entities::provide).
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] if it has provided none.
+    pub fn provided<T: Any>(&self) -> Result<&T, Error> {
+        self.provided.iter().rev().find_map(|value| value.downcast_ref()).ok_or_else(|| {
+            Error::Invalid(format!("the kind {:?} has no {}: call `Entities::provide`", E::KIND, type_name::<T>()))
+        })
+    }
+
+    /// Sends this entity a request after a delay, in place of an earlier reminder with this name.
+    ///
+    /// The request is handled once and never early, also if the entity has left memory or its node has died.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an empty name, or a request that cannot be encoded or is too long.
+    pub fn remind<R: Request<E>>(&mut self, name: &str, delay: Duration, request: &R) -> Result<(), Error> {
+        self.actions.remind(name, from_now(delay), None, request::encode(request)?)
+    }
+
+    /// As [`remind`](Self::remind), again and again with a period. Ticks that were missed become one request.
+    ///
+    /// # Errors
+    ///
+    /// As [`remind`](Self::remind), and for a period of zero.
+    pub fn remind_every<R: Request<E>>(&mut self, name: &str, period: Duration, request: &R) -> Result<(), Error> {
+        self.actions.remind(name, from_now(period), Some(period), request::encode(request)?)
+    }
+
+    /// Removes the reminder with this name, if there is one.
+    pub fn forget(&mut self, name: &str) {
+        self.actions.forget(name);
+    }
+
+    /// Deletes the state and the reminders of this entity after a delay, in place of an earlier expiry.
+    pub fn expire(&mut self, delay: Duration) {
+        self.actions.expire(Some(from_now(delay)));
+    }
+
+    /// Removes the expiry of this entity.
+    pub fn cancel_expiry(&mut self) {
+        self.actions.expire(None);
+    }
+
+    /// Sends a message to an entity of kind `T`. Messages from one entity to another are handled once and in order.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an invalid id, or beyond the [limits](super::limits) of one request; [`Error::Forbidden`].
+    pub fn tell<T: Entity>(&mut self, id: &str, request: &impl Request<T>) -> Result<(), Error> {
+        let to = EntityAddress::new(T::KIND, id)?;
+        self.runtime.check_access(&to)?;
+        self.actions.tell(to, request::encode(request)?)
+    }
+
+    /// Publishes a message after the commit, at most once.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an invalid topic, or a payload that cannot be encoded or is too long.
+    pub fn publish<T: Serialize + ?Sized>(&mut self, topic: &str, payload: &T) -> Result<(), Error> {
+        Topic::new(topic).map_err(|error| Error::Invalid(error.to_string()))?;
+        let body = wire::to_body(payload, PAYLOAD_LEN_MAX).map_err(|error| Error::Invalid(error.to_string()))?;
+        self.actions.publish(topic, body);
+        Ok(())
+    }
+
+    /// Returns a reference to another entity, for a call.
+    ///
+    /// The call is not part of this request's commit, and happens again if the request is repeated. So use it for reading, and
+    /// [`tell`](Self::tell) for changes. A call that would wait for this entity fails with [`Error::Cycle`].
+    #[must_use]
+    pub fn entity<T: Entity>(&self, id: &str) -> EntityRef<T> {
+        EntityRef::new(&self.runtime, id)
+    }
+}

@@ -1,0 +1,153 @@
+//! Description of a kind, and the methods by which a node hosts and calls entities.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::Read as _;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use macula_core::supervision::{AdminError, Backoff, Supervisor, SupervisorHandle};
+use macula_platform::entity::{EntityBehavior, EntityRuntime, Error, KindOptions};
+
+use super::call::EntityRef;
+use super::instance::{HandlerFn, KindHandlers, TypedBehavior, handle};
+use super::request::{Entity, Request};
+use crate::node::{Node, WORKLOADS_MAX};
+
+/// Immediate restarts of one entity within a period.
+const INTENSITY: (u32, Duration) = (5, Duration::from_secs(10));
+
+/// Delay of its further restarts.
+const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(5));
+
+/// Version of a program without `entities.version`: a hash of the length and the beginning of its file, which has the id of
+/// the build.
+static PROGRAM_VERSION: LazyLock<String> = LazyLock::new(|| {
+    let hash = || -> std::io::Result<_> {
+        let (file, mut hasher) = (std::fs::File::open(std::env::current_exe()?)?, blake3::Hasher::new());
+        hasher.update(&file.metadata()?.len().to_le_bytes());
+        Ok(hasher.update_reader(file.take(64 << 10))?.finalize())
+    };
+    hash().map(|hash| format!("{:.8}", hash.to_hex().as_str())).unwrap_or_default()
+});
+
+/// Requests and options of the kind `E`, for [`Node::spawn_entities`].
+#[must_use]
+pub struct Entities<E> {
+    handlers: Vec<(&'static str, HandlerFn<E>)>,
+    provided: Vec<Box<dyn Any + Send + Sync>>,
+    options: KindOptions,
+}
+
+impl<E> fmt::Debug for Entities<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let requests: Vec<_> = self.handlers.iter().map(|(name, _)| name).collect();
+        f.debug_struct("Entities").field("requests", &requests).field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+impl<E: Entity> Default for Entities<E> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<E: Entity> Entities<E> {
+    /// Returns a kind without requests.
+    pub fn new() -> Self {
+        Self { handlers: Vec::new(), provided: Vec::new(), options: KindOptions::default() }
+    }
+
+    /// Adds a type of request. Those of messages and reminders need this too.
+    pub fn on<R: Request<E>>(mut self) -> Self {
+        self.handlers.push((R::name(), handle::<E, R>));
+        self
+    }
+
+    /// Gives all handlers a value, such as a client of a database. They get it by its type, with
+    /// [`provided`](super::EntityContext::provided).
+    pub fn provide(mut self, value: impl Any + Send + Sync) -> Self {
+        self.provided.push(Box::new(value));
+        self
+    }
+
+    /// Sets the time without a request after which an entity leaves memory. The default is two minutes.
+    pub const fn idle(mut self, idle: Duration) -> Self {
+        self.options.idle = idle;
+        self
+    }
+
+    /// Sets the time for which the reply to a call with [`once`](super::EntityCall::once) is kept. The default is ten minutes.
+    pub const fn once_ttl(mut self, ttl: Duration) -> Self {
+        self.options.once_ttl = ttl;
+        self
+    }
+
+    /// Sets the time after which a handler is cancelled, and its actor is restarted. The default is 30 s.
+    pub const fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.options.handler_timeout = timeout;
+        self
+    }
+
+    /// Keeps the state only in memory, so that changes need no write. It is lost when the entity leaves memory or moves.
+    /// Reminders and messages are still stored.
+    pub const fn volatile(mut self) -> Self {
+        self.options.is_volatile = true;
+        self
+    }
+}
+
+impl Node {
+    /// Hosts a kind of entity: this node takes its share of the kind's shards, until it drains or stops.
+    ///
+    /// Returns the supervisor `workload/KIND`, whose children are the entities in memory. So
+    /// `[supervision."workload/KIND/*"]` sets their restart policy. By default an entity that crashes more than five times
+    /// in ten seconds is delayed, by 0.1 to 5 s.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an invalid kind, or two requests with one name. [`AdminError`] if the workload tier has a child
+    /// with the kind's name, or this is a bootstrap node.
+    pub async fn spawn_entities<E: Entity>(&self, entities: Entities<E>) -> crate::Result<SupervisorHandle> {
+        let mut handlers = BTreeMap::new();
+        for (name, handler) in entities.handlers {
+            if handlers.insert(name, handler).is_some() {
+                let why = format!("the kind {:?} has two requests named {name}: override `Request::name`", E::KIND);
+                return Err(Error::Invalid(why).into());
+            }
+        }
+        let kind = KindHandlers { runtime: self.entities().clone(), handlers, provided: entities.provided.into() };
+        self.host_kind(E::KIND, entities.options, Arc::new(TypedBehavior(Arc::new(kind)))).await
+    }
+
+    fn host_kind(
+        &self,
+        kind: &'static str,
+        options: KindOptions,
+        behavior: Arc<dyn EntityBehavior>,
+    ) -> BoxFuture<'_, crate::Result<SupervisorHandle>> {
+        Box::pin(async move {
+            EntityRuntime::check_kind(kind)?;
+            let version = self.entity_version().map_or_else(|| PROGRAM_VERSION.clone(), str::to_owned);
+            match self.spawn_child(self.entities().host_worker(version)?).await {
+                // The host serves all kinds.
+                Ok(_) | Err(AdminError::AlreadyStarted(_) | AdminError::Restarting(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let supervisor = Supervisor::dynamic(kind, WORKLOADS_MAX)?.intensity(INTENSITY.0, INTENSITY.1);
+            let supervisor = self.spawn_supervisor(supervisor.backoff(BACKOFF).intensity_per_child()).await?;
+            self.entities().host_kind(kind, options, behavior, supervisor.clone());
+            Ok(supervisor)
+        })
+    }
+
+    /// Returns a reference to the entity of kind `E` with an id. Any node can call it, also one that hosts no entities.
+    ///
+    /// An id has 1 to 256 bytes. Its part before the first `/`, if it has one, is its tenant.
+    #[must_use]
+    pub fn entity<E: Entity>(&self, id: impl AsRef<str>) -> EntityRef<E> {
+        EntityRef::new(self.entities(), id.as_ref())
+    }
+}

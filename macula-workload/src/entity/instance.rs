@@ -1,0 +1,123 @@
+//! Typed handlers behind the byte interface of the runtime.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use macula_core::wire::{self, SerializeError};
+use macula_platform::entity::{
+    EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityRuntime, Error, JobOutcome,
+};
+
+use super::context::{EntityContext, ProvidedValues};
+use super::request::{Entity, Request};
+
+/// Function that decodes a request, handles it, and encodes the reply.
+pub(super) type HandlerFn<E> =
+    for<'a> fn(Bytes, &'a mut E, &'a mut EntityContext<E>) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+pub(super) fn handle<'a, E: Entity, R: Request<E>>(
+    body: Bytes,
+    state: &'a mut E,
+    cx: &'a mut EntityContext<E>,
+) -> BoxFuture<'a, Result<Bytes, Error>> {
+    Box::pin(async move {
+        let (kind, name) = (E::KIND, R::name());
+        let request: R = wire::decode(&body)
+            .map_err(|error| Error::Invalid(format!("the request is no {name} of the kind {kind:?}: {error}")))?;
+        let why = match request.handle(state, cx).await {
+            Ok(reply) => match wire::encode_readable(&reply) {
+                Ok(reply) => return Ok(reply),
+                Err(error) => format!("the reply cannot be encoded: {error}"),
+            },
+            Err(crate::Error::Entity(cycle @ Error::Cycle(_))) => return Err(cycle),
+            Err(error) => format!("{error:?}"),
+        };
+        Err(Error::Failed(format!("{kind}/{} has failed to handle {name}: {why}", cx.id())))
+    })
+}
+
+pub(super) struct KindHandlers<E> {
+    pub(super) runtime: EntityRuntime,
+    pub(super) handlers: BTreeMap<&'static str, HandlerFn<E>>,
+    pub(super) provided: ProvidedValues,
+}
+
+pub(super) struct TypedBehavior<E>(pub(super) Arc<KindHandlers<E>>);
+
+impl<E> fmt::Debug for TypedBehavior<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.handlers.keys()).finish()
+    }
+}
+
+impl<E: Entity> EntityBehavior for TypedBehavior<E> {
+    fn instantiate(&self) -> Box<dyn EntityInstance> {
+        Box::new(TypedInstance { kind: Arc::clone(&self.0), decoded: None })
+    }
+}
+
+struct TypedInstance<E> {
+    kind: Arc<KindHandlers<E>>,
+    /// State after the last job, if that has succeeded.
+    decoded: Option<DecodedState<E>>,
+}
+
+struct DecodedState<E> {
+    value: E,
+    stored: Option<Bytes>,
+    /// Encoding of the value, which differs from the stored bytes if those have unknown fields or another order.
+    baseline: Bytes,
+}
+
+impl<E: Entity> DecodedState<E> {
+    fn new(address: &EntityAddress, stored: Option<Bytes>) -> Result<Self, Error> {
+        let value = stored.as_deref().map_or_else(|| Ok(E::default()), wire::decode).map_err(|error| {
+            Error::Undecodable(format!("the stored state of {address} cannot be decoded, and is kept: {error}"))
+        })?;
+        let baseline = wire::encode(&value).map_err(|error| unencodable(address, &error))?;
+        Ok(Self { value, stored, baseline })
+    }
+
+    /// Returns the bytes to store, if the value has changed.
+    fn take_change(&mut self) -> Result<Option<Bytes>, SerializeError> {
+        let encoded = wire::encode(&self.value)?;
+        if encoded == self.baseline {
+            return Ok(None);
+        }
+        let stored = match self.stored.as_ref().filter(|stored| **stored != self.baseline) {
+            Some(stored) => wire::encode_over(&self.value, stored)?,
+            None => wire::encode_readable(&self.value)?,
+        };
+        self.baseline = if stored == encoded { stored.clone() } else { encoded };
+        self.stored = Some(stored);
+        Ok(self.stored.clone())
+    }
+}
+
+fn unencodable(address: &EntityAddress, error: &SerializeError) -> Error {
+    Error::Failed(format!("the state of {address} cannot be encoded: {error}"))
+}
+
+impl<E: Entity> EntityInstance for TypedInstance<E> {
+    fn handle(&mut self, job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
+        Box::pin(async move {
+            let (kind, address, name) = (&self.kind, &job.address, job.message.name.as_str());
+            let handler = kind.handlers.get(name).ok_or_else(|| {
+                let known = kind.handlers.keys().copied().collect::<Vec<_>>().join(", ");
+                Error::Unsupported(format!(
+                    "the owner of {address} has no handler for {name}, only for: {known}. Add it with `Entities::on`"
+                ))
+            })?;
+            let cached = self.decoded.take().filter(|decoded| decoded.stored == job.state);
+            let mut state = cached.map_or_else(|| DecodedState::new(address, job.state), Ok)?;
+            let mut cx = EntityContext::new(kind.runtime.clone(), address.clone(), Arc::clone(&kind.provided));
+            let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
+            let change = state.take_change().map_err(|error| unencodable(address, &error))?;
+            self.decoded = Some(state);
+            Ok(JobOutcome { reply, state: change, actions: cx.actions })
+        })
+    }
+}

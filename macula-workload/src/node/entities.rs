@@ -1,0 +1,64 @@
+//! Connection of entities to the mesh and to their stores.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use macula_infra::mesh::Mesh;
+use macula_infra::pubsub::PubSub;
+use macula_platform::entity::{EntityPublisher, EntityRuntime, EntityRuntimeParts, EntityStores};
+use macula_platform::kv::Kv;
+
+use super::error::Error;
+use crate::config::EntitiesSection;
+
+/// Port of the hosts of entities.
+const PORT: &str = "macula/entity";
+
+#[derive(Debug)]
+struct TopicPublisher(PubSub);
+
+impl EntityPublisher for TopicPublisher {
+    fn publish(&self, topic: &str, body: Bytes) {
+        if let Err(error) = self.0.send_bytes(topic, body).try_send() {
+            tracing::warn!(topic, %error, "a message of an entity was not published");
+        }
+    }
+}
+
+/// Returns the runtime of a node. `client` is a random number.
+pub(super) fn runtime(config: &EntitiesSection, mesh: &Mesh, kv: &Kv, client: u64) -> Result<EntityRuntime, Error> {
+    Ok(EntityRuntime::new(EntityRuntimeParts {
+        node: mesh.node(),
+        config: config.settings,
+        kv: kv.clone(),
+        stores: stores(config, kv)?,
+        port: Arc::new(mesh.port_client(PORT)),
+        publisher: Arc::new(TopicPublisher(mesh.pubsub().clone())),
+        drain: mesh.drain_signal().clone(),
+        client,
+    }))
+}
+
+pub(super) fn serve(mesh: &Mesh, runtime: &EntityRuntime) -> Result<(), Error> {
+    mesh.serve_port(PORT, runtime.service())?.keep();
+    Ok(())
+}
+
+fn stores(config: &EntitiesSection, kv: &Kv) -> Result<EntityStores, Error> {
+    let Some(url_file) = &config.postgres_url_file else { return Ok(EntityStores::new(kv)) };
+    #[cfg(feature = "postgres")]
+    let store = crate::postgres::PostgresStore::open(url_file, config.postgres_ca_file.as_deref())
+        .map(|store| EntityStores::new(kv).with("postgres", Arc::new(store)));
+    #[cfg(not(feature = "postgres"))]
+    let store = Err(format!("{} is not used, because the program was built without the feature `postgres`", url_file.display()));
+    store.map_err(Error::EntityStore)
+}
+
+/// Closes the runtime when it is dropped: the handlers of its kinds refer to it.
+pub(super) struct Closer(pub(super) EntityRuntime);
+
+impl Drop for Closer {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}

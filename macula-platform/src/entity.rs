@@ -10,6 +10,8 @@
 //! | calls | `client`, `session`, `cycles`, `service` |
 //! | storage | `record`, `store` |
 
+#![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
+
 mod actor;
 mod address;
 #[cfg(test)]

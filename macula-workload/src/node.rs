@@ -179,8 +179,7 @@ impl Builder {
         let ending = (infrastructure.mesh.ending(), entities::Closer(entities.clone()));
         let guards = NodeGuards { _ending: ending, _detector: detector, _lease: lease };
         tokio::spawn(end(root.events(), guards));
-        tokio::spawn(about.events.record(root.events(), infrastructure.mesh.membership().events()));
-        drop(about.tree.set(root.observer()));
+        AdminInterfaces::observe(&about, &root);
         notices::start(&config, infrastructure.mesh.access(), awaited, || root.events());
         let mesh = &infrastructure.mesh;
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
@@ -322,7 +321,8 @@ fn tree(
     };
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
-    let entities = entities::runtime(&config.entities, mesh, &platform.agreement.kv, rng.next_u64())?;
+    let entities =
+        entities::runtime(&config.entities, mesh, &platform.agreement.kv, rng.next_u64())?;
     if !is_bootstrap {
         entities::serve(mesh, &entities)?;
         if let Some(path) = config.bucket_members_file() {

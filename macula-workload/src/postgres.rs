@@ -78,16 +78,26 @@ impl Drop for BusyConnection {
 
 /// Returns the text of an error with its causes.
 fn describe(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string);
-    causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+    let causes =
+        std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string);
+    causes.fold(error.to_string(), |text, cause| {
+        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
+    })
 }
 
 fn store_error(error: tokio_postgres::Error) -> StoreError {
     let why = format!("PostgreSQL: {}", describe(&error));
-    if error.code() == Some(&SqlState::DISK_FULL) { StoreError::Full(why) } else { StoreError::Failed(why) }
+    if error.code() == Some(&SqlState::DISK_FULL) {
+        StoreError::Full(why)
+    } else {
+        StoreError::Failed(why)
+    }
 }
 
-fn column<'a, T: tokio_postgres::types::FromSql<'a>>(row: Option<&'a Row>, index: usize) -> Result<T, StoreError> {
+fn column<'a, T: tokio_postgres::types::FromSql<'a>>(
+    row: Option<&'a Row>,
+    index: usize,
+) -> Result<T, StoreError> {
     let row = row.ok_or_else(|| StoreError::Failed("PostgreSQL has returned no row".to_owned()))?;
     row.try_get(index).map_err(store_error)
 }
@@ -95,12 +105,18 @@ fn column<'a, T: tokio_postgres::types::FromSql<'a>>(row: Option<&'a Row>, index
 impl PostgresStore {
     /// Reads the URL, and connects later. The error never has the URL, which may have a password.
     pub(crate) fn open(url_file: &Path, ca_file: Option<&Path>) -> Result<Self, String> {
-        let in_file = |path: &Path, error: &dyn std::error::Error| format!("{}: {}", path.display(), describe(error));
+        let in_file = |path: &Path, error: &dyn std::error::Error| {
+            format!("{}: {}", path.display(), describe(error))
+        };
         let url = std::fs::read_to_string(url_file).map_err(|error| in_file(url_file, &error))?;
         let url = url.trim_start_matches('\u{feff}').trim();
-        let mut config: tokio_postgres::Config = url.parse().map_err(|error| in_file(url_file, &error))?;
+        let mut config: tokio_postgres::Config =
+            url.parse().map_err(|error| in_file(url_file, &error))?;
         if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-            return Err(format!("{} names no host: write postgresql://USER:PASSWORD@HOST/DATABASE", url_file.display()));
+            return Err(format!(
+                "{} names no host: write postgresql://USER:PASSWORD@HOST/DATABASE",
+                url_file.display()
+            ));
         }
         // `prefer` would accept anyone who says that the server has no TLS.
         if config.get_ssl_mode() != SslMode::Disable {
@@ -109,7 +125,8 @@ impl PostgresStore {
         if config.get_application_name().is_none() {
             config.application_name("macula");
         }
-        let tls = postgres_connector(ca_file).map_err(|error| in_file(ca_file.unwrap_or(url_file), &error))?;
+        let tls = postgres_connector(ca_file)
+            .map_err(|error| in_file(ca_file.unwrap_or(url_file), &error))?;
         let pool = Pool::builder(Manager::new(config, tls)).max_size(CONNECTIONS_MAX).build();
         pool.map(Self).map_err(|error| error.to_string())
     }
@@ -120,20 +137,32 @@ impl PostgresStore {
     ) -> Result<T, StoreError> {
         let operation = async {
             let connection = self.0.get().await;
-            let connection = connection.map_err(|error| StoreError::Failed(format!("PostgreSQL: {}", describe(&error))))?;
+            let connection = connection
+                .map_err(|error| StoreError::Failed(format!("PostgreSQL: {}", describe(&error))))?;
             let mut busy = BusyConnection(None);
             let result = work(busy.0.insert(connection)).await;
             // After a failover, the connections to the old primary only fail.
             drop(busy.0.take_if(|_| result.is_ok()));
             result.map_err(store_error)
         };
-        let silent = || StoreError::Failed(format!("PostgreSQL has not responded within {} s", TIMEOUT.as_secs()));
+        let silent = || {
+            StoreError::Failed(format!(
+                "PostgreSQL has not responded within {} s",
+                TIMEOUT.as_secs()
+            ))
+        };
         tokio::time::timeout(TIMEOUT, operation).await.unwrap_or_else(|_| Err(silent()))
     }
 
-    async fn query(&self, statement: &'static str, values: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, StoreError> {
-        self.with_connection(async |connection| connection.query(&connection.prepare_cached(statement).await?, values).await)
-            .await
+    async fn query(
+        &self,
+        statement: &'static str,
+        values: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, StoreError> {
+        self.with_connection(async |connection| {
+            connection.query(&connection.prepare_cached(statement).await?, values).await
+        })
+        .await
     }
 }
 
@@ -149,8 +178,12 @@ impl EntityStore for PostgresStore {
         Box::pin(async move {
             let row = self.with_connection(read).await?;
             match (column(row.as_ref(), 1)?, column(row.as_ref(), 2)?) {
-                (true, _) => Err(StoreError::Failed("the PostgreSQL server is a standby".to_owned())),
-                (_, true) => Err(StoreError::Failed("with `synchronous_commit = off`, PostgreSQL can lose commits".to_owned())),
+                (true, _) => {
+                    Err(StoreError::Failed("the PostgreSQL server is a standby".to_owned()))
+                }
+                (_, true) => Err(StoreError::Failed(
+                    "with `synchronous_commit = off`, PostgreSQL can lose commits".to_owned(),
+                )),
                 _ => column(row.as_ref(), 0),
             }
         })
@@ -173,7 +206,9 @@ impl EntityStore for PostgresStore {
     fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
         Box::pin(async move {
             let limit = i64::try_from(max).unwrap_or(i64::MAX).saturating_add(1);
-            let found = self.query(RANGE, &[&from.as_bytes(), &to.as_bytes(), &limit, &PAGE_LEN_MAX]).await?;
+            let found = self
+                .query(RANGE, &[&from.as_bytes(), &to.as_bytes(), &limit, &PAGE_LEN_MAX])
+                .await?;
             let mut page = RowPage::default();
             for (row, number) in found.iter().take(max).zip(1..) {
                 let key = String::from_utf8_lossy(column(Some(row), 0)?).into_owned();
@@ -186,9 +221,13 @@ impl EntityStore for PostgresStore {
 
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
         Box::pin(async move {
-            let fences = commit.fences.iter().map(|(name, epoch)| (name.as_bytes(), epoch.cast_signed()));
+            let fences =
+                commit.fences.iter().map(|(name, epoch)| (name.as_bytes(), epoch.cast_signed()));
             let (names, epochs): (Vec<_>, Vec<_>) = fences.unzip();
-            let puts = commit.writes.iter().filter_map(|(key, value)| Some((key.as_bytes(), value.as_deref()?)));
+            let puts = commit
+                .writes
+                .iter()
+                .filter_map(|(key, value)| Some((key.as_bytes(), value.as_deref()?)));
             let (keys, values): (Vec<_>, Vec<_>) = puts.unzip();
             let deletions = commit.writes.iter().filter(|(_, value)| value.is_none());
             let deletions: Vec<_> = deletions.map(|(key, _)| key.as_bytes()).collect();

@@ -78,17 +78,29 @@ impl EntityRuntime {
 
     /// Hosts a kind, whose actors are children of a dynamic supervisor. Once that is gone, the kind's shards move on.
     #[doc(hidden)]
-    pub fn host_kind(&self, kind: &str, options: KindOptions, behavior: Arc<dyn EntityBehavior>, supervisor: SupervisorHandle) {
+    pub fn host_kind(
+        &self,
+        kind: &str,
+        options: KindOptions,
+        behavior: Arc<dyn EntityBehavior>,
+        supervisor: SupervisorHandle,
+    ) {
         let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor));
         // The lock orders this with the start of the host.
         let mut kinds = self.0.kinds.write();
         kinds.insert(kind.into(), hosted);
         self.send_to_host(Input::Host(host::Input::Kind(kind.into(), options)));
-        self.send_to_host(Input::Placement(placement::Input::Kind { kind: kind.into(), is_hosted: true }));
+        self.send_to_host(Input::Placement(placement::Input::Kind {
+            kind: kind.into(),
+            is_hosted: true,
+        }));
     }
 
     /// Returns the store of a marker, or chooses a store for a cluster without one.
-    async fn open_store(&self, marker: Option<&StoreMarker>) -> Result<Option<Arc<dyn EntityStore>>, Error> {
+    async fn open_store(
+        &self,
+        marker: Option<&StoreMarker>,
+    ) -> Result<Option<Arc<dyn EntityStore>>, Error> {
         let parts = &self.0.parts;
         match marker {
             Some(marker) => parts.stores.marked(marker).await.map(Some),
@@ -129,7 +141,10 @@ impl HostEffects {
         *shared.host.write() = Some(inbox.clone());
         for (kind, hosted) in kinds.iter() {
             inbox.push_unbounded(Input::Host(host::Input::Kind(Arc::clone(kind), hosted.options)));
-            inbox.push_unbounded(Input::Placement(placement::Input::Kind { kind: Arc::clone(kind), is_hosted: true }));
+            inbox.push_unbounded(Input::Placement(placement::Input::Kind {
+                kind: Arc::clone(kind),
+                is_hosted: true,
+            }));
         }
         drop(kinds);
         let (drain, drains) = (shared.parts.drain.clone(), inbox.clone());
@@ -162,7 +177,10 @@ impl HostEffects {
         self.tasks.spawn(async move { inbox.push_unbounded(work.await) });
     }
 
-    fn spawn_for_placement(&mut self, work: impl Future<Output = placement::Input> + Send + 'static) {
+    fn spawn_for_placement(
+        &mut self,
+        work: impl Future<Output = placement::Input> + Send + 'static,
+    ) {
         self.spawn(async move { Input::Placement(work.await) });
     }
 
@@ -185,7 +203,10 @@ impl HostEffects {
         let kv = self.kv.clone();
         match output {
             placement::Output::Grant(ttl) => self.spawn_for_placement(async move {
-                let granted = kv.grant(ttl).await.inspect_err(|error| tracing::debug!(%error, "no lease for entities"));
+                let granted = kv
+                    .grant(ttl)
+                    .await
+                    .inspect_err(|error| tracing::debug!(%error, "no lease for entities"));
                 placement::Input::Granted(granted.ok().map(|grant| (grant.lease, grant.until)))
             }),
             placement::Output::Renew(lease) => {
@@ -195,7 +216,10 @@ impl HostEffects {
                 self.spawn_for_placement(async move {
                     let renewal = match kv.keep_alive(lease).await {
                         Ok(grant) => LeaseRenewal::Until(grant.until),
-                        Err(kv::Error::Refused(KvRejection::NoLease(_)) | kv::Error::ClusterReplaced { .. }) => LeaseRenewal::Ended,
+                        Err(
+                            kv::Error::Refused(KvRejection::NoLease(_))
+                            | kv::Error::ClusterReplaced { .. },
+                        ) => LeaseRenewal::Ended,
                         Err(_) => LeaseRenewal::Failed,
                     };
                     placement::Input::Renewed { lease, renewal }
@@ -215,7 +239,8 @@ impl HostEffects {
             placement::Output::CheckStore(marker) => self.check_store(marker),
             placement::Output::RefreshTable => self.runtime.0.directory.refresh(),
             placement::Output::HoldDrain(holds) => {
-                self.drain_hold = holds.then(|| self.runtime.0.parts.drain.hold("shards of entities"));
+                self.drain_hold =
+                    holds.then(|| self.runtime.0.parts.drain.hold("shards of entities"));
             }
             placement::Output::Stopped => self.is_stopped = true,
         }
@@ -226,7 +251,10 @@ impl HostEffects {
         let (at, since_epoch) = read_clocks();
         self.inbox.push_unbounded(Input::Host(host::Input::Clock(at, since_epoch)));
         for (kind, hosted) in self.runtime.0.kinds.read().iter() {
-            let input = placement::Input::Kind { kind: Arc::clone(kind), is_hosted: hosted.has_supervisor() };
+            let input = placement::Input::Kind {
+                kind: Arc::clone(kind),
+                is_hosted: hosted.has_supervisor(),
+            };
             self.inbox.push_unbounded(Input::Placement(input));
         }
     }
@@ -236,8 +264,12 @@ impl HostEffects {
         self.spawn_for_placement(async move {
             let opened = runtime.open_store(marker.as_ref().map(|(marker, _)| marker)).await;
             runtime.set_store_problem(opened.as_ref().err().map(ToString::to_string));
-            let is_usable = opened.ok().flatten().map(|opened| store.lock().replace(opened)).is_some();
-            placement::Input::StoreChecked { marker: marker.map(|(_, revision)| revision), is_usable }
+            let is_usable =
+                opened.ok().flatten().map(|opened| store.lock().replace(opened)).is_some();
+            placement::Input::StoreChecked {
+                marker: marker.map(|(_, revision)| revision),
+                is_usable,
+            }
         });
     }
 
@@ -245,22 +277,33 @@ impl HostEffects {
         match output {
             host::Output::Respond(responder, response) => responder.0(response),
             host::Output::Acquire(fences) => {
-                self.use_store(|store| async move { store.acquire(fences).await }, host::Input::Acquired);
+                self.use_store(
+                    |store| async move { store.acquire(fences).await },
+                    host::Input::Acquired,
+                );
             }
             host::Output::Load(id) => {
                 let key = rows::state(&id.address);
-                self.use_store(|store| async move { store.get(key).await }, |row| host::Input::Loaded(id, row));
+                self.use_store(
+                    |store| async move { store.get(key).await },
+                    |row| host::Input::Loaded(id, row),
+                );
             }
             host::Output::Range { purpose, from, to } => self.use_store(
                 |store| async move { store.range(from, to, PAGE_ROWS).await },
                 |page| host::Input::Range(purpose, page),
             ),
             host::Output::Commit(number, commit) => {
-                self.use_store(|store| measured_commit(store, commit), move |done| host::Input::Committed(number, done));
+                self.use_store(
+                    |store| measured_commit(store, commit),
+                    move |done| host::Input::Committed(number, done),
+                );
             }
             host::Output::StartActor(id) => {
-                let (number, kind) = (id.number, self.runtime.0.kinds.read().get(id.address.kind()).cloned());
-                let worker = kind.and_then(|kind| EntityWorker::start(id, kind, self.inbox.clone()));
+                let (number, kind) =
+                    (id.number, self.runtime.0.kinds.read().get(id.address.kind()).cloned());
+                let worker =
+                    kind.and_then(|kind| EntityWorker::start(id, kind, self.inbox.clone()));
                 self.workers.extend(worker.map(|worker| (number, worker)));
             }
             host::Output::Run(number, job) => {
@@ -270,7 +313,9 @@ impl HostEffects {
             }
             host::Output::StopActor(number) => drop(self.workers.remove(&number)),
             host::Output::Notify(receivers) => self.notify(receivers),
-            host::Output::Publish(topic, body) => self.runtime.0.parts.publisher.publish(&topic, body),
+            host::Output::Publish(topic, body) => {
+                self.runtime.0.parts.publisher.publish(&topic, body);
+            }
             host::Output::Problem(entity, why) => tracing::warn!(%entity, %why, "an entity fails"),
             host::Output::Report(report) => self.record(report),
         }
@@ -285,19 +330,26 @@ impl HostEffects {
         }
         for (owner, receivers) in by_owner {
             let runtime = self.runtime.clone();
-            self.tasks.spawn(async move { drop(runtime.request(owner, Request::Notify(receivers), NOTIFY_TIMEOUT).await) });
+            self.tasks.spawn(async move {
+                drop(runtime.request(owner, Request::Notify(receivers), NOTIFY_TIMEOUT).await);
+            });
         }
     }
 
     fn record(&self, report: KindReport) {
-        for (name, value) in [(ACTIVE, report.active), (SHARDS, report.shards), (FAILING, report.problems.len())] {
+        for (name, value) in
+            [(ACTIVE, report.active), (SHARDS, report.shards), (FAILING, report.problems.len())]
+        {
             metrics::gauge!(name, "kind" => Arc::clone(&report.kind)).set(gauge_value(value));
         }
         self.runtime.0.reports.lock().insert(Arc::clone(&report.kind), report);
     }
 }
 
-async fn measured_commit(store: Arc<dyn EntityStore>, commit: StoreCommit) -> Result<(), StoreError> {
+async fn measured_commit(
+    store: Arc<dyn EntityStore>,
+    commit: StoreCommit,
+) -> Result<(), StoreError> {
     let began = TokioClock.now();
     let result = store.commit(commit).await;
     metrics::histogram!(COMMIT_DURATION).record(TokioClock.now().saturating_duration_since(began));

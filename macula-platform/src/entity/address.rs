@@ -67,8 +67,15 @@ impl EntityAddress {
     #[doc(hidden)]
     #[must_use]
     pub fn access_name(&self) -> String {
-        // A dot in an id must not pass for the end of a tenant.
-        format!("{}.{}", self.kind(), self.id.replace('.', ":").replace('/', "."))
+        dotted(self.kind(), &self.id)
+    }
+
+    /// Returns the pattern in access rules of all entities whose ids have a prefix. It has whole segments, so it may match more.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn access_pattern(kind: &str, prefix: &str) -> String {
+        prefix.rsplit_once('/').map_or_else(|| kind.to_owned(), |(above, _)| dotted(kind, above))
+            + ".**"
     }
 
     pub(super) const fn shard(&self) -> &ShardId {
@@ -90,7 +97,15 @@ impl EntityAddress {
     /// Returns the id of the entity's actor in its supervisor. Different entities have different ones.
     pub(super) fn child_id(&self) -> Result<ChildId, path::InvalidId> {
         let is_plain = |c: char| c.is_alphanumeric() || "_-.@/".contains(c);
-        let legal = |c| if c == '/' { ':' } else if is_plain(c) { c } else { '_' };
+        let legal = |c| {
+            if c == '/' {
+                ':'
+            } else if is_plain(c) {
+                c
+            } else {
+                '_'
+            }
+        };
         let mut text: String = self.id.chars().map(legal).collect();
         if text.len() > path::ID_LEN_MAX || !self.id.chars().all(is_plain) {
             let hash = format!("#{:.16}", blake3::hash(self.id.as_bytes()).to_hex().as_str());
@@ -99,6 +114,12 @@ impl EntityAddress {
         }
         ChildId::new(text)
     }
+}
+
+/// Returns an id with dots in place of its slashes. Other characters with a meaning in access rules become `:`.
+fn dotted(kind: &str, id: &str) -> String {
+    let is_special = |c: char| c.is_whitespace() || ".*".contains(c);
+    format!("{kind}.{}", id.replace(is_special, ":").replace('/', "."))
 }
 
 /// Validates a kind.

@@ -58,15 +58,27 @@ impl EntityRuntime {
     async fn call_once(&self, request: EntityRequest) -> Result<Bytes, Error> {
         let EntityRequest { to, message, once, timeout } = request;
         self.check_access(&to)?;
-        let (chain, outer_deadline) = CALLER.try_with(|job| (job.chain.clone(), job.deadline)).unwrap_or_default();
+        let (chain, outer_deadline) =
+            CALLER.try_with(|job| (job.chain.clone(), job.deadline)).unwrap_or_default();
         if let Some(first) = chain.iter().position(|waiting| *waiting == to) {
-            return Err(Error::Cycle(chain.iter().skip(first).chain([&to]).map(ToString::to_string).collect()));
+            return Err(Error::Cycle(
+                chain.iter().skip(first).chain([&to]).map(ToString::to_string).collect(),
+            ));
         }
         let deadline = deadline_after(TokioClock.now(), timeout);
         let deadline = outer_deadline.map_or(deadline, |outer| outer.min(deadline));
         let ticket = self.0.sessions.begin(&to);
         let (id, done_below, caller) = (ticket.id, ticket.done_below, chain.last().cloned());
-        let attempt = CallAttempt { to: to.clone(), message, id, done_below, once, is_retry: false, chain, timeout_ms: 0 };
+        let attempt = CallAttempt {
+            to: to.clone(),
+            message,
+            id,
+            done_below,
+            once,
+            is_retry: false,
+            chain,
+            timeout_ms: 0,
+        };
         attempt.check()?;
         let attempts = self.attempts(attempt, deadline);
         match caller {
@@ -79,10 +91,15 @@ impl EntityRuntime {
         }
     }
 
-    async fn attempts(&self, mut attempt: CallAttempt, mut deadline: Instant) -> Result<Bytes, Error> {
+    async fn attempts(
+        &self,
+        mut attempt: CallAttempt,
+        mut deadline: Instant,
+    ) -> Result<Bytes, Error> {
         let (began, mut view, mut failures) = (TokioClock.now(), self.0.directory.subscribe(), 0);
         loop {
-            let (sent, owner) = (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
+            let (sent, owner) =
+                (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
             let response = match owner {
                 Ok(claim) => self.attempt(&attempt, claim, &mut view, deadline).await,
                 Err(Error::Unavailable(why)) => Response::Retry { why, may_have_run: false },
@@ -90,7 +107,9 @@ impl EntityRuntime {
             };
             let why = match response {
                 Response::Done(outcome) => return outcome,
-                Response::Refused(error) if attempt.is_retry => return Err(Error::Unknown(error.to_string())),
+                Response::Refused(error) if attempt.is_retry => {
+                    return Err(Error::Unknown(error.to_string()));
+                }
                 Response::Refused(error) => return Err(error),
                 Response::Retry { why, may_have_run } => {
                     if may_have_run && !std::mem::replace(&mut attempt.is_retry, true) {
@@ -98,15 +117,26 @@ impl EntityRuntime {
                     }
                     why
                 }
-                Response::NotOwner | Response::Callees(_) | Response::Accepted => "its shard moves".to_owned(),
+                Response::NotOwner | Response::Callees(_) | Response::Accepted => {
+                    "its shard moves".to_owned()
+                }
             };
             failures += 1;
-            let resume = TokioClock.now() + exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures);
+            let resume =
+                TokioClock.now() + exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures);
             drop(timeout_at(resume.min(deadline).into(), view.changed()).await);
             let now = TokioClock.now();
             if now >= deadline {
-                let why = format!("no reply from {} within {}: {why}", attempt.to, format_duration(deadline.saturating_duration_since(began)));
-                return Err(if attempt.is_retry { Error::Unknown(why) } else { Error::Unavailable(why) });
+                let why = format!(
+                    "no reply from {} within {}: {why}",
+                    attempt.to,
+                    format_duration(deadline.saturating_duration_since(began))
+                );
+                return Err(if attempt.is_retry {
+                    Error::Unknown(why)
+                } else {
+                    Error::Unavailable(why)
+                });
             }
             if now >= began + DOUBT_DELAY {
                 self.0.directory.refresh();
@@ -132,7 +162,8 @@ impl EntityRuntime {
             }
             sleep_until(deadline.into()).await;
         };
-        let has_moved = |view: &TableView| owner_in(view, &attempt.to).is_ok_and(|owner| owner != claim);
+        let has_moved =
+            |view: &TableView| owner_in(view, &attempt.to).is_ok_and(|owner| owner != claim);
         let moved = async { view.wait_for(has_moved).await.is_ok() };
         let why = tokio::select! {
             biased;
@@ -140,6 +171,9 @@ impl EntityRuntime {
             true = moved => "has lost the shard",
             () = silence => "has not responded",
         };
-        Response::Retry { why: format!("its owner {} {why}", claim.node.short()), may_have_run: true }
+        Response::Retry {
+            why: format!("its owner {} {why}", claim.node.short()),
+            may_have_run: true,
+        }
     }
 }

@@ -42,7 +42,12 @@ impl Drop for CalleeEntry<'_> {
 
 impl EntityRuntime {
     /// Runs beside the call of a handler, and withdraws it if it closes a cycle.
-    pub(super) async fn break_cycles(&self, caller: EntityAddress, callee: &EntityAddress, id: EntityCallId) -> Infallible {
+    pub(super) async fn break_cycles(
+        &self,
+        caller: EntityAddress,
+        callee: &EntityAddress,
+        id: EntityCallId,
+    ) -> Infallible {
         self.0.callees.lock().entry(caller.clone()).or_default().push(callee.clone());
         let _entry = CalleeEntry { runtime: self, caller: &caller, callee };
         let mut searches = 0_u32;
@@ -55,7 +60,11 @@ impl EntityRuntime {
         }
     }
 
-    async fn find_cycle(&self, caller: &EntityAddress, callee: &EntityAddress) -> Option<Vec<String>> {
+    async fn find_cycle(
+        &self,
+        caller: &EntityAddress,
+        callee: &EntityAddress,
+    ) -> Option<Vec<String>> {
         let mut paths = vec![(callee.clone(), vec![caller.to_string()])];
         let mut visited = BTreeSet::new();
         while let Some((entity, mut path)) = paths.pop() {
@@ -65,7 +74,8 @@ impl EntityRuntime {
             }
             if visited.len() < VISITS_MAX
                 && visited.insert(entity.clone())
-                && let Some(Response::Callees(next)) = self.ask_owner(&entity, Request::Callees(entity.clone())).await
+                && let Some(Response::Callees(next)) =
+                    self.ask_owner(&entity, Request::Callees(entity.clone())).await
             {
                 paths.extend(next.into_iter().map(|next| (next, path.clone())));
             }

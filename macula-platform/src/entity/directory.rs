@@ -143,7 +143,11 @@ async fn follow(kv: Kv, view: watch::Sender<TableView>, doubt: Arc<Notify>) {
 }
 
 /// Publishes the table, and again after each change, until the watch fails.
-async fn publish_changes(mut table: PlacementTable, mut watch: Watch, view: &watch::Sender<TableView>) {
+async fn publish_changes(
+    mut table: PlacementTable,
+    mut watch: Watch,
+    view: &watch::Sender<TableView>,
+) {
     drop(view.send_replace(Ok(Arc::new(table.clone()))));
     while let Ok(events) = watch.request(true).await {
         if !events.is_empty() {

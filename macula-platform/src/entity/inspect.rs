@@ -113,7 +113,11 @@ fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
         is_leaving: host.offer.is_leaving,
         shards: table.claims.values().filter(|claim| claim.node == *node).count(),
     });
-    KindShards { kind: kind.to_owned(), hosts: hosts.collect(), free: usize::from(SHARDS) - table.claims.len() }
+    KindShards {
+        kind: kind.to_owned(),
+        hosts: hosts.collect(),
+        free: usize::from(SHARDS) - table.claims.len(),
+    }
 }
 
 impl EntityRuntime {
@@ -138,7 +142,12 @@ impl EntityRuntime {
             store: table.marker.as_ref().map(|(marker, _)| marker.name.clone()),
             is_copying: table.is_copying,
             kinds: hosted.map(|(kind, table)| kind_shards(kind, table)).collect(),
-            moves: self.0.directory.view().map(|seen| seen.moves.clone().into()).unwrap_or_default(),
+            moves: self
+                .0
+                .directory
+                .view()
+                .map(|seen| seen.moves.clone().into())
+                .unwrap_or_default(),
         })
     }
 
@@ -161,7 +170,8 @@ impl EntityRuntime {
         let Some(store) = self.current_store().await? else { return Ok(None) };
         let record = store.get(rows::state(address)).await?;
         let record = record.as_deref().map(wire::decode::<EntityRecord>).transpose();
-        let record = record.map_err(|error| Error::Undecodable(format!("the record of {address}: {error}")))?;
+        let record = record
+            .map_err(|error| Error::Undecodable(format!("the record of {address}: {error}")))?;
         let (record, inbox) = (record.unwrap_or_default(), rows::inbox(address));
         let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
         let reminders = record.reminders.into_iter().map(|(name, reminder)| StoredReminder {
@@ -184,17 +194,30 @@ impl EntityRuntime {
     /// # Errors
     ///
     /// [`Error`] if the kind is invalid, or the store cannot be read.
-    pub async fn list(&self, kind: &str, prefix: &str, after: Option<&str>, max: usize) -> Result<EntityPage, Error> {
+    pub async fn list(
+        &self,
+        kind: &str,
+        prefix: &str,
+        after: Option<&str>,
+        max: usize,
+    ) -> Result<EntityPage, Error> {
         check_kind(kind)?;
+        self.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
         let Some(store) = self.current_store().await? else { return Ok(EntityPage::default()) };
         let states = rows::states(kind);
         let first = format!("{states}{prefix}");
-        let from = after.map(|id| rows::after(&format!("{states}{id}"))).unwrap_or_default().max(first.clone());
-        let page = store.range(from, rows::end_of(&first), max.clamp(1, crate::kv::limits::PAGE_MAX)).await?;
+        let from = after
+            .map(|id| rows::after(&format!("{states}{id}")))
+            .unwrap_or_default()
+            .max(first.clone());
+        let page = store
+            .range(from, rows::end_of(&first), max.clamp(1, crate::kv::limits::PAGE_MAX))
+            .await?;
         let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
         // An entity that has expired keeps its replies for some minutes.
         let exists = |(_, value): &&(String, Bytes)| {
-            wire::decode::<EntityRecord>(value).map_or(true, |record| record.state.is_some() || !record.reminders.is_empty())
+            wire::decode::<EntityRecord>(value)
+                .map_or(true, |record| record.state.is_some() || !record.reminders.is_empty())
         };
         let next = page.rows.last().filter(|_| page.has_more).and_then(id);
         Ok(EntityPage { ids: page.rows.iter().filter(exists).filter_map(id).collect(), next })

@@ -55,7 +55,11 @@ struct KeyedReply {
 
 impl EntityRecord {
     /// Returns the outcome of a call that must not be handled again.
-    pub(super) fn outcome_of(&self, call: &CallAttempt, now_ms: u64) -> Option<Result<Bytes, Error>> {
+    pub(super) fn outcome_of(
+        &self,
+        call: &CallAttempt,
+        now_ms: u64,
+    ) -> Option<Result<Bytes, Error>> {
         if let Some(session) = self.sessions.get(&call.id.client) {
             if call.id.serial < session.done_below {
                 return Some(Err(Error::Unknown("the caller has given up".to_owned())));
@@ -145,8 +149,10 @@ impl EntityRecord {
             Ok(reply) => reply.len(),
             Err(error) => error.to_string().len(),
         });
-        let keyed =
-            self.once.iter().map(|(key, stored)| key.len() + stored.request.len() + stored.reply.len());
+        let keyed = self
+            .once
+            .iter()
+            .map(|(key, stored)| key.len() + stored.request.len() + stored.reply.len());
         outcomes.chain(keyed).map(|len| len + ENTRY_OVERHEAD).sum()
     }
 }
@@ -157,7 +163,11 @@ pub(super) fn reminder_len(name: &str, reminder: &Reminder) -> usize {
 }
 
 /// Removes a reminder that has fired, or moves it to its first tick after `now_ms`.
-pub(super) fn advance_reminder(reminders: &mut BTreeMap<String, Reminder>, name: &str, now_ms: u64) {
+pub(super) fn advance_reminder(
+    reminders: &mut BTreeMap<String, Reminder>,
+    name: &str,
+    now_ms: u64,
+) {
     match reminders.get_mut(name) {
         Some(Reminder { due_ms, period_ms: Some(period), .. }) => {
             let missed = now_ms.saturating_sub(*due_ms).checked_div(*period).unwrap_or(0);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
 use macula_core::network::{CallerRights, RequestClient};
+use macula_core::path::Path;
 use macula_core::stopping::DrainSignal;
 use parking_lot::{Mutex, RwLock};
 
@@ -98,8 +99,21 @@ impl EntityRuntime {
     /// [`Error::Forbidden`].
     #[doc(hidden)]
     pub fn check_access(&self, address: &EntityAddress) -> Result<(), Error> {
+        self.check_part(|| address.access_name())
+    }
+
+    pub(super) fn check_part(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
         let rights = self.0.rights.as_ref().filter(|rights| rights.has_part_rules());
-        rights.map_or(Ok(()), |rights| rights.check_part(&address.access_name())).map_err(Error::Forbidden)
+        rights.map_or(Ok(()), |rights| rights.check_part(&name())).map_err(Error::Forbidden)
+    }
+
+    /// Returns the path of the supervisor of an entity's actor; `None` for the path of any other actor.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str> {
+        let (supervisor, _) = actor.as_str().rsplit_once('/')?;
+        let kind = supervisor.strip_prefix("workload/")?;
+        self.0.kinds.read().contains_key(kind).then_some(supervisor)
     }
 
     /// Releases the handlers and the tasks of a node that has ended. Later calls fail.

@@ -26,7 +26,12 @@ impl EntityRuntime {
     }
 
     /// Sends a request to a node, which may be this one.
-    pub(super) async fn request(&self, node: NodeId, request: Request, timeout: Duration) -> Response {
+    pub(super) async fn request(
+        &self,
+        node: NodeId,
+        request: Request,
+        timeout: Duration,
+    ) -> Response {
         if node == self.0.parts.node {
             return self.execute(request).await;
         }
@@ -42,7 +47,9 @@ impl EntityRuntime {
             Ok(response) => wire::decode(&response).unwrap_or_else(|error| retry(&error, true)),
             Err(RequestClientError::Forbidden(why)) => Response::Refused(Error::Forbidden(why)),
             Err(RequestClientError::Refused(why)) => Response::Refused(Error::Unsupported(why)),
-            Err(error @ (RequestClientError::Unreachable(_) | RequestClientError::NotServed(_))) => retry(&error, false),
+            Err(
+                error @ (RequestClientError::Unreachable(_) | RequestClientError::NotServed(_)),
+            ) => retry(&error, false),
             Err(error) => retry(&error, true),
         }
     }
@@ -55,11 +62,16 @@ impl EntityRuntime {
                 if !self.send_to_host(Input::Host(host::Input::Call(Box::new(call), responder))) {
                     return Response::NotOwner;
                 }
-                let ended = |_| Response::Retry { why: "its host has ended".to_owned(), may_have_run: true };
+                let ended = |_| Response::Retry {
+                    why: "its host has ended".to_owned(),
+                    may_have_run: true,
+                };
                 return response.await.unwrap_or_else(ended);
             }
             Request::Callees(caller) => {
-                return Response::Callees(self.0.callees.lock().get(&caller).cloned().unwrap_or_default());
+                return Response::Callees(
+                    self.0.callees.lock().get(&caller).cloned().unwrap_or_default(),
+                );
             }
             Request::Notify(receivers) => host::Input::Notify(receivers),
             Request::Withdraw { to, id, cycle } => host::Input::Withdraw { to, id, cycle },
@@ -91,12 +103,18 @@ impl RequestHandler for EntityRuntime {
         Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
     }
 
-    fn serve_caller(&self, caller: Caller, request: Bytes) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
+    fn serve_caller(
+        &self,
+        caller: Caller,
+        request: Bytes,
+    ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let runtime = self.clone();
         Box::pin(async move {
-            let request = wire::decode(&request).map_err(|error| RequestRefusal::Failed(error.to_string()))?;
+            let request = wire::decode(&request)
+                .map_err(|error| RequestRefusal::Failed(error.to_string()))?;
             check_request(&caller, &request)?;
-            wire::encode(&runtime.execute(request).await).map_err(|error| RequestRefusal::Failed(error.to_string()))
+            wire::encode(&runtime.execute(request).await)
+                .map_err(|error| RequestRefusal::Failed(error.to_string()))
         })
     }
 }

@@ -40,14 +40,22 @@ impl CallSessions {
         let serials = state.in_flight.entry(to.clone()).or_default();
         serials.insert(serial);
         let done_below = serials.first().copied().unwrap_or(serial);
-        CallTicket { sessions: self, to, id: EntityCallId { client: self.client, serial }, done_below }
+        CallTicket {
+            sessions: self,
+            to,
+            id: EntityCallId { client: self.client, serial },
+            done_below,
+        }
     }
 }
 
 impl Drop for CallTicket<'_> {
     fn drop(&mut self) {
         let in_flight = &mut self.sessions.state.lock().in_flight;
-        if in_flight.get_mut(self.to).is_some_and(|serials| serials.remove(&self.id.serial) && serials.is_empty()) {
+        if in_flight
+            .get_mut(self.to)
+            .is_some_and(|serials| serials.remove(&self.id.serial) && serials.is_empty())
+        {
             in_flight.remove(self.to);
         }
     }

@@ -153,7 +153,13 @@ impl PlacementTable {
             if self.moves.len() == MOVES_MAX {
                 self.moves.pop_front();
             }
-            self.moves.push_back(ShardMove { kind: kind.to_owned(), shard, from, to: claim.node, at_ms });
+            self.moves.push_back(ShardMove {
+                kind: kind.to_owned(),
+                shard,
+                from,
+                to: claim.node,
+                at_ms,
+            });
         }
     }
 }

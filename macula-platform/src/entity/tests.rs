@@ -1,1 +1,11 @@
-//! Tests of entities in simulated clusters.
+//! Entities in simulated clusters, in virtual time.
+
+mod account;
+mod addresses;
+mod balance;
+mod cluster;
+mod failures;
+mod limits;
+mod moves;
+mod stores;
+mod worlds;

@@ -60,7 +60,9 @@ pub(super) struct CallAttempt {
 impl CallAttempt {
     pub(super) fn check(&self) -> Result<(), Error> {
         self.message.check()?;
-        self.once.as_ref().map_or(Ok(()), |key| super::address::check_name("the key of `once`", key))
+        self.once
+            .as_ref()
+            .map_or(Ok(()), |key| super::address::check_name("the key of `once`", key))
     }
 }
 
@@ -73,7 +75,11 @@ pub(super) enum Request {
     /// Asks which entities the handler of this one is calling.
     Callees(EntityAddress),
     /// Fails a call that closes a cycle, unless its handler has begun.
-    Withdraw { to: EntityAddress, id: EntityCallId, cycle: Vec<String> },
+    Withdraw {
+        to: EntityAddress,
+        id: EntityCallId,
+        cycle: Vec<String>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +92,10 @@ pub(super) enum Response {
     /// The node does not own the shard. This attempt has had no effect.
     NotOwner,
     /// Another attempt may succeed.
-    Retry { why: String, may_have_run: bool },
+    Retry {
+        why: String,
+        may_have_run: bool,
+    },
     Callees(Vec<EntityAddress>),
     Accepted,
 }

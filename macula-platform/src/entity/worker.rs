@@ -7,7 +7,8 @@ use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::driver::InputQueue;
 use macula_core::supervision::{
-    AdminError, Availability, ChildKey, ChildSpec, Handle, Shutdown, StartedChild, SupervisorHandle, Worker,
+    AdminError, Availability, ChildKey, ChildSpec, Handle, Shutdown, StartedChild,
+    SupervisorHandle, Worker,
 };
 use metrics::{Counter, Histogram};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -51,10 +52,23 @@ pub(super) struct KindRuntime {
 }
 
 impl KindRuntime {
-    pub(super) fn new(kind: &str, options: KindOptions, behavior: Arc<dyn EntityBehavior>, supervisor: SupervisorHandle) -> Self {
-        let counter = |outcome| metrics::counter!(REQUESTS, "kind" => kind.to_owned(), "outcome" => outcome);
+    pub(super) fn new(
+        kind: &str,
+        options: KindOptions,
+        behavior: Arc<dyn EntityBehavior>,
+        supervisor: SupervisorHandle,
+    ) -> Self {
+        let counter =
+            |outcome| metrics::counter!(REQUESTS, "kind" => kind.to_owned(), "outcome" => outcome);
         let duration = metrics::histogram!(HANDLER_DURATION, "kind" => kind.to_owned());
-        Self { options, behavior, supervisor, succeeded: counter("ok"), failed: counter("failed"), duration }
+        Self {
+            options,
+            behavior,
+            supervisor,
+            succeeded: counter("ok"),
+            failed: counter("failed"),
+            duration,
+        }
     }
 
     /// Returns false once the supervisor of the kind has ended for good.
@@ -75,24 +89,41 @@ impl Actor for EntityActor {
     type State = Box<dyn EntityInstance>;
     type Arguments = ();
 
-    async fn pre_start(&self, _: ActorRef<Self::Msg>, (): ()) -> Result<Self::State, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        _: ActorRef<Self::Msg>,
+        (): (),
+    ) -> Result<Self::State, ActorProcessingErr> {
         Ok(self.kind.behavior.instantiate())
     }
 
-    async fn handle(&self, _: ActorRef<Self::Msg>, job: Self::Msg, instance: &mut Self::State) -> Result<(), ActorProcessingErr> {
+    async fn handle(
+        &self,
+        _: ActorRef<Self::Msg>,
+        job: Self::Msg,
+        instance: &mut Self::State,
+    ) -> Result<(), ActorProcessingErr> {
         // Boxed, so that an idle entity has no memory for it.
         Box::pin(self.run(*job, &mut **instance)).await
     }
 }
 
 impl EntityActor {
-    async fn run(&self, mut job: EntityJob, instance: &mut dyn EntityInstance) -> Result<(), ActorProcessingErr> {
-        let (number, began, limit) = (job.number, TokioClock.now(), self.kind.options.handler_timeout);
+    async fn run(
+        &self,
+        mut job: EntityJob,
+        instance: &mut dyn EntityInstance,
+    ) -> Result<(), ActorProcessingErr> {
+        let (number, began, limit) =
+            (job.number, TokioClock.now(), self.kind.options.handler_timeout);
         let mut chain = std::mem::take(&mut job.chain);
         chain.push(job.address.clone());
-        let handler = CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(job));
+        let handler =
+            CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(job));
         let Ok(result) = timeout(limit, handler).await else {
-            return Err(format!("the handler has not finished within {}", format_duration(limit)).into());
+            return Err(
+                format!("the handler has not finished within {}", format_duration(limit)).into()
+            );
         };
         self.kind.duration.record(TokioClock.now().saturating_duration_since(began));
         if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed }.increment(1);
@@ -105,7 +136,11 @@ impl EntityActor {
     }
 
     /// Adds the actor to its supervisor. Returns its key, and the incarnation of the supervisor.
-    async fn start(&self, spec: ChildSpec, stop: &mut oneshot::Receiver<()>) -> Option<(ChildKey, u64)> {
+    async fn start(
+        &self,
+        spec: ChildSpec,
+        stop: &mut oneshot::Receiver<()>,
+    ) -> Option<(ChildKey, u64)> {
         let mut failures = 0;
         while stop.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
             let incarnation = self.kind.supervisor.incarnation();
@@ -131,7 +166,9 @@ impl EntityActor {
             self.report(ActorEvent::Started);
             let reason = handle.wait_exit(incarnation).await;
             self.kind.failed.increment(1);
-            self.report(ActorEvent::Exited(reason.map_or_else(|| "it was restarted".to_owned(), |reason| reason.to_string())));
+            self.report(ActorEvent::Exited(
+                reason.map_or_else(|| "it was restarted".to_owned(), |reason| reason.to_string()),
+            ));
             last = incarnation;
         }
         self.report(ActorEvent::Gone);
@@ -139,7 +176,9 @@ impl EntityActor {
 
     async fn terminate(&self, key: ChildKey, incarnation: u64) {
         let supervisor = &self.kind.supervisor;
-        while supervisor.incarnation() == incarnation && supervisor.terminate_child(key).await == Err(AdminError::Busy) {
+        while supervisor.incarnation() == incarnation
+            && supervisor.terminate_child(key).await == Err(AdminError::Busy)
+        {
             sleep(RETRY_DELAYS.0).await;
         }
     }
@@ -153,14 +192,21 @@ pub(super) struct EntityWorker {
 }
 
 impl EntityWorker {
-    pub(super) fn start(id: ActivationId, kind: Arc<KindRuntime>, host: InputQueue<Input>) -> Option<Self> {
+    pub(super) fn start(
+        id: ActivationId,
+        kind: Arc<KindRuntime>,
+        host: InputQueue<Input>,
+    ) -> Option<Self> {
         let (child, actor) = (id.address.child_id().ok()?, EntityActor { id, kind, host });
         let template = actor.clone();
-        let worker = Worker::unnamed(move || (template.clone(), ())).id(child).shutdown(Shutdown::Brutal);
+        let worker =
+            Worker::unnamed(move || (template.clone(), ())).id(child).shutdown(Shutdown::Brutal);
         let ((spec, handle), (_stop, mut stop)) = (worker.split(), oneshot::channel());
         let followed = handle.clone();
         tokio::spawn(async move {
-            let Some((key, incarnation)) = Box::pin(actor.start(spec, &mut stop)).await else { return };
+            let Some((key, incarnation)) = Box::pin(actor.start(spec, &mut stop)).await else {
+                return;
+            };
             tokio::select! {
                 biased;
                 _ = stop => Box::pin(actor.terminate(key, incarnation)).await,

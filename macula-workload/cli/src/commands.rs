@@ -11,6 +11,7 @@ mod configuration;
 mod crdt;
 mod doctor;
 mod election;
+mod entity;
 mod events;
 mod follow;
 mod force;
@@ -177,6 +178,9 @@ enum Command {
     /// Call procedures, and list their providers.
     #[command(subcommand)]
     Rpc(rpc::RpcCommand),
+    /// List, find, read and call entities, and copy them to another store.
+    #[command(subcommand)]
+    Entity(entity::EntityCommand),
     /// Read and write records of the distributed hash table.
     #[command(subcommand)]
     Dht(ask::DhtCommand),
@@ -328,6 +332,7 @@ fn run_command(command: Command) -> ExitCode {
         Command::Console(args) => operate::console(&args),
         Command::Peers(args) => ask::peers(&args),
         Command::Audit(args) => ask::audit(&args),
+        Command::Entity(command) => entity::run(command),
         Command::Rpc(command) => rpc::run(&command),
         Command::Dht(command) => ask::dht(&command),
         Command::Kv(command) => kv::run(&command),

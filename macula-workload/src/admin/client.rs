@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::dispatch::fields_of;
 use super::failure::SocketResponse;
-use super::op::{KvBackup, KvDeletePrefix, KvRestore, Status};
+use super::op::{EntityCopy, KvBackup, KvDeletePrefix, KvRestore, Status};
 use super::operation::Operation;
 use super::short::Short;
 use super::stream::{LAST_EVENT_ID, NOTICES};
@@ -193,7 +193,10 @@ impl AdminRequest {
     fn timeout(&self) -> Duration {
         match self.command() {
             Status::COMMAND => STATUS_WITHIN,
-            KvBackup::COMMAND | KvRestore::COMMAND | KvDeletePrefix::COMMAND => LONG_WITHIN,
+            KvBackup::COMMAND
+            | KvRestore::COMMAND
+            | KvDeletePrefix::COMMAND
+            | EntityCopy::COMMAND => LONG_WITHIN,
             _ => ANSWER_WITHIN,
         }
     }

@@ -67,7 +67,7 @@ macro_rules! from_errors {
 
 from_errors! {
     crate::consensus::RebuildError, crate::consensus::RecoverError, crate::crdt::Error, crate::dht::Error,
-    crate::election::Error, crate::kv::Error, crate::kv::InvalidBackup, crate::kv::WatchError,
+    crate::election::Error, macula_platform::entity::Error, crate::kv::Error, crate::kv::InvalidBackup, crate::kv::WatchError,
     crate::drain::CancelDrainError, crate::pubsub::PublishError, crate::pubsub::SubscribeError,
     crate::remote::CallError, crate::supervision::AdminError, crate::topic::InvalidTopic,
     super::nodes::NodeResolveError,

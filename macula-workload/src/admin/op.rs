@@ -6,6 +6,7 @@
 mod crdt;
 mod dht;
 mod election;
+mod entity;
 mod fields;
 mod kv;
 mod mesh;
@@ -23,6 +24,7 @@ use fields::{
 pub use crdt::{CrdtChange, CrdtGet, CrdtKeys, CrdtRelease, CrdtRetire, CrdtUpdate, CrdtWatch};
 pub use dht::{DhtGet, DhtLookup, DhtProviders, DhtPut, DhtTable};
 pub use election::{ElectionCampaign, ElectionList, ElectionObserve, ElectionResign};
+pub use entity::{EntityCopy, EntityGet, EntityInvoke, EntityKinds, EntityList, EntityWhere};
 pub use kv::backup::{KvBackup, KvRestore};
 pub use kv::leases::{KvGrant, KvKeepAlive, KvLeases, KvRevoke};
 pub use kv::ranges::{KvDeletePrefix, KvRange};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_infra::access::{Action, Authorizer};
+use macula_platform::entity::EntityAddress;
 use macula_platform::kv::command::LeaseId;
 use macula_platform::kv::{access_name, access_pattern};
 
@@ -56,6 +57,15 @@ pub(super) enum DataResource<'a> {
     Prefix(&'a str),
     /// Bucket; `None` for the list of buckets.
     Bucket(Option<&'a str>),
+    Entity {
+        kind: &'a str,
+        id: &'a str,
+    },
+    /// All entities of a kind whose ids have a prefix.
+    Entities {
+        kind: &'a str,
+        prefix: &'a str,
+    },
 }
 
 /// Rights of a client.
@@ -135,6 +145,12 @@ impl Grant {
             DataResource::Prefix(prefix) => {
                 check_part("macula.kv", Some(access_pattern(prefix.as_bytes())))
             }
+            DataResource::Entity { kind, id } => {
+                check_part("macula.entity", Some(EntityAddress::new(kind, id)?.access_name()))
+            }
+            DataResource::Entities { kind, prefix } => {
+                check_part("macula.entity", Some(EntityAddress::access_pattern(kind, prefix)))
+            }
             DataResource::Bucket(bucket) => {
                 check_part("macula.crdt", bucket.map(|name| name.replace('/', ".")))
             }
@@ -151,7 +167,11 @@ impl DataResource<'_> {
             | Self::Key(name)
             | Self::Prefix(name)
             | Self::Bucket(Some(name)) => name.split(['.', '/']).next() == Some(INTERNAL),
-            Self::Store | Self::Lease(_) | Self::Bucket(None) => false,
+            Self::Store
+            | Self::Lease(_)
+            | Self::Bucket(None)
+            | Self::Entity { .. }
+            | Self::Entities { .. } => false,
         }
     }
 }
@@ -168,7 +188,7 @@ macula_core::settings! {
         /// File of the token, which the node creates with mode 0600 if it is missing. Required.
         pub file: Option<PathBuf> = None;
         /// Operations that the token allows: "read" (the state of the node and the mesh), "data" (keys, leases,
-        /// buckets, messages and calls) and "operate" (changes of the node, the voters and the elections).
+        /// buckets, entities, messages and calls) and "operate" (changes of the node, the voters and the elections).
         pub scopes: Vec<AdminScope> = Vec::new();
         /// Roles by which the access rules limit the scope "data".
         pub roles: Vec<String> = Vec::new();

@@ -101,4 +101,10 @@ operations! {
     stream CrdtWatch        "crdt_watch"        Data    [GET "/watch/crdt"];
     single CrdtRelease      "crdt_release"      Operate [POST "/buckets/{bucket}/release"];
     single CrdtRetire       "crdt_retire"       Operate [POST "/buckets/{bucket}/retire"];
+    single EntityKinds      "entity_kinds"      Read    [GET "/entities"];
+    single EntityWhere      "entity_where"      Read    [GET "/entity-owners/{kind}/{*id}"];
+    single EntityList       "entity_list"       Data    [GET "/entities/{kind}"];
+    single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"];
+    single EntityInvoke     "entity_call"       Data    [POST "/entities/{kind}/{*id}"];
+    single EntityCopy       "entity_copy"       Operate [];
 }

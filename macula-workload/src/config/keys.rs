@@ -20,8 +20,8 @@ use super::entry::{ConfigEntry, node_id, pin, seed, set};
 use super::error::{Error, Problem};
 use super::sections::RuntimeSection;
 use super::sections::{
-    AdminSection, Config, ConsensusSection, CrdtSection, DataPath, DhtSection, EntitiesSection, Listen, MeshSection,
-    NodeSection,
+    AdminSection, Config, ConsensusSection, CrdtSection, DataPath, DhtSection, EntitiesSection,
+    Listen, MeshSection, NodeSection,
 };
 use super::supervision::{SECTION, parse as parse_section};
 use super::table::{Table, doc, duration_schema};
@@ -255,8 +255,12 @@ fn entities() -> Table<EntitiesSection> {
             let version = entry.string("a text in quotes, or \"auto\"")?;
             set(&mut entities.version, Ok((version != "auto").then(|| version.to_owned())))
         })
-        .key("postgres_url_file", NONE, |entities, entry| set(&mut entities.postgres_url_file, entry.file_or_none()))
-        .key("postgres_ca_file", NONE, |entities, entry| set(&mut entities.postgres_ca_file, entry.file_or_none()))
+        .key("postgres_url_file", NONE, |entities, entry| {
+            set(&mut entities.postgres_url_file, entry.file_or_none())
+        })
+        .key("postgres_ca_file", NONE, |entities, entry| {
+            set(&mut entities.postgres_ca_file, entry.file_or_none())
+        })
 }
 
 fn admin() -> Table<AdminSection> {

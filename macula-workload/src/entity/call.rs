@@ -35,7 +35,11 @@ impl<E> fmt::Debug for EntityRef<E> {
 
 impl<E: Entity> EntityRef<E> {
     pub(super) fn new(runtime: &EntityRuntime, id: &str) -> Self {
-        Self { runtime: runtime.clone(), address: EntityAddress::new(E::KIND, id), kind: PhantomData }
+        Self {
+            runtime: runtime.clone(),
+            address: EntityAddress::new(E::KIND, id),
+            kind: PhantomData,
+        }
     }
 
     /// Calls the entity, which is started if necessary. The call waits while the entity moves to another node.
@@ -47,7 +51,12 @@ impl<E: Entity> EntityRef<E> {
     /// If the future is dropped, the request is handled once or not at all.
     pub fn call<R: Request<E>>(&self, request: &R) -> EntityCall<R::Reply> {
         let request = self.address.clone().and_then(|to| {
-            Ok(EntityRequest { to, message: request::encode(request)?, once: None, timeout: TIMEOUT })
+            Ok(EntityRequest {
+                to,
+                message: request::encode(request)?,
+                once: None,
+                timeout: TIMEOUT,
+            })
         });
         EntityCall { runtime: self.runtime.clone(), request, reply: PhantomData }
     }
@@ -72,7 +81,8 @@ impl<T> EntityCall<T> {
     ///
     /// The entity keeps the reply for [`once_ttl`](super::Entities::once_ttl), by default ten minutes.
     pub fn once(mut self, key: impl Into<String>) -> Self {
-        self.request = self.request.map(|request| EntityRequest { once: Some(key.into()), ..request });
+        self.request =
+            self.request.map(|request| EntityRequest { once: Some(key.into()), ..request });
         self
     }
 
@@ -91,13 +101,19 @@ impl<T: DeserializeOwned + 'static> IntoFuture for EntityCall<T> {
         Box::pin(async move {
             let reply = send(&self.runtime, self.request?).await?;
             wire::decode(&reply).map_err(|error| {
-                Error::Unknown(format!("the entity has replied, but not with a {}: {error}", std::any::type_name::<T>()))
+                Error::Unknown(format!(
+                    "the entity has replied, but not with a {}: {error}",
+                    std::any::type_name::<T>()
+                ))
             })
         })
     }
 }
 
 /// Boxed, so that programs do not compile the call again for each type of reply.
-fn send(runtime: &EntityRuntime, request: EntityRequest) -> BoxFuture<'_, Result<bytes::Bytes, Error>> {
+fn send(
+    runtime: &EntityRuntime,
+    request: EntityRequest,
+) -> BoxFuture<'_, Result<bytes::Bytes, Error>> {
     Box::pin(runtime.call(request))
 }

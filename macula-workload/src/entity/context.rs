@@ -41,7 +41,11 @@ fn from_now(delay: Duration) -> Duration {
 }
 
 impl<E: Entity> EntityContext<E> {
-    pub(super) fn new(runtime: EntityRuntime, address: EntityAddress, provided: ProvidedValues) -> Self {
+    pub(super) fn new(
+        runtime: EntityRuntime,
+        address: EntityAddress,
+        provided: ProvidedValues,
+    ) -> Self {
         Self { runtime, address, provided, actions: JobActions::default(), kind: PhantomData }
     }
 
@@ -70,7 +74,11 @@ impl<E: Entity> EntityContext<E> {
     /// [`Error::Invalid`] if it has provided none.
     pub fn provided<T: Any>(&self) -> Result<&T, Error> {
         self.provided.iter().rev().find_map(|value| value.downcast_ref()).ok_or_else(|| {
-            Error::Invalid(format!("the kind {:?} has no {}: call `Entities::provide`", E::KIND, type_name::<T>()))
+            Error::Invalid(format!(
+                "the kind {:?} has no {}: call `Entities::provide`",
+                E::KIND,
+                type_name::<T>()
+            ))
         })
     }
 
@@ -81,7 +89,12 @@ impl<E: Entity> EntityContext<E> {
     /// # Errors
     ///
     /// [`Error::Invalid`] for an empty name, or a request that cannot be encoded or is too long.
-    pub fn remind<R: Request<E>>(&mut self, name: &str, delay: Duration, request: &R) -> Result<(), Error> {
+    pub fn remind<R: Request<E>>(
+        &mut self,
+        name: &str,
+        delay: Duration,
+        request: &R,
+    ) -> Result<(), Error> {
         self.actions.remind(name, from_now(delay), None, request::encode(request)?)
     }
 
@@ -90,7 +103,12 @@ impl<E: Entity> EntityContext<E> {
     /// # Errors
     ///
     /// As [`remind`](Self::remind), and for a period of zero.
-    pub fn remind_every<R: Request<E>>(&mut self, name: &str, period: Duration, request: &R) -> Result<(), Error> {
+    pub fn remind_every<R: Request<E>>(
+        &mut self,
+        name: &str,
+        period: Duration,
+        request: &R,
+    ) -> Result<(), Error> {
         self.actions.remind(name, from_now(period), Some(period), request::encode(request)?)
     }
 
@@ -125,9 +143,14 @@ impl<E: Entity> EntityContext<E> {
     /// # Errors
     ///
     /// [`Error::Invalid`] for an invalid topic, or a payload that cannot be encoded or is too long.
-    pub fn publish<T: Serialize + ?Sized>(&mut self, topic: &str, payload: &T) -> Result<(), Error> {
+    pub fn publish<T: Serialize + ?Sized>(
+        &mut self,
+        topic: &str,
+        payload: &T,
+    ) -> Result<(), Error> {
         Topic::new(topic).map_err(|error| Error::Invalid(error.to_string()))?;
-        let body = wire::to_body(payload, PAYLOAD_LEN_MAX).map_err(|error| Error::Invalid(error.to_string()))?;
+        let body = wire::to_body(payload, PAYLOAD_LEN_MAX)
+            .map_err(|error| Error::Invalid(error.to_string()))?;
         self.actions.publish(topic, body);
         Ok(())
     }

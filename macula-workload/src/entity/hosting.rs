@@ -26,7 +26,8 @@ const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Durati
 /// the build.
 static PROGRAM_VERSION: LazyLock<String> = LazyLock::new(|| {
     let hash = || -> std::io::Result<_> {
-        let (file, mut hasher) = (std::fs::File::open(std::env::current_exe()?)?, blake3::Hasher::new());
+        let (file, mut hasher) =
+            (std::fs::File::open(std::env::current_exe()?)?, blake3::Hasher::new());
         hasher.update(&file.metadata()?.len().to_le_bytes());
         Ok(hasher.update_reader(file.take(64 << 10))?.finalize())
     };
@@ -44,7 +45,10 @@ pub struct Entities<E> {
 impl<E> fmt::Debug for Entities<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let requests: Vec<_> = self.handlers.iter().map(|(name, _)| name).collect();
-        f.debug_struct("Entities").field("requests", &requests).field("options", &self.options).finish_non_exhaustive()
+        f.debug_struct("Entities")
+            .field("requests", &requests)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
     }
 }
 
@@ -110,15 +114,25 @@ impl Node {
     ///
     /// [`Error::Invalid`] for an invalid kind, or two requests with one name. [`AdminError`] if the workload tier has a child
     /// with the kind's name, or this is a bootstrap node.
-    pub async fn spawn_entities<E: Entity>(&self, entities: Entities<E>) -> crate::Result<SupervisorHandle> {
+    pub async fn spawn_entities<E: Entity>(
+        &self,
+        entities: Entities<E>,
+    ) -> crate::Result<SupervisorHandle> {
         let mut handlers = BTreeMap::new();
         for (name, handler) in entities.handlers {
             if handlers.insert(name, handler).is_some() {
-                let why = format!("the kind {:?} has two requests named {name}: override `Request::name`", E::KIND);
+                let why = format!(
+                    "the kind {:?} has two requests named {name}: override `Request::name`",
+                    E::KIND
+                );
                 return Err(Error::Invalid(why).into());
             }
         }
-        let kind = KindHandlers { runtime: self.entities().clone(), handlers, provided: entities.provided.into() };
+        let kind = KindHandlers {
+            runtime: self.entities().clone(),
+            handlers,
+            provided: entities.provided.into(),
+        };
         self.host_kind(E::KIND, entities.options, Arc::new(TypedBehavior(Arc::new(kind)))).await
     }
 
@@ -130,14 +144,17 @@ impl Node {
     ) -> BoxFuture<'_, crate::Result<SupervisorHandle>> {
         Box::pin(async move {
             EntityRuntime::check_kind(kind)?;
-            let version = self.entity_version().map_or_else(|| PROGRAM_VERSION.clone(), str::to_owned);
+            let version =
+                self.entity_version().map_or_else(|| PROGRAM_VERSION.clone(), str::to_owned);
             match self.spawn_child(self.entities().host_worker(version)?).await {
                 // The host serves all kinds.
                 Ok(_) | Err(AdminError::AlreadyStarted(_) | AdminError::Restarting(_)) => {}
                 Err(error) => return Err(error.into()),
             }
-            let supervisor = Supervisor::dynamic(kind, WORKLOADS_MAX)?.intensity(INTENSITY.0, INTENSITY.1);
-            let supervisor = self.spawn_supervisor(supervisor.backoff(BACKOFF).intensity_per_child()).await?;
+            let supervisor =
+                Supervisor::dynamic(kind, WORKLOADS_MAX)?.intensity(INTENSITY.0, INTENSITY.1);
+            let supervisor =
+                self.spawn_supervisor(supervisor.backoff(BACKOFF).intensity_per_child()).await?;
             self.entities().host_kind(kind, options, behavior, supervisor.clone());
             Ok(supervisor)
         })

@@ -25,8 +25,9 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
 ) -> BoxFuture<'a, Result<Bytes, Error>> {
     Box::pin(async move {
         let (kind, name) = (E::KIND, R::name());
-        let request: R = wire::decode(&body)
-            .map_err(|error| Error::Invalid(format!("the request is no {name} of the kind {kind:?}: {error}")))?;
+        let request: R = wire::decode(&body).map_err(|error| {
+            Error::Invalid(format!("the request is no {name} of the kind {kind:?}: {error}"))
+        })?;
         let why = match request.handle(state, cx).await {
             Ok(reply) => match wire::encode_readable(&reply) {
                 Ok(reply) => return Ok(reply),
@@ -74,9 +75,12 @@ struct DecodedState<E> {
 
 impl<E: Entity> DecodedState<E> {
     fn new(address: &EntityAddress, stored: Option<Bytes>) -> Result<Self, Error> {
-        let value = stored.as_deref().map_or_else(|| Ok(E::default()), wire::decode).map_err(|error| {
-            Error::Undecodable(format!("the stored state of {address} cannot be decoded, and is kept: {error}"))
-        })?;
+        let value =
+            stored.as_deref().map_or_else(|| Ok(E::default()), wire::decode).map_err(|error| {
+                Error::Undecodable(format!(
+                    "the stored state of {address} cannot be decoded, and is kept: {error}"
+                ))
+            })?;
         let baseline = wire::encode(&value).map_err(|error| unencodable(address, &error))?;
         Ok(Self { value, stored, baseline })
     }
@@ -113,7 +117,11 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             })?;
             let cached = self.decoded.take().filter(|decoded| decoded.stored == job.state);
             let mut state = cached.map_or_else(|| DecodedState::new(address, job.state), Ok)?;
-            let mut cx = EntityContext::new(kind.runtime.clone(), address.clone(), Arc::clone(&kind.provided));
+            let mut cx = EntityContext::new(
+                kind.runtime.clone(),
+                address.clone(),
+                Arc::clone(&kind.provided),
+            );
             let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
             let change = state.take_change().map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);

@@ -47,6 +47,8 @@ pub trait Request<E: Entity>: Serialize + DeserializeOwned + Send + 'static {
 pub(super) fn encode<E: Entity, R: Request<E>>(request: &R) -> Result<EntityMessage, Error> {
     let name = R::name();
     let body = wire::encode_readable(request);
-    let body = body.map_err(|error| Error::Invalid(format!("the request {name} cannot be encoded: {error}")))?;
+    let body = body.map_err(|error| {
+        Error::Invalid(format!("the request {name} cannot be encoded: {error}"))
+    })?;
     Ok(EntityMessage { name: name.to_owned(), body })
 }

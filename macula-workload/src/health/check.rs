@@ -7,6 +7,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::{ChildState, Observer, TreeNode};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
+use macula_platform::entity::EntityRuntime;
 
 use super::finding::{Health, NodeFinding, ReportedFindings};
 use super::kind::FindingKind;
@@ -30,6 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct HealthCheck {
     pub(crate) mesh: Mesh,
     pub(crate) consensus: Consensus,
+    pub(crate) entities: EntityRuntime,
     /// The node's supervision tree, once it has started.
     pub(crate) tree: Arc<OnceLock<Observer>>,
     pub(crate) reported: ReportedFindings,
@@ -85,9 +87,26 @@ impl HealthCheck {
             findings.extend(voter_finding(voter));
             findings.extend(voter_warnings(voter));
         }
+        findings.extend(entity_findings(&self.entities));
         findings.extend(certificates::findings(&self.mesh));
         findings
     }
+}
+
+fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding> {
+    let failing: Vec<_> =
+        entities.local_kinds().into_iter().flat_map(|kind| kind.failing).collect();
+    let failing = failing.first().map(|(first, why)| {
+        let others = if failing.len() > 1 {
+            format!(" (and {} more)", failing.len() - 1)
+        } else {
+            String::new()
+        };
+        NodeFinding::new(FindingKind::EntityFailing, format!("{first}{others}: {why}"))
+    });
+    let store =
+        entities.store_problem().map(|why| NodeFinding::new(FindingKind::EntityStoreFailing, why));
+    failing.into_iter().chain(store)
 }
 
 /// Returns the condition that keeps the node's voter from its work.

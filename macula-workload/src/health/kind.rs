@@ -139,6 +139,10 @@ kinds! {
         MessagesDropped = "messages_dropped", "pubsub", "speed up the subscribers, or give them longer queues; /api/v1/topics names the topics";
         /// An actor of the program fails again and again.
         WorkloadFailing = "workload_failing", "workload", "`macula events --failures` shows the cause";
+        /// An entity of this node has crashed, cannot be decoded, or repeats a message or a reminder.
+        EntityFailing = "entity_failing", "entities", "`macula entity list` names all of them; deploy a version that handles them";
+        /// The node hosts entities, and cannot use their store.
+        EntityStoreFailing = "entity_store_failing", "entities", "check the database and entities.postgres_url_file; the node continues by itself";
         /// The admin endpoint or the admin socket refuses clients at a limit.
         AdminLimit = "admin_limit", "admin", "close clients, or raise admin.streams_max and admin.connections_max";
         /// The admin endpoint cannot listen at its address.

@@ -26,7 +26,12 @@ impl EntityPublisher for TopicPublisher {
 }
 
 /// Returns the runtime of a node. `client` is a random number.
-pub(super) fn runtime(config: &EntitiesSection, mesh: &Mesh, kv: &Kv, client: u64) -> Result<EntityRuntime, Error> {
+pub(super) fn runtime(
+    config: &EntitiesSection,
+    mesh: &Mesh,
+    kv: &Kv,
+    client: u64,
+) -> Result<EntityRuntime, Error> {
     Ok(EntityRuntime::new(EntityRuntimeParts {
         node: mesh.node(),
         config: config.settings,
@@ -50,7 +55,10 @@ fn stores(config: &EntitiesSection, kv: &Kv) -> Result<EntityStores, Error> {
     let store = crate::postgres::PostgresStore::open(url_file, config.postgres_ca_file.as_deref())
         .map(|store| EntityStores::new(kv).with("postgres", Arc::new(store)));
     #[cfg(not(feature = "postgres"))]
-    let store = Err(format!("{} is not used, because the program was built without the feature `postgres`", url_file.display()));
+    let store = Err(format!(
+        "{} is not used, because the program was built without the feature `postgres`",
+        url_file.display()
+    ));
     store.map_err(Error::EntityStore)
 }
 

@@ -47,6 +47,9 @@ pub enum Error {
     /// The data folder cannot be created. Nothing was started.
     #[error("node.data_folder: {0}")]
     DataFolder(#[source] FileError),
+    /// The settings of the store for entities cannot be used. Nothing was started.
+    #[error("entities.postgres_url_file: {0}")]
+    EntityStore(String),
     /// The process cannot receive signals. Nothing was started.
     #[error("cannot listen for signals: {0}")]
     Signals(#[source] std::io::Error),

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use macula_core::identity::file::{create_private_folder, remove_temporary_files};
-use macula_core::supervision::ChildSpec;
+use macula_core::supervision::{ChildSpec, RunningTree};
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::Mesh;
 use macula_platform::crdt::Crdts;
@@ -113,6 +113,18 @@ impl AdminInterfaces {
             files: files.into(),
             reported: self.reported.clone(),
         }
+    }
+
+    /// Connects the interfaces to the tree that has started.
+    pub(super) fn observe(about: &NodeContext, root: &RunningTree) {
+        let (members, entities) = (about.mesh.membership().events(), about.entities.clone());
+        tokio::spawn(
+            about
+                .events
+                .clone()
+                .record(root.events(), members, move |path| entities.supervisor_of(path)),
+        );
+        drop(about.tree.set(root.observer()));
     }
 
     /// Starts the background tasks of a node, which end when the set is dropped.

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::path::Path;
 use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{Event, ExitReason, TreeEventKind};
 use macula_infra::membership;
@@ -123,14 +124,16 @@ impl EventLog {
         self,
         mut tree: Receiver<Event>,
         mut members: Receiver<membership::Event>,
+        supervisor_of_entity: impl Fn(&Path) -> Option<&str>,
     ) {
         let mut counting = TreeEventCounter::default();
         loop {
             tokio::select! {
                 event = tree.recv() => match event {
                     Ok(event) => {
-                        counting.count(&event);
-                        if is_routine(&event) {
+                        let kind = supervisor_of_entity(&event.path);
+                        counting.count(&event, kind);
+                        if is_routine(&event) || (kind.is_some() && is_start_or_stop(&event)) {
                             continue;
                         }
                         self.push("supervision", serde_json::to_value(&event).unwrap_or_default());
@@ -163,6 +166,14 @@ fn is_routine(event: &Event) -> bool {
         _ => false,
     };
     is_normal && event.path.as_str().starts_with(HANDLERS)
+}
+
+/// Returns true for the events with which entities enter and leave memory.
+const fn is_start_or_stop(event: &Event) -> bool {
+    matches!(
+        event.what,
+        TreeEventKind::Life(LifecycleChange::Started | LifecycleChange::Stopped { .. })
+    )
 }
 
 fn change(event: &membership::Event) -> Value {
@@ -225,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn event_log_has_only_failures_of_call_handlers() {
+    async fn event_log_has_only_failures_of_call_handlers_and_entities() {
         let (tree, events) = broadcast::channel(8);
         let (_members, changes) = broadcast::channel(1);
         let killed = LifecycleChange::Exited { reason: ExitReason::Killed };
@@ -235,13 +246,19 @@ mod tests {
             ("infrastructure/services/handlers/#1", normal.clone()),
             ("infrastructure/services/handlers/#2", killed),
             ("workload/task", normal),
+            ("workload/match/acme:7", LifecycleChange::Started),
+            ("workload/match/acme:7", LifecycleChange::Stopped { reason: ExitReason::Killed }),
         ] {
             let (path, what) = (Path::parse(path).unwrap(), TreeEventKind::Life(life));
             tree.send(Event { at_ms: 1, path, incarnation: 1, what }).unwrap();
         }
         drop(tree);
         let log = EventLog::default();
-        log.clone().record(events, changes).await;
+        log.clone()
+            .record(events, changes, |path| {
+                path.as_str().starts_with("workload/match/").then_some("workload/match")
+            })
+            .await;
         let paths: Vec<_> = log.after(0).iter().map(|event| event.event["path"].clone()).collect();
         assert_eq!(paths, ["infrastructure/services/handlers/#2", "workload/task"]);
     }

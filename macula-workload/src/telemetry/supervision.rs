@@ -62,7 +62,8 @@ pub(super) struct TreeEventCounter {
 }
 
 impl TreeEventCounter {
-    pub(super) fn count(&mut self, event: &Event) {
+    /// Counts an event. That of an entity has the path of its supervisor as `kind`, because no label names an entity.
+    pub(super) fn count(&mut self, event: &Event, kind: Option<&str>) {
         let Event { at_ms, path, what, .. } = event;
         match what {
             TreeEventKind::Life(LifecycleChange::Started) => {
@@ -88,7 +89,7 @@ impl TreeEventCounter {
                 if self.failed.len() < FAILED_MAX {
                     self.failed.entry(path.clone()).or_insert(*at_ms);
                 }
-                let child = self.child(path);
+                let child = kind.map_or_else(|| self.child(path), str::to_owned);
                 metrics::counter!(RESTARTS, "path" => place(path), CHILD => child).increment(1);
             }
             TreeEventKind::Life(_) => {}

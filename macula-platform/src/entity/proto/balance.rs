@@ -54,7 +54,9 @@ pub(in crate::entity) fn plan(
         let (least, has_successor) = (receiver.shards, !receiver.is_leaving);
         receiver.shards += 1;
         let must_leave = |load: &HostLoad| load.is_leaving && has_successor && load.shards > 0;
-        let givers = loads.iter_mut().filter(|load| must_leave(load) || (has_successor && load.shards > least + 1));
+        let givers = loads
+            .iter_mut()
+            .filter(|load| must_leave(load) || (has_successor && load.shards > least + 1));
         let Some(giver) = givers.max_by_key(|load| (load.is_leaving, load.shards)) else { break };
         giver.shards -= 1;
         plan.release += usize::from(giver.lease == own);
@@ -80,5 +82,9 @@ fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
 }
 
 fn least_loaded(loads: &mut [HostLoad]) -> Option<(usize, &mut HostLoad)> {
-    loads.iter_mut().enumerate().filter(|(_, load)| load.receives).min_by_key(|(_, load)| load.shards)
+    loads
+        .iter_mut()
+        .enumerate()
+        .filter(|(_, load)| load.receives)
+        .min_by_key(|(_, load)| load.shards)
 }

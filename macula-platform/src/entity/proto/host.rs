@@ -184,7 +184,8 @@ impl ShardHost {
     fn order(&mut self, now: Instant, order: ShardOrder) {
         match order {
             ShardOrder::Open(shard) => {
-                let owned = OwnedShard { epoch: ShardEpoch::Needed, is_closing: false, is_scanning: false };
+                let owned =
+                    OwnedShard { epoch: ShardEpoch::Needed, is_closing: false, is_scanning: false };
                 self.shards.insert(shard, owned);
                 self.needs_epochs = true;
             }
@@ -250,7 +251,8 @@ impl ShardHost {
 
     fn set_epochs(&mut self, now: Instant, result: &Result<u64, StoreError>) {
         let epoch = result.as_ref().map_or(ShardEpoch::Needed, |epoch| ShardEpoch::Is(*epoch));
-        let requested = self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Requested);
+        let requested =
+            self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Requested);
         let shards: Vec<_> = requested
             .map(|(shard, owned)| {
                 owned.epoch = epoch;
@@ -321,7 +323,9 @@ impl Machine for ShardHost {
         while let Some(timer) = self.timers.due(now) {
             match timer {
                 Timer::Acquire => self.is_acquiring = false,
-                Timer::Close(shard) => self.abort(now, &shard, "the shard has moved during the request"),
+                Timer::Close(shard) => {
+                    self.abort(now, &shard, "the shard has moved during the request");
+                }
                 Timer::Scan(shard) => self.start_scan(now, shard),
                 Timer::Sweep(kind) => self.start_sweep(now, kind),
                 Timer::Entity(address) => self.advance(now, &address),

@@ -44,16 +44,25 @@ const CLAIMS_MAX: usize = 64;
 pub(in crate::entity) enum Input {
     Table(Arc<PlacementTable>),
     /// The node hosts this kind, or no longer does.
-    Kind { kind: Arc<str>, is_hosted: bool },
+    Kind {
+        kind: Arc<str>,
+        is_hosted: bool,
+    },
     Drain(bool),
     Stop,
     /// A new lease and its end, unless the grant has failed.
     Granted(Option<(LeaseId, Instant)>),
-    Renewed { lease: LeaseId, renewal: LeaseRenewal },
+    Renewed {
+        lease: LeaseId,
+        renewal: LeaseRenewal,
+    },
     TxnDone,
     Revoked,
     /// Result of checking the store of the marker with this revision.
-    StoreChecked { marker: Option<Revision>, is_usable: bool },
+    StoreChecked {
+        marker: Option<Revision>,
+        is_usable: bool,
+    },
     /// No entity of this shard runs any longer.
     Closed(ShardId),
 }
@@ -205,7 +214,10 @@ impl ShardPlacement {
         for (kind, state) in &mut self.kinds {
             for (number, (_, ownership)) in &mut state.shards {
                 *ownership = Ownership::Closed;
-                self.orders.push_back(ShardOrder::Abort(ShardId { number: *number, kind: Arc::clone(kind) }));
+                self.orders.push_back(ShardOrder::Abort(ShardId {
+                    number: *number,
+                    kind: Arc::clone(kind),
+                }));
             }
         }
     }
@@ -228,7 +240,10 @@ impl ShardPlacement {
 
     fn reconcile(&mut self, now: Instant) {
         let has_shards = |kinds: &BTreeMap<_, KindPlacement>| {
-            kinds.values().flat_map(|kind| kind.shards.values()).any(|(_, state)| *state != Ownership::Closed)
+            kinds
+                .values()
+                .flat_map(|kind| kind.shards.values())
+                .any(|(_, state)| *state != Ownership::Closed)
         };
         if self.phase == NodePhase::Revoking {
             return;
@@ -250,7 +265,8 @@ impl ShardPlacement {
             self.outputs.push_back(self.lease.take().map_or(Output::Stopped, Output::Revoke));
         }
         let holds = self.kinds.iter().any(|(kind, state)| {
-            !state.shards.is_empty() && (self.phase == NodePhase::Running || self.has_successor(kind))
+            !state.shards.is_empty()
+                && (self.phase == NodePhase::Running || self.has_successor(kind))
         });
         if std::mem::replace(&mut self.holds_drain, holds) != holds {
             self.outputs.push_back(Output::HoldDrain(holds));
@@ -258,7 +274,11 @@ impl ShardPlacement {
     }
 
     fn has_successor(&self, kind: &str) -> bool {
-        let mut hosts = self.table.iter().filter_map(|table| table.kinds.get(kind)).flat_map(|kind| &kind.hosts);
+        let mut hosts = self
+            .table
+            .iter()
+            .filter_map(|table| table.kinds.get(kind))
+            .flat_map(|kind| &kind.hosts);
         hosts.any(|(node, host)| *node != self.node && !host.offer.is_leaving)
     }
 
@@ -266,7 +286,8 @@ impl ShardPlacement {
         let (mut kinds, empty) = (std::mem::take(&mut self.kinds), KindTable::default());
         let mut next = None;
         for (kind, state) in &mut kinds {
-            let step = KindStep { now, lease, kind, table: table.kinds.get(kind).unwrap_or(&empty) };
+            let step =
+                KindStep { now, lease, kind, table: table.kinds.get(kind).unwrap_or(&empty) };
             let serves = state.is_hosted && self.phase != NodePhase::Stopping && !table.is_copying;
             step.observe_hosts(state);
             self.follow_claims(&step, state, serves && self.usable_store.is_some());
@@ -294,13 +315,16 @@ impl ShardPlacement {
     /// Opens the shards that the table gives to this lease, and forgets the others.
     fn follow_claims(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, serves: bool) {
         state.shards.retain(|number, (created, ownership)| {
-            let is_own = step.table.claims.get(number).is_some_and(|claim| claim.created == *created);
+            let is_own =
+                step.table.claims.get(number).is_some_and(|claim| claim.created == *created);
             if !is_own && *ownership != Ownership::Closed {
                 self.orders.push_back(ShardOrder::Abort(step.shard(*number)));
             }
             is_own
         });
-        for (number, claim) in step.table.claims.iter().filter(|(_, claim)| claim.lease == step.lease) {
+        for (number, claim) in
+            step.table.claims.iter().filter(|(_, claim)| claim.lease == step.lease)
+        {
             state.shards.entry(*number).or_insert_with(|| {
                 self.orders.extend(serves.then(|| ShardOrder::Open(step.shard(*number))));
                 (claim.created, if serves { Ownership::Open } else { Ownership::Closed })
@@ -314,7 +338,8 @@ impl ShardPlacement {
         let open = state.shards.iter_mut().filter(|(_, (_, state))| *state == Ownership::Open);
         for (number, (_, ownership)) in open.take(count.saturating_sub(closing)) {
             *ownership = Ownership::Closing;
-            self.orders.push_back(ShardOrder::Close(ShardId { number: *number, kind: Arc::clone(kind) }));
+            self.orders
+                .push_back(ShardOrder::Close(ShardId { number: *number, kind: Arc::clone(kind) }));
         }
     }
 
@@ -335,9 +360,15 @@ impl ShardPlacement {
         Some(Txn { then: vec![op], ..Txn::default() })
     }
 
-    fn claim_txn(&self, step: &KindStep<'_>, state: &KindPlacement, plan: BalancePlan) -> Option<Txn> {
+    fn claim_txn(
+        &self,
+        step: &KindStep<'_>,
+        state: &KindPlacement,
+        plan: BalancePlan,
+    ) -> Option<Txn> {
         let marker = self.usable_store?;
-        let is_overdue = state.claim_at.is_some_and(|at| at <= step.now) && self.phase == NodePhase::Running;
+        let is_overdue =
+            state.claim_at.is_some_and(|at| at <= step.now) && self.phase == NodePhase::Running;
         let shards = match plan.claim {
             own if own.is_empty() && is_overdue => balance::free_shards(step.table).collect(),
             own => own,
@@ -346,10 +377,15 @@ impl ShardPlacement {
         let absent = |key| TxnCondition { key, holds: Compare::Absent };
         let mut conditions: Vec<_> = keys.clone().map(absent).collect();
         conditions.push(absent(COPY_KEY.into()));
-        conditions.push(TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(marker) });
+        conditions
+            .push(TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(marker) });
         let value = Bytes::from(self.node.to_string());
         let put = |key| TxnOp::Put { key, value: value.clone(), lease: Some(step.lease) };
-        (!shards.is_empty()).then(|| Txn { conditions, then: keys.map(put).collect(), ..Txn::default() })
+        (!shards.is_empty()).then(|| Txn {
+            conditions,
+            then: keys.map(put).collect(),
+            ..Txn::default()
+        })
     }
 }
 
@@ -380,7 +416,8 @@ impl KindStep<'_> {
         let mut txn = Txn::default();
         for (number, (created, _)) in closed.take(CLAIMS_MAX) {
             let key = shard_key(&self.shard(*number));
-            txn.conditions.push(TxnCondition { key: key.clone(), holds: Compare::CreatedAt(*created) });
+            txn.conditions
+                .push(TxnCondition { key: key.clone(), holds: Compare::CreatedAt(*created) });
             txn.then.push(TxnOp::Delete(key));
         }
         (!txn.then.is_empty()).then_some(txn)
@@ -403,12 +440,18 @@ impl Machine for ShardPlacement {
                 }
                 self.set_table(table);
             }
-            Input::Kind { kind, is_hosted } => self.kinds.entry(kind).or_default().is_hosted = is_hosted,
-            Input::Drain(is_draining) if matches!(self.phase, NodePhase::Running | NodePhase::Draining) => {
+            Input::Kind { kind, is_hosted } => {
+                self.kinds.entry(kind).or_default().is_hosted = is_hosted;
+            }
+            Input::Drain(is_draining)
+                if matches!(self.phase, NodePhase::Running | NodePhase::Draining) =>
+            {
                 self.phase = if is_draining { NodePhase::Draining } else { NodePhase::Running };
             }
             Input::Stop if self.phase != NodePhase::Revoking => self.phase = NodePhase::Stopping,
-            Input::Revoked if self.phase == NodePhase::Revoking => self.outputs.push_back(Output::Stopped),
+            Input::Revoked if self.phase == NodePhase::Revoking => {
+                self.outputs.push_back(Output::Stopped);
+            }
             Input::Drain(_) | Input::Stop | Input::Revoked => {}
             Input::Granted(granted) => {
                 self.in_flight.remove(&Timer::Grant);
@@ -431,12 +474,19 @@ impl Machine for ShardPlacement {
                 self.in_flight.remove(&Timer::CheckStore);
                 if marker == self.marker_revision() {
                     self.usable_store = marker.filter(|_| is_usable);
-                    let delay = if self.usable_store.is_some() { STORE_CHECK_INTERVAL } else { RETRY_DELAY };
+                    let delay = if self.usable_store.is_some() {
+                        STORE_CHECK_INTERVAL
+                    } else {
+                        RETRY_DELAY
+                    };
                     self.timers.set(Timer::CheckStore, now + delay);
                 }
             }
             Input::Closed(shard) => {
-                let owned = self.kinds.get_mut(&shard.kind).and_then(|kind| kind.shards.get_mut(&shard.number));
+                let owned = self
+                    .kinds
+                    .get_mut(&shard.kind)
+                    .and_then(|kind| kind.shards.get_mut(&shard.number));
                 if let Some((_, ownership @ Ownership::Closing)) = owned {
                     *ownership = Ownership::Closed;
                 }
@@ -450,7 +500,8 @@ impl Machine for ShardPlacement {
         while let Some(timer) = self.timers.due(now) {
             is_due = true;
             match timer {
-                Timer::Lapse if planted!(self.bug, crate::entity::bug::EntityDefect::IgnoresLease) => {}
+                Timer::Lapse
+                    if planted!(self.bug, crate::entity::bug::EntityDefect::IgnoresLease) => {}
                 Timer::Lapse => self.drop_lease(),
                 Timer::Retry => self.outputs.push_back(Output::RefreshTable),
                 Timer::Grant | Timer::Renew | Timer::CheckStore | Timer::Plan => {}

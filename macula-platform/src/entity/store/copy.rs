@@ -67,7 +67,8 @@ pub(in crate::entity) async fn copy(
     let lease = kv.grant(LEASE_TTL).await?.lease;
     let work = async {
         let began = pause(kv, lease, chosen).await?;
-        fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect()).await?;
+        fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect())
+            .await?;
         let (entities, messages) = replace_rows(&*source, &*target).await?;
         let holds = Compare::CreatedAt(began);
         let conditions = vec![TxnCondition { key: COPY_KEY.into(), holds }];
@@ -134,9 +135,14 @@ async fn fence_owners(
 }
 
 /// Replaces the rows of the target, and returns the numbers of entities and messages.
-async fn replace_rows(source: &dyn EntityStore, target: &dyn EntityStore) -> Result<(u64, u64), Error> {
+async fn replace_rows(
+    source: &dyn EntityStore,
+    target: &dyn EntityStore,
+) -> Result<(u64, u64), Error> {
     let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
-    let commit = |writes| target.commit(StoreCommit { fences: vec![(COPY_FENCE.to_owned(), epoch)], writes });
+    let commit = |writes| {
+        target.commit(StoreCommit { fences: vec![(COPY_FENCE.to_owned(), epoch)], writes })
+    };
     let mut old = std::pin::pin!(pages(target));
     while let Some(page) = old.try_next().await? {
         commit(page.into_iter().map(|(key, _)| (key, None)).collect()).await?;

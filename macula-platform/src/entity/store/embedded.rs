@@ -59,7 +59,9 @@ impl EntityStore for EmbeddedStore {
     }
 
     fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
-        Box::pin(async move { Ok(self.0.get(key_of(ENTITIES, &key)).await?.map(|item| item.value)) })
+        Box::pin(
+            async move { Ok(self.0.get(key_of(ENTITIES, &key)).await?.map(|item| item.value)) },
+        )
     }
 
     fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {

@@ -67,7 +67,9 @@ pub(super) fn check_command_keys(caller: &Caller, command: &Command) -> Result<(
             let conditions = txn.conditions.iter().map(|condition| &condition.key);
             let ops = txn.then.iter().chain(&txn.otherwise).map(TxnOp::key);
             // Callers of entities read the placement. Only a node with the right to their data may own them.
-            if caller.has_part_rules() && ops.clone().any(|key| key.starts_with(PLACEMENT.as_bytes())) {
+            if caller.has_part_rules()
+                && ops.clone().any(|key| key.starts_with(PLACEMENT.as_bytes()))
+            {
                 caller.check_part(&access_pattern(ENTITIES.as_bytes()))?;
             }
             conditions.chain(ops).try_for_each(|key| check_key(caller, key))

@@ -11,8 +11,8 @@ use super::super::command::{
     LeaseCheckpoint, LeaseId, Txn, TxnCondition, TxnOp,
 };
 use super::super::limits::{
-    ALL_LEN_MAX, CLAIMS, DEPARTED, ENTITIES, ENTITY_FENCES, PLACEMENT, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX,
-    LEASES_MAX, PRESENCE, TXN_LEN_MAX,
+    ALL_LEN_MAX, CLAIMS, DEPARTED, ENTITIES, ENTITY_FENCES, EVENTS_LEN_MAX, EVENTS_MAX,
+    FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX, PLACEMENT, PRESENCE, TXN_LEN_MAX,
 };
 use super::super::validate::{self, event_len, item_len, size};
 use super::sessions::DuplicateCheck;

@@ -160,6 +160,8 @@ pub(crate) enum Lane {
     Change,
     /// The voters that a node knows.
     KnownVoters,
+    /// The hosts of entities.
+    Entity,
 }
 
 /// A node's way to others, on one lane.

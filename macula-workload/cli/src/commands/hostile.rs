@@ -79,6 +79,15 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("audit", &[], With("{}")),
     ("rpc call", &["a.b", "1"], With("{}")),
     ("rpc list", &["a.b"], With("{}")),
+    (
+        "entity list",
+        &[],
+        With(r#"{ "kinds": [{ "kind": "HOSTILE", "failing_here": [{ "id": "HOSTILE" }] }] }"#),
+    ),
+    ("entity where", &["a", "b"], With(r#"{ "node": "HOSTILE" }"#)),
+    ("entity get", &["a", "b"], With(r#"{ "state": "HOSTILE", "messages": ["HOSTILE"] }"#)),
+    ("entity call", &["a", "b", "C"], With("{}")),
+    ("entity copy", &["--to", "postgres"], With(r#"{ "from": "HOSTILE" }"#)),
     ("dht get", &["a"], With(r#"{ "found": true }"#)),
     ("dht put", &["a", "b"], With(r#"{ "reached": true }"#)),
     ("dht providers", &["a"], With("{}")),
@@ -323,7 +332,7 @@ fn commands_print_hostile_text_escaped() {
 fn commands_print_hostile_text_escaped_in_json() {
     for (number, case) in CASES.iter().enumerate() {
         let (name, _, With(_)) = case else { continue };
-        if ["rpc call", "bundle"].contains(name) {
+        if ["rpc call", "entity call", "bundle"].contains(name) {
             continue;
         }
         let printed = printed(number + CASES.len(), case, &["--json"], false);

@@ -85,7 +85,8 @@ impl EntityChanges {
 
     /// Returns true if the commit has capacity for all that another job may add.
     pub(super) fn has_capacity(&self) -> bool {
-        self.rows.len() + RECORD_ROWS + MESSAGES_MAX < COMMIT_ROWS_MAX && self.rows_len() <= REQUEST_LEN_MAX
+        self.rows.len() + RECORD_ROWS + MESSAGES_MAX < COMMIT_ROWS_MAX
+            && self.rows_len() <= REQUEST_LEN_MAX
     }
 }
 
@@ -162,7 +163,9 @@ impl Activation {
     /// Returns true if a read of the inbox would find only messages that were not handled.
     pub(super) fn may_read_inbox(&self) -> bool {
         let mut uncommitted = self.committing.iter().chain([&self.pending]);
-        !self.inbox.is_reading && self.inbox.queue.is_empty() && !uncommitted.any(|changes| changes.handled_messages)
+        !self.inbox.is_reading
+            && self.inbox.queue.is_empty()
+            && !uncommitted.any(|changes| changes.handled_messages)
     }
 
     pub(super) fn retry_at(&self, work: &Background) -> Option<Instant> {
@@ -179,7 +182,8 @@ impl Activation {
     pub(super) fn due_background(&self, now: Instant, wall_ms: u64) -> Option<Background> {
         let is_ready = |work: &Background| self.retry_at(work).is_none_or(|at| at <= now);
         let due = self.record.reminders.iter().filter(|(_, reminder)| reminder.due_ms <= wall_ms);
-        let reminders = due.map(|(name, reminder)| (reminder.due_ms, Background::Reminder(name.clone())));
+        let reminders =
+            due.map(|(name, reminder)| (reminder.due_ms, Background::Reminder(name.clone())));
         let message = self.inbox.queue.front().map(|(key, _)| (sent_ms(key), Background::Message));
         reminders.chain(message).filter(|(_, work)| is_ready(work)).min().map(|(_, work)| work)
     }

@@ -41,13 +41,15 @@ pub(super) struct CommitQueue {
 impl CommitQueue {
     pub(super) fn enqueue(&mut self, address: &EntityAddress, activation: &mut Activation) {
         if !std::mem::replace(&mut activation.is_queued_for_commit, true) {
-            self.ready.push_back(ActivationId { address: address.clone(), number: activation.number });
+            self.ready
+                .push_back(ActivationId { address: address.clone(), number: activation.number });
         }
     }
 
     /// Returns the maximum number of entities in the next commit; `None` if it has to wait.
     fn next_size(&self) -> Option<usize> {
-        let is_due = self.in_flight.len() < SMALL_COMMITS_MAX || self.ready.len() >= LARGE_COMMIT_ENTITIES;
+        let is_due =
+            self.in_flight.len() < SMALL_COMMITS_MAX || self.ready.len() >= LARGE_COMMIT_ENTITIES;
         match self.in_flight.len() {
             COMMITS_MAX.. => None,
             _ if !self.alone.is_empty() => Some(1),
@@ -73,7 +75,13 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
         if activation.indexed_due != due {
             let new = due.map(|due| (rows::due(address, due), Some(bytes::Bytes::new())));
             changes.rows.retain(|(key, _)| new.as_ref().is_none_or(|(new, _)| new != key));
-            changes.rows.extend(activation.indexed_due.map(|old| (rows::due(address, old), None)).into_iter().chain(new));
+            changes.rows.extend(
+                activation
+                    .indexed_due
+                    .map(|old| (rows::due(address, old), None))
+                    .into_iter()
+                    .chain(new),
+            );
             activation.indexed_due = due;
         }
         changes
@@ -83,11 +91,14 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
 impl ShardHost {
     pub(super) fn send_commits(&mut self) {
         while let Some(entities_max) = self.commits.next_size() {
-            let (mut group, mut commit, mut len) = (GroupCommit::default(), StoreCommit::default(), 0);
-            let queue = if entities_max == 1 { &mut self.commits.alone } else { &mut self.commits.ready };
+            let (mut group, mut commit, mut len) =
+                (GroupCommit::default(), StoreCommit::default(), 0);
+            let queue =
+                if entities_max == 1 { &mut self.commits.alone } else { &mut self.commits.ready };
             while let Some(id) = queue.pop_front_if(|_| group.entities.len() < entities_max) {
                 let shard = id.address.shard();
-                let activation = self.activations.get_mut(&id.address).filter(|found| found.number == id.number);
+                let activation =
+                    self.activations.get_mut(&id.address).filter(|found| found.number == id.number);
                 let (Some(activation), Some(ShardEpoch::Is(epoch))) =
                     (activation, self.shards.get(shard).map(|owned| owned.epoch))
                 else {
@@ -95,7 +106,8 @@ impl ShardHost {
                 };
                 let changes = seal(&id.address, activation);
                 len += changes.rows_len();
-                let is_over = len > COMMIT_LEN_MAX || commit.writes.len() + changes.rows.len() > COMMIT_ROWS_MAX;
+                let is_over = len > COMMIT_LEN_MAX
+                    || commit.writes.len() + changes.rows.len() > COMMIT_ROWS_MAX;
                 if is_over && !group.entities.is_empty() {
                     queue.push_front(id);
                     break;
@@ -108,7 +120,11 @@ impl ShardHost {
                 continue;
             }
             if !planted!(self.bug, crate::entity::bug::EntityDefect::SkipsFence) {
-                commit.fences = group.epochs.iter().map(|(shard, epoch)| (rows::fence(shard), *epoch)).collect();
+                commit.fences = group
+                    .epochs
+                    .iter()
+                    .map(|(shard, epoch)| (rows::fence(shard), *epoch))
+                    .collect();
             }
             let number = self.next_number();
             self.commits.in_flight.insert(number, group);
@@ -116,21 +132,36 @@ impl ShardHost {
         }
     }
 
-    pub(super) fn finish_commit(&mut self, now: Instant, number: u64, result: Result<(), StoreError>) {
+    pub(super) fn finish_commit(
+        &mut self,
+        now: Instant,
+        number: u64,
+        result: Result<(), StoreError>,
+    ) {
         let Some(mut group) = self.commits.in_flight.remove(&number) else { return };
-        let ignores = planted!(self.bug, crate::entity::bug::EntityDefect::KeepsMemoryAfterFailedCommit);
+        let ignores =
+            planted!(self.bug, crate::entity::bug::EntityDefect::KeepsMemoryAfterFailedCommit);
         let size = group.entities.len();
         group.entities.retain(|id| self.current(id).is_some());
         match result {
             Err(StoreError::Full(_)) if size > 1 => self.commits.alone.extend(group.entities),
             Err(error @ StoreError::Full(_)) => {
                 for id in &group.entities {
-                    self.end_activation(now, &id.address, &error.to_string(), Some(&error.clone().into()));
+                    self.end_activation(
+                        now,
+                        &id.address,
+                        &error.to_string(),
+                        Some(&error.clone().into()),
+                    );
                 }
             }
             Err(error) if !ignores => {
                 for (shard, epoch) in &group.epochs {
-                    if self.shards.get(shard).is_some_and(|owned| owned.epoch == ShardEpoch::Is(*epoch)) {
+                    if self
+                        .shards
+                        .get(shard)
+                        .is_some_and(|owned| owned.epoch == ShardEpoch::Is(*epoch))
+                    {
                         self.reset(now, shard, &error.to_string());
                     }
                 }

@@ -22,7 +22,12 @@ impl ShardHost {
     }
 
     /// Changes an entity, and then does all that it can do.
-    pub(super) fn change(&mut self, now: Instant, address: &EntityAddress, change: impl FnOnce(&mut Self, &mut Activation)) {
+    pub(super) fn change(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        change: impl FnOnce(&mut Self, &mut Activation),
+    ) {
         let Some((key, mut activation)) = self.activations.remove_entry(address) else { return };
         change(self, &mut activation);
         let end = self.step(now, address, &mut activation);
@@ -36,7 +41,12 @@ impl ShardHost {
     }
 
     /// Returns the reason if the entity has to leave memory.
-    fn step(&mut self, now: Instant, address: &EntityAddress, activation: &mut Activation) -> Option<&'static str> {
+    fn step(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+    ) -> Option<&'static str> {
         if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
             for call in std::mem::take(&mut activation.calls) {
                 self.respond(address, call.responder, Response::NotOwner);
@@ -49,9 +59,13 @@ impl ShardHost {
             self.read(&id, activation);
         }
         if activation.load == LoadPhase::Done {
-            while activation.running.is_none() && activation.pending.has_capacity() && self.start_job(now, &id, activation) {}
+            while activation.running.is_none()
+                && activation.pending.has_capacity()
+                && self.start_job(now, &id, activation)
+            {}
         }
-        let is_starting = activation.actor == ActorPhase::Awaited && !self.problems.contains_key(address);
+        let is_starting =
+            activation.actor == ActorPhase::Awaited && !self.problems.contains_key(address);
         let is_busy = activation.load != LoadPhase::Done
             || is_starting
             || activation.inbox.is_reading
@@ -65,7 +79,9 @@ impl ShardHost {
                 return Some("the entity has left memory");
             }
         }
-        let times = self.due_times(now, activation).chain(activation.calls.front().map(|call| call.deadline));
+        let times = self
+            .due_times(now, activation)
+            .chain(activation.calls.front().map(|call| call.deadline));
         if let Some(at) = times.chain([leaves_at]).filter(|at| *at > now).min() {
             self.set_timer_by(Timer::Entity(address.clone()), at);
         }
@@ -73,11 +89,16 @@ impl ShardHost {
     }
 
     /// Returns the times at which an entity gets background work.
-    fn due_times<'a>(&'a self, now: Instant, activation: &'a Activation) -> impl Iterator<Item = Instant> + 'a {
+    fn due_times<'a>(
+        &'a self,
+        now: Instant,
+        activation: &'a Activation,
+    ) -> impl Iterator<Item = Instant> + 'a {
         let record = &activation.record;
         let dues = record.reminders.values().map(|reminder| reminder.due_ms);
         let dues = dues.chain(record.expires_ms).chain(record.obsolete_ms());
-        dues.map(move |due| self.instant_of(now, due)).chain(activation.failures.values().map(|(_, at)| *at))
+        dues.map(move |due| self.instant_of(now, due))
+            .chain(activation.failures.values().map(|(_, at)| *at))
     }
 
     fn expire_calls(&mut self, now: Instant, address: &EntityAddress, activation: &mut Activation) {
@@ -121,7 +142,8 @@ impl ShardHost {
         let (address, wall_ms) = (&id.address, self.wall_ms(now));
         self.remove_expired(address, activation, wall_ms);
         let background = activation.due_background(now, wall_ms);
-        let background = background.filter(|_| !activation.is_turn_of_calls || activation.calls.is_empty());
+        let background =
+            background.filter(|_| !activation.is_turn_of_calls || activation.calls.is_empty());
         if background.is_none() && activation.calls.is_empty() {
             return false;
         }
@@ -141,24 +163,47 @@ impl ShardHost {
         } else {
             let Some(call) = activation.calls.pop_front() else { return false };
             let forgets = planted!(self.bug, crate::entity::bug::EntityDefect::ForgetsReplies);
-            if let Some(outcome) = activation.record.outcome_of(&call.attempt, wall_ms).filter(|_| !forgets) {
-                self.reply(address, activation, HeldReply { responder: call.responder, outcome, has_written: false });
+            if let Some(outcome) =
+                activation.record.outcome_of(&call.attempt, wall_ms).filter(|_| !forgets)
+            {
+                self.reply(
+                    address,
+                    activation,
+                    HeldReply { responder: call.responder, outcome, has_written: false },
+                );
                 self.expire_calls(now, address, activation);
                 return true;
             }
-            (call.attempt.message.clone(), call.attempt.chain.clone(), Some(call.deadline), JobSource::Call(call))
+            (
+                call.attempt.message.clone(),
+                call.attempt.chain.clone(),
+                Some(call.deadline),
+                JobSource::Call(call),
+            )
         };
         let is_volatile = self.options(address.kind()).is_volatile;
         let state = if is_volatile { &activation.volatile_state } else { &activation.record.state };
         let number = self.next_number();
-        let job = EntityJob { address: address.clone(), message, state: state.clone(), number, chain, deadline };
+        let job = EntityJob {
+            address: address.clone(),
+            message,
+            state: state.clone(),
+            number,
+            chain,
+            deadline,
+        };
         activation.running = Some((number, source));
         self.outputs.push_back(Output::Run(activation.number, Box::new(job)));
         true
     }
 
     /// Deletes an entity whose time is over, and a record that is no longer needed.
-    fn remove_expired(&mut self, address: &EntityAddress, activation: &mut Activation, wall_ms: u64) {
+    fn remove_expired(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        wall_ms: u64,
+    ) {
         let record = &mut activation.record;
         if record.expires_ms.take_if(|at| *at <= wall_ms).is_some() {
             (record.state, activation.volatile_state) = (None, None);
@@ -178,10 +223,13 @@ fn message_of(activation: &Activation, work: &Background) -> Result<EntityMessag
     match work {
         Background::Reminder(name) => {
             let reminder = activation.record.reminders.get(name);
-            reminder.map(|reminder| reminder.message.clone()).ok_or_else(|| "it does not exist".to_owned())
+            reminder
+                .map(|reminder| reminder.message.clone())
+                .ok_or_else(|| "it does not exist".to_owned())
         }
         Background::Message => {
-            let stored = activation.inbox.queue.front().map_or_else(Bytes::new, |(_, value)| value.clone());
+            let stored =
+                activation.inbox.queue.front().map_or_else(Bytes::new, |(_, value)| value.clone());
             wire::decode(&stored).map_err(|error| format!("it cannot be decoded: {error}"))
         }
     }

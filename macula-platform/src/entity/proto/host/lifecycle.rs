@@ -24,7 +24,8 @@ impl ShardHost {
         if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
             return self.outputs.push_back(Output::Respond(responder, Response::NotOwner));
         }
-        let overloaded = |why| Response::Refused(Error::Overloaded(format!("the owner of {address} {why}")));
+        let overloaded =
+            |why| Response::Refused(Error::Overloaded(format!("the owner of {address} {why}")));
         if !self.calls.take(address.tenant_key(), 1) {
             let response = overloaded("has too many calls that wait (entities.calls_max)");
             return self.outputs.push_back(Output::Respond(responder, response));
@@ -47,7 +48,11 @@ impl ShardHost {
     }
 
     /// Returns the entity in memory; `None` if there is no capacity for it.
-    pub(super) fn activate(&mut self, now: Instant, address: &EntityAddress) -> Option<&mut Activation> {
+    pub(super) fn activate(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+    ) -> Option<&mut Activation> {
         if !self.activations.contains_key(address) {
             if self.activations.len() >= self.config.entities_max {
                 let oldest = self.idle.first_key_value()?.1.clone();
@@ -66,7 +71,12 @@ impl ShardHost {
         activation.filter(|activation| activation.number == id.number)
     }
 
-    pub(super) fn load(&mut self, now: Instant, id: &ActivationId, result: Result<Option<Bytes>, StoreError>) {
+    pub(super) fn load(
+        &mut self,
+        now: Instant,
+        id: &ActivationId,
+        result: Result<Option<Bytes>, StoreError>,
+    ) {
         let address = &id.address;
         let Some(activation) = self.current(id) else { return };
         let stored = match result {
@@ -76,14 +86,23 @@ impl ShardHost {
         match stored.as_deref().map(wire::decode::<EntityRecord>).transpose() {
             Ok(record) => activation.record = record.unwrap_or_default(),
             Err(error) => {
-                let why = format!("the stored record of {address} cannot be decoded, and is kept: {error}");
+                let why = format!(
+                    "the stored record of {address} cannot be decoded, and is kept: {error}"
+                );
                 self.set_problem(address, why.clone());
-                return self.end_activation(now, address, &why.clone(), Some(&Error::Undecodable(why)));
+                return self.end_activation(
+                    now,
+                    address,
+                    &why.clone(),
+                    Some(&Error::Undecodable(why)),
+                );
             }
         }
         let due = activation.record.due_ms();
         // The row that has woken the entity may be left from a record that an operator has deleted.
-        if let Some(seen) = std::mem::replace(&mut activation.indexed_due, due).filter(|seen| Some(*seen) != due) {
+        if let Some(seen) =
+            std::mem::replace(&mut activation.indexed_due, due).filter(|seen| Some(*seen) != due)
+        {
             activation.pending.rows.push((rows::due(address, seen), None));
         }
         (activation.load, activation.is_stored) = (LoadPhase::Done, stored.is_some());
@@ -93,13 +112,22 @@ impl ShardHost {
     /// Removes an entity from memory, and responds to all of its calls.
     ///
     /// With a `refusal`, nothing that is in flight will be committed, and calls that cannot succeed get that error.
-    pub(super) fn end_activation(&mut self, now: Instant, address: &EntityAddress, why: &str, refusal: Option<&Error>) {
+    pub(super) fn end_activation(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        why: &str,
+        refusal: Option<&Error>,
+    ) {
         let Some(mut activation) = self.activations.remove(address) else { return };
         let is_clean = activation.load == LoadPhase::Done && !activation.has_unfinished_work();
         let retry = |may_have_run| Response::Retry { why: why.to_owned(), may_have_run };
-        let refuse = |fails: bool| refusal.filter(|_| fails).cloned().map_or_else(|| retry(false), Response::Refused);
+        let refuse = |fails: bool| {
+            refusal.filter(|_| fails).cloned().map_or_else(|| retry(false), Response::Refused)
+        };
         for held in activation.committing.take().into_iter().flat_map(|changes| changes.replies) {
-            let response = if refusal.is_some() { refuse(held.has_written) } else { retry(held.has_written) };
+            let response =
+                if refusal.is_some() { refuse(held.has_written) } else { retry(held.has_written) };
             self.respond(address, held.responder, response);
         }
         for held in std::mem::take(&mut activation.pending.replies) {
@@ -111,14 +139,19 @@ impl ShardHost {
         for call in std::mem::take(&mut activation.calls) {
             self.respond(address, call.responder, refuse(activation.load != LoadPhase::Done));
         }
-        self.outputs.extend((activation.actor != ActorPhase::NotRequested).then_some(Output::StopActor(activation.number)));
+        self.outputs.extend(
+            (activation.actor != ActorPhase::NotRequested)
+                .then_some(Output::StopActor(activation.number)),
+        );
         self.set_idle(address, &mut activation, false);
         self.release_wake(address, &mut activation);
         self.timers.clear(Timer::Entity(address.clone()));
         self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active -= 1);
-        let forgets = planted!(self.bug, crate::entity::bug::EntityDefect::ForgetsReminderAtEviction);
+        let forgets =
+            planted!(self.bug, crate::entity::bug::EntityDefect::ForgetsReminderAtEviction);
         let due = activation.indexed_due.map(|due| self.instant_of(now, due));
-        let scan_at = if is_clean && activation.failures.is_empty() { due } else { Some(now + REWAKE_DELAY) };
+        let scan_at =
+            if is_clean && activation.failures.is_empty() { due } else { Some(now + REWAKE_DELAY) };
         if let Some(at) = scan_at.filter(|_| !forgets) {
             self.set_timer_by(Timer::Scan(address.shard().clone()), at);
         }
@@ -126,7 +159,12 @@ impl ShardHost {
     }
 
     /// Adds an entity to those that may leave memory for another one, or removes it.
-    pub(super) fn set_idle(&mut self, address: &EntityAddress, activation: &mut Activation, is_idle: bool) {
+    pub(super) fn set_idle(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        is_idle: bool,
+    ) {
         match (activation.idle_number, is_idle) {
             (None, true) => {
                 let number = self.next_number();

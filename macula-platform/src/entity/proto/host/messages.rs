@@ -61,7 +61,11 @@ pub(in crate::entity) enum Input {
     Clock(Instant, Duration),
     Shard(ShardOrder),
     Call(Box<CallAttempt>, CallResponder),
-    Withdraw { to: EntityAddress, id: EntityCallId, cycle: Vec<String> },
+    Withdraw {
+        to: EntityAddress,
+        id: EntityCallId,
+        cycle: Vec<String>,
+    },
     Notify(Vec<EntityAddress>),
     Acquired(Result<u64, StoreError>),
     Loaded(ActivationId, Result<Option<Bytes>, StoreError>),
@@ -75,7 +79,11 @@ pub(in crate::entity) enum Output {
     Respond(CallResponder, Response),
     Acquire(Vec<String>),
     Load(ActivationId),
-    Range { purpose: RangePurpose, from: String, to: String },
+    Range {
+        purpose: RangePurpose,
+        from: String,
+        to: String,
+    },
     Commit(u64, StoreCommit),
     StartActor(ActivationId),
     /// Gives a job to the actor of the activation with this number.

@@ -24,10 +24,20 @@ impl ShardHost {
         }
         self.change(now, address, |host, activation| match event {
             ActorEvent::Started => activation.actor = ActorPhase::Running,
-            ActorEvent::StartFailed(why) => host.set_problem(address, format!("its actor does not start: {why}")),
+            ActorEvent::StartFailed(why) => {
+                host.set_problem(address, format!("its actor does not start: {why}"));
+            }
             ActorEvent::Finished(number, result) => {
-                if let Some((_, source)) = activation.running.take_if(|(running, _)| *running == number) {
-                    host.finish_job(now, address, activation, source, result.map(|outcome| *outcome));
+                if let Some((_, source)) =
+                    activation.running.take_if(|(running, _)| *running == number)
+                {
+                    host.finish_job(
+                        now,
+                        address,
+                        activation,
+                        source,
+                        result.map(|outcome| *outcome),
+                    );
                 }
             }
             ActorEvent::Exited(why) => {
@@ -56,7 +66,8 @@ impl ShardHost {
     ) {
         let wall_ms = self.wall_ms(now);
         activation.last_used = now;
-        let result = result.and_then(|outcome| self.apply(address, activation, &source, outcome, wall_ms));
+        let result =
+            result.and_then(|outcome| self.apply(address, activation, &source, outcome, wall_ms));
         match (source, result) {
             (JobSource::Call(call), result) => {
                 if let Err(error @ Error::Undecodable(_)) = &result {
@@ -81,7 +92,9 @@ impl ShardHost {
     ) {
         let what = match (&work, activation.inbox.queue.front()) {
             (Background::Reminder(name), _) => format!("the reminder {name:?}"),
-            (Background::Message, first) => format!("the message {:?}", first.map_or("", |(key, _)| key)),
+            (Background::Message, first) => {
+                format!("the message {:?}", first.map_or("", |(key, _)| key))
+            }
         };
         self.set_problem(address, format!("{what} is repeated until it succeeds: {why}"));
         activation.note_failure(work, now);
@@ -102,18 +115,33 @@ impl ShardHost {
         if is_stored {
             activation.record.store_outcome(attempt, &outcome, wall_ms);
             if let Ok(reply) = &outcome {
-                activation.record.store_keyed_reply(attempt, reply, wall_ms.saturating_add(millis(options.once_ttl)));
+                activation.record.store_keyed_reply(
+                    attempt,
+                    reply,
+                    wall_ms.saturating_add(millis(options.once_ttl)),
+                );
             }
         }
         let has_written = has_rows || (is_stored && !options.is_volatile);
         activation.pending.has_record |= has_written;
-        self.reply(address, activation, HeldReply { responder: call.responder, outcome, has_written });
+        self.reply(
+            address,
+            activation,
+            HeldReply { responder: call.responder, outcome, has_written },
+        );
     }
 
     /// Responds once all changes that the call has seen are committed.
-    pub(super) fn reply(&mut self, address: &EntityAddress, activation: &mut Activation, reply: HeldReply) {
-        let is_early = planted!(self.bug, crate::entity::bug::EntityDefect::RepliesBeforeCommit)
-            || (planted!(self.bug, crate::entity::bug::EntityDefect::ReadsUncommitted) && !reply.has_written);
+    pub(super) fn reply(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        reply: HeldReply,
+    ) {
+        let is_early = match reply.has_written {
+            true => planted!(self.bug, crate::entity::bug::EntityDefect::RepliesBeforeCommit),
+            false => planted!(self.bug, crate::entity::bug::EntityDefect::ReadsUncommitted),
+        };
         match activation.last_changes().filter(|_| !is_early) {
             Some(changes) => changes.replies.push(reply),
             None => self.respond(address, reply.responder, Response::Done(reply.outcome)),
@@ -131,7 +159,8 @@ impl ShardHost {
     ) -> Result<AppliedJob, Error> {
         let is_volatile = self.options(address.kind()).is_volatile;
         let reminders = changed_reminders(activation, source, &outcome, wall_ms);
-        let expiry = outcome.actions.expiry.filter(|expiry| *expiry != activation.record.expires_ms);
+        let expiry =
+            outcome.actions.expiry.filter(|expiry| *expiry != activation.record.expires_ms);
         let has_rows = reminders.is_some()
             || expiry.is_some()
             || !outcome.actions.messages.is_empty()
@@ -145,19 +174,26 @@ impl ShardHost {
         }
         if has_rows || reply_copies > 0 {
             activation.record.prune(wall_ms);
-            let state = outcome.state.as_ref().filter(|_| !is_volatile).or(activation.record.state.as_ref());
+            let state = outcome
+                .state
+                .as_ref()
+                .filter(|_| !is_volatile)
+                .or(activation.record.state.as_ref());
             let own_len = state.map_or(0, |state| state.len()) + reply_copies * outcome.reply.len();
             let reminders = reminders.as_ref().unwrap_or(&activation.record.reminders);
             check_limits(address, own_len, reminders, activation.record.replies_len())?;
         }
         let messages = outcome.actions.messages.iter().map(|(_, message)| wire::encode(message));
-        let messages = messages.collect::<Result<Vec<_>, _>>().map_err(|error| Error::Invalid(error.to_string()))?;
+        let messages = messages
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| Error::Invalid(error.to_string()))?;
         for ((to, _), message) in outcome.actions.messages.into_iter().zip(messages) {
             let key = rows::message(&to, activation.record.next_stamp(wall_ms), address);
             activation.pending.rows.push((key, Some(message)));
             activation.pending.receivers.push(to);
         }
-        let state = if is_volatile { &mut activation.volatile_state } else { &mut activation.record.state };
+        let state =
+            if is_volatile { &mut activation.volatile_state } else { &mut activation.record.state };
         *state = outcome.state.or_else(|| state.take());
         activation.record.expires_ms = expiry.unwrap_or(activation.record.expires_ms);
         if let Some(reminders) = reminders {
@@ -179,7 +215,12 @@ impl ShardHost {
         if let JobSource::Background(work) = source {
             activation.failures.remove(work);
             let keeps = planted!(self.bug, crate::entity::bug::EntityDefect::KeepsMessage);
-            if let Some((key, _)) = activation.inbox.queue.pop_front_if(|_| *work == Background::Message).filter(|_| !keeps) {
+            if let Some((key, _)) = activation
+                .inbox
+                .queue
+                .pop_front_if(|_| *work == Background::Message)
+                .filter(|_| !keeps)
+            {
                 activation.pending.rows.push((key, None));
                 activation.pending.handled_messages = true;
             }
@@ -235,9 +276,12 @@ fn check_limits(
     replies_len: usize,
 ) -> Result<(), Error> {
     if reminders.len() > REMINDERS_MAX {
-        return Err(Error::Full(format!("{address} would have more than {REMINDERS_MAX} reminders")));
+        return Err(Error::Full(format!(
+            "{address} would have more than {REMINDERS_MAX} reminders"
+        )));
     }
-    let len = own_len + reminders.iter().map(|(name, reminder)| reminder_len(name, reminder)).sum::<usize>();
+    let len = own_len
+        + reminders.iter().map(|(name, reminder)| reminder_len(name, reminder)).sum::<usize>();
     if len > RECORD_LEN_MAX {
         return Err(Error::Full(format!(
             "the state, reminders and reply of {address} would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed"

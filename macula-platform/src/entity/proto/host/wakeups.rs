@@ -66,7 +66,9 @@ impl WakeQueue {
         }
         let after = self.last_tenant.wrapping_add(1);
         let in_turn = self.tenants.range(after..).chain(self.tenants.range(..after));
-        let tenant = in_turn.map(|(tenant, _)| *tenant).find(|tenant| self.waking.has_capacity(*tenant, 1))?;
+        let tenant = in_turn
+            .map(|(tenant, _)| *tenant)
+            .find(|tenant| self.waking.has_capacity(*tenant, 1))?;
         let queue = self.tenants.get_mut(&tenant)?;
         let address = queue.pop_front()?;
         if queue.is_empty() {
@@ -83,7 +85,8 @@ impl ShardHost {
     pub(super) fn notify(&mut self, now: Instant, to: &EntityAddress) {
         if self.activations.contains_key(to) {
             self.change(now, to, |_, activation| activation.inbox.has_unread = true);
-        } else if let Some(reason) = self.shards.get(to.shard()).and_then(|_| self.wakes.entry(to)) {
+        } else if let Some(reason) = self.shards.get(to.shard()).and_then(|_| self.wakes.entry(to))
+        {
             reason.has_messages = true;
         }
     }
@@ -93,7 +96,8 @@ impl ShardHost {
             let Some((address, reason)) = self.wakes.pop() else { return };
             let is_new = !self.activations.contains_key(&address);
             // A shard is scanned again when it gets its epoch.
-            if self.open_epoch(address.shard()).is_none() || self.activate(now, &address).is_none() {
+            if self.open_epoch(address.shard()).is_none() || self.activate(now, &address).is_none()
+            {
                 continue;
             }
             self.change(now, &address, |host, activation| {
@@ -113,7 +117,10 @@ impl ShardHost {
     }
 
     pub(super) fn start_scan(&mut self, now: Instant, shard: ShardId) {
-        let (Some(epoch), Some(owned)) = (self.open_epoch(&shard), self.shards.get_mut(&shard)) else { return };
+        let (Some(epoch), Some(owned)) = (self.open_epoch(&shard), self.shards.get_mut(&shard))
+        else {
+            return;
+        };
         if std::mem::replace(&mut owned.is_scanning, true) {
             return self.timers.set(Timer::Scan(shard), now + RESCAN_DELAY / 20);
         }
@@ -127,7 +134,9 @@ impl ShardHost {
         self.timers.set(Timer::Sweep(Arc::clone(&kind)), now + SWEEP_INTERVAL);
         let has_shards = self.shards.keys().any(|shard| shard.kind == kind);
         let sweeps = has_shards && !planted!(self.bug, crate::entity::bug::EntityDefect::NoSweep);
-        if let Some(hosted) = self.kinds.get_mut(&kind).filter(|hosted| sweeps && !hosted.is_sweeping) {
+        if let Some(hosted) =
+            self.kinds.get_mut(&kind).filter(|hosted| sweeps && !hosted.is_sweeping)
+        {
             hosted.is_sweeping = true;
             let from = rows::kind_inboxes(&kind);
             let (to, purpose) = (rows::end_of(&from), RangePurpose::Inboxes(kind));
@@ -135,10 +144,17 @@ impl ShardHost {
         }
     }
 
-    pub(super) fn take_range(&mut self, now: Instant, purpose: RangePurpose, result: Result<RowPage, StoreError>) {
+    pub(super) fn take_range(
+        &mut self,
+        now: Instant,
+        purpose: RangePurpose,
+        result: Result<RowPage, StoreError>,
+    ) {
         match purpose {
             RangePurpose::Inbox(id) => self.take_inbox(now, &id, result.unwrap_or_default()),
-            RangePurpose::Inboxes(kind) => self.take_inboxes(now, kind, &result.unwrap_or_default()),
+            RangePurpose::Inboxes(kind) => {
+                self.take_inboxes(now, kind, &result.unwrap_or_default());
+            }
             RangePurpose::Dues { shard, epoch } if self.open_epoch(&shard) == Some(epoch) => {
                 let next = match result {
                     Ok(page) => self.take_dues(now, &shard, &page),
@@ -149,7 +165,11 @@ impl ShardHost {
                 };
                 if let Some(from) = next {
                     let to = rows::end_of(&rows::dues(&shard));
-                    self.outputs.push_back(Output::Range { purpose: RangePurpose::Dues { shard, epoch }, from, to });
+                    self.outputs.push_back(Output::Range {
+                        purpose: RangePurpose::Dues { shard, epoch },
+                        from,
+                        to,
+                    });
                 } else {
                     self.shards.entry(shard).and_modify(|owned| owned.is_scanning = false);
                 }
@@ -170,17 +190,24 @@ impl ShardHost {
     }
 
     fn take_inboxes(&mut self, now: Instant, kind: Arc<str>, page: &RowPage) {
-        let mut receivers: Vec<_> = page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)).collect();
+        let mut receivers: Vec<_> =
+            page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)).collect();
         receivers.dedup();
         receivers.iter().for_each(|to| self.notify(now, to));
         // The rest of an entity's messages, and of another node's shard, is skipped.
-        let next = receivers.last().filter(|_| page.has_more).map(|last| match self.shards.get(last.shard()) {
-            Some(_) => rows::end_of(&rows::inbox(last)),
-            None => rows::end_of(&rows::shard_inboxes(last.shard())),
+        let next = receivers.last().filter(|_| page.has_more).map(|last| {
+            match self.shards.get(last.shard()) {
+                Some(_) => rows::end_of(&rows::inbox(last)),
+                None => rows::end_of(&rows::shard_inboxes(last.shard())),
+            }
         });
         if let Some(from) = next {
             let to = rows::end_of(&rows::kind_inboxes(&kind));
-            self.outputs.push_back(Output::Range { purpose: RangePurpose::Inboxes(kind), from, to });
+            self.outputs.push_back(Output::Range {
+                purpose: RangePurpose::Inboxes(kind),
+                from,
+                to,
+            });
         } else {
             self.kinds.entry(kind).and_modify(|hosted| hosted.is_sweeping = false);
         }

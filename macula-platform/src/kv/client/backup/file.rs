@@ -16,7 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::client::error::Error;
 use crate::kv::command::Revision;
-use crate::kv::limits::{CLAIMS, DEPARTED, ENTITY_STORE, PLACEMENT, PRESENCE, RESTORING, VALUE_LEN_MAX};
+use crate::kv::limits::{
+    CLAIMS, DEPARTED, ENTITY_STORE, PLACEMENT, PRESENCE, RESTORING, VALUE_LEN_MAX,
+};
 use crate::kv::validate::{self, size};
 use crate::kv::wire;
 
@@ -84,8 +86,9 @@ pub(super) struct KeyGroup {
 
 /// Returns whether a key belongs into a backup. Keys of elections, of voters, of presence and of shards belong to nodes.
 pub(super) fn is_data(key: &[u8]) -> bool {
-    let is_of_nodes =
-        [CLAIMS, DEPARTED, PRESENCE, PLACEMENT].iter().any(|prefix| key.starts_with(prefix.as_bytes()));
+    let is_of_nodes = [CLAIMS, DEPARTED, PRESENCE, PLACEMENT]
+        .iter()
+        .any(|prefix| key.starts_with(prefix.as_bytes()));
     (!is_of_nodes || key == ENTITY_STORE.as_bytes()) && key != RESTORING.as_bytes()
 }
 

@@ -1,0 +1,395 @@
+//! Seeded worlds with all kinds of fault. The history of each account is linearizable, transfers keep their sum, and each
+//! reminder fires once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::path::{ChildId, Path};
+use macula_core::random::SeededRng;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::account::{Account, AccountOp, KIND, LogEnd, call, request, send};
+use super::cluster::{AccountCluster, CALLER, ClusterSetup};
+use crate::entity::bug::EntityDefect;
+use crate::entity::{Config, EntityRequest, EntityRuntime, Error, HOST_ID, KindOptions};
+use crate::raft::tests::harness::node;
+
+const SEEDS: u64 = 12;
+const ACCOUNTS: u64 = 6;
+const FAULTS_LAST: Duration = Duration::from_secs(15);
+
+/// Time after the faults in which all messages and reminders are handled.
+const HEALING: Duration = Duration::from_secs(15);
+
+/// Call in a history. Its times are the numbers of events.
+#[derive(Debug)]
+struct RecordedCall {
+    id: String,
+    token: Option<u64>,
+    began: u64,
+    end: Option<(u64, Result<LogEnd, Error>)>,
+}
+
+#[derive(Debug, Default)]
+struct CallHistory {
+    calls: Mutex<Vec<RecordedCall>>,
+    clock: AtomicU64,
+}
+
+impl CallHistory {
+    fn tick(&self) -> u64 {
+        self.clock.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+fn millis(rng: &mut SeededRng, max: u64) -> Duration {
+    Duration::from_millis(rng.gen_range(max))
+}
+
+fn pick(rng: &mut SeededRng, from: impl IntoIterator<Item = u8>) -> u8 {
+    let all: Vec<_> = from.into_iter().collect();
+    all[usize::try_from(rng.gen_range(u64::try_from(all.len()).unwrap())).unwrap()]
+}
+
+async fn client(runtime: EntityRuntime, history: Arc<CallHistory>, mut rng: SeededRng) {
+    loop {
+        sleep(millis(&mut rng, 250)).await;
+        let (id, token) = (rng.gen_range(ACCOUNTS).to_string(), history.tick());
+        let op = match rng.gen_range(20) {
+            0..=7 => AccountOp::Read,
+            8..=10 => AccountOp::Append(token),
+            11 => AccountOp::Slow(rng.gen_range(200), Box::new(AccountOp::Append(token))),
+            12..=15 => {
+                AccountOp::Transfer { token, to: rng.gen_range(ACCOUNTS).to_string(), amount: 7 }
+            }
+            16 | 17 => AccountOp::Remind { token, delay_ms: rng.gen_range(6_000) },
+            18 => AccountOp::Fail(token),
+            _ => AccountOp::Panic(token),
+        };
+        let is_write = op != AccountOp::Read;
+        let once = (is_write && rng.gen_bool(0.3)).then(|| token.to_string());
+        let request = EntityRequest {
+            once,
+            timeout: Duration::from_millis(20) + millis(&mut rng, 4_000),
+            ..request(&id, &op)
+        };
+        let at = history.calls.lock().len();
+        history.calls.lock().push(RecordedCall {
+            id,
+            token: is_write.then_some(token),
+            began: token,
+            end: None,
+        });
+        let mut result = send(&runtime, request.clone()).await;
+        if request.once.is_some() && matches!(result, Err(Error::Unknown(_))) {
+            result = send(&runtime, request).await.or(result);
+        }
+        history.calls.lock()[at].end = Some((history.tick(), result));
+    }
+}
+
+struct EntityStorm {
+    cluster: AccountCluster,
+    rng: SeededRng,
+    history: Arc<CallHistory>,
+    clients: BTreeMap<u8, JoinSet<()>>,
+    background: JoinSet<()>,
+}
+
+impl EntityStorm {
+    fn add_clients(&mut self, number: u8, runtime: &EntityRuntime) {
+        for _ in 0..2 {
+            let calls = client(runtime.clone(), Arc::clone(&self.history), self.rng.split());
+            self.clients.entry(number).or_default().spawn(calls);
+        }
+    }
+
+    async fn add_host(&mut self) {
+        self.cluster.setup.version = self.rng.gen_range(2).to_string();
+        let number = self.cluster.add_host().await;
+        self.add_clients(number, &self.cluster.hosts[&number].runtime.clone());
+    }
+
+    async fn strike_host(&mut self) {
+        let victim = pick(&mut self.rng, self.cluster.hosts.keys().copied());
+        let host = &self.cluster.hosts[&victim];
+        match self.rng.gen_range(7) {
+            0 => self.cluster.kill(victim),
+            1 => self.cluster.stop(victim).await,
+            2 => drop(host.drain.set_draining(!host.drain.is_draining())),
+            3 | 4 => {
+                let child = if self.rng.gen_bool(0.5) { HOST_ID } else { KIND };
+                let root = host.tree.supervisor(&Path::root()).unwrap();
+                self.background.spawn(async move {
+                    drop(root.restart_running(ChildId::new(child).unwrap()).await);
+                });
+            }
+            5 => {
+                let (runtime, to) =
+                    (host.runtime.clone(), if self.rng.gen_bool(0.5) { "kv" } else { "memory" });
+                self.background.spawn(async move { drop(runtime.copy_to(to, true).await) });
+            }
+            _ if self.cluster.hosts.len() < 5 => self.add_host().await,
+            _ => {}
+        }
+        self.clients
+            .retain(|number, _| *number == CALLER || self.cluster.hosts.contains_key(number));
+        if self.cluster.hosts.len() < 2 {
+            self.add_host().await;
+        }
+    }
+
+    async fn strike(&mut self) {
+        let (rng, world) = (&mut self.rng, &mut self.cluster.world);
+        let nodes = || (1..=3).chain([CALLER]).chain(self.cluster.hosts.keys().copied());
+        let (victim, other, voter) = (pick(rng, nodes()), pick(rng, nodes()), pick(rng, 1..=3));
+        let wires = Arc::clone(&world.group.wires);
+        match rng.gen_range(18) {
+            0 => world.cut(victim),
+            // The victim still reaches the other hosts, and the store outside of the cluster.
+            1 | 2 => (1..=3).for_each(|voter| wires.cut_pair(victim, voter, true)),
+            3 => wires.cut_pair(victim, other, true),
+            4 => drop(wires.one_way_cuts.lock().insert((node(victim), node(other)))),
+            5 => wires.slow_pair(victim, other, millis(rng, 300), 20_000 + rng.gen_range(200_000)),
+            6 => drop(
+                wires
+                    .paused
+                    .lock()
+                    .insert(node(victim), (TokioClock.now() + millis(rng, 5_000)).into()),
+            ),
+            7 if world.group.members.len() == 3 => world.kill(voter).await,
+            7 => {
+                let all: Vec<_> = world.group.members.keys().copied().collect();
+                world.kill_all(&all).await;
+                world.start_all(3).await.unwrap();
+            }
+            8..=10 => {
+                let mut rates = self.cluster.rates.lock();
+                (rates.store, rates.calls) = (rng.gen_f64() * 0.15, rng.gen_f64() * 0.2);
+                (rates.is_full, rates.loses_notifications) =
+                    (rng.gen_bool(0.15), rng.gen_bool(0.5));
+            }
+            11..=14 => self.strike_host().await,
+            _ => {
+                world.start_all(3).await.unwrap();
+                self.cluster.mend();
+            }
+        }
+    }
+
+    async fn heal(&mut self) {
+        self.clients.clear();
+        self.cluster.mend();
+        self.cluster.world.group.wires.paused.lock().clear();
+        self.cluster.world.start_all(3).await.unwrap();
+        let mut rates = self.cluster.rates.lock();
+        (rates.store, rates.calls, rates.is_full) = (0.0, 0.0, false);
+    }
+}
+
+/// Checks a history against the order of the final log, which is the only order that can explain it.
+fn check_history(id: &str, log: &[u64], calls: &[&RecordedCall]) -> Result<(), String> {
+    if log.iter().collect::<BTreeSet<_>>().len() < log.len() {
+        return Err(format!("account {id} has handled a request twice: {log:?}"));
+    }
+    // Each call that has succeeded, with the length of the log that it has seen.
+    let mut seen = Vec::new();
+    for call in calls {
+        match &call.end {
+            Some((ended, Ok((len, last)))) => {
+                let found = len.checked_sub(1).and_then(|at| log.get(at)).copied();
+                if found != *last
+                    || call.token.is_some_and(|token| Some(token) != found)
+                    || found > Some(*ended)
+                {
+                    return Err(format!("account {id} has lost what {call:?} has seen: {log:?}"));
+                }
+                seen.push((call, *ended, *len));
+            }
+            Some((_, Err(Error::Unknown(_)))) | None => {}
+            Some((_, Err(_))) if call.token.is_some_and(|token| log.contains(&token)) => {
+                return Err(format!("account {id} has committed {call:?}"));
+            }
+            Some(_) => {}
+        }
+    }
+    for (earlier, ended, len) in &seen {
+        // A token is the time at which its request began.
+        let later_write = log.iter().take(*len).find(|token| *token > ended);
+        let stale =
+            seen.iter().find(|(later, _, later_len)| later.began > *ended && later_len < len);
+        if later_write.is_some() || stale.is_some() {
+            return Err(format!(
+                "account {id} is not linearizable: {earlier:?} before {stale:?} and {later_write:?}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn check_accounts(
+    accounts: &BTreeMap<String, Account>,
+    history: &CallHistory,
+) -> Result<(), String> {
+    let calls = history.calls.lock();
+    for (id, account) in accounts {
+        check_history(
+            id,
+            &account.log,
+            &calls.iter().filter(|call| call.id == *id).collect::<Vec<_>>(),
+        )?;
+        if let Some(violation) = account.violations.first() {
+            return Err(format!("account {id}: {violation}"));
+        }
+        if account.fired != account.armed {
+            return Err(format!(
+                "account {id}: {} of {} reminders have fired",
+                account.fired, account.armed
+            ));
+        }
+    }
+    match accounts.values().map(|account| account.balance).sum() {
+        0_i64 => Ok(()),
+        sum => Err(format!("the transfers have changed the sum by {sum}")),
+    }
+}
+
+/// Runs a world, and returns the number of calls that have succeeded.
+async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
+    let mut rng = SeededRng::from_seed(seed);
+    let idle = Duration::from_millis(if rng.gen_bool(0.5) { 150 } else { 60_000 });
+    let config = Config {
+        entities_max: if rng.gen_bool(0.3) { 2 } else { 100 },
+        moves_max: 32,
+        ..Config::default()
+    };
+    let options = KindOptions { idle, ..KindOptions::default() };
+    let setup = ClusterSetup {
+        seed,
+        config,
+        options,
+        is_embedded: seed.is_multiple_of(2),
+        bug,
+        ..ClusterSetup::default()
+    };
+    let cluster = AccountCluster::start(0, setup).await;
+    let mut storm = EntityStorm {
+        cluster,
+        rng,
+        history: Arc::default(),
+        clients: BTreeMap::new(),
+        background: JoinSet::new(),
+    };
+    storm.add_clients(CALLER, &storm.cluster.caller.clone());
+    for _ in 0..3 {
+        storm.add_host().await;
+    }
+    let until = TokioClock.now() + FAULTS_LAST;
+    while TokioClock.now() < until {
+        sleep(millis(&mut storm.rng, 1_200)).await;
+        storm.strike().await;
+    }
+    storm.heal().await;
+    while storm.background.join_next().await.is_some() {}
+    sleep(HEALING).await;
+    // No call has woken the accounts since the faults.
+    let mut accounts = BTreeMap::new();
+    for id in (0..ACCOUNTS).map(|id| id.to_string()) {
+        accounts.insert(id.clone(), storm.cluster.stored(&id).await);
+    }
+    check_accounts(&accounts, &storm.history)?;
+    for (id, account) in &accounts {
+        let healed = call(&storm.cluster.caller, id, AccountOp::Append(u64::MAX)).await;
+        if healed != Ok((account.log.len() + 1, Some(u64::MAX))) {
+            return Err(format!("account {id} has not healed: {healed:?}"));
+        }
+    }
+    let overlaps = storm.cluster.probe.lock().overlaps;
+    let succeeded = storm
+        .history
+        .calls
+        .lock()
+        .iter()
+        .filter(|call| matches!(call.end, Some((_, Ok(_)))))
+        .count();
+    if overlaps > 0 {
+        Err(format!("{overlaps} handlers ran beside another one of their entity"))
+    } else {
+        Ok(succeeded)
+    }
+}
+
+fn world(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    runtime.block_on(Box::pin(run(seed, bug))).map_err(|why| format!("seed {seed}: {why}"))
+}
+
+#[test]
+fn entity_histories_are_linearizable_under_faults() {
+    let results: Vec<_> = macula_core::sim::seeds(SEEDS).map(|seed| world(seed, None)).collect();
+    let wrong: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}; MACULA_SEED replays one of them");
+    let calls = results.iter().flatten().sum::<usize>() / results.len();
+    println!("{} worlds, each with {calls} successful calls on average", results.len());
+    assert!(calls > 50, "a world has only {calls} successful calls");
+}
+
+/// Checks that one of the first worlds shows a bug.
+fn finds(bug: EntityDefect) {
+    let found = (0..60).find_map(|seed| world(seed, Some(bug)).err());
+    println!("{bug:?}: {:.200}", found.unwrap_or_else(|| panic!("{bug:?} is not found")));
+}
+
+#[test]
+fn entity_worlds_detect_reply_before_commit() {
+    finds(EntityDefect::RepliesBeforeCommit);
+}
+
+#[test]
+fn entity_worlds_detect_read_of_uncommitted_state() {
+    finds(EntityDefect::ReadsUncommitted);
+}
+
+#[test]
+fn entity_worlds_detect_owner_beyond_its_lease() {
+    finds(EntityDefect::IgnoresLease);
+}
+
+#[test]
+fn entity_worlds_detect_commit_without_fence() {
+    finds(EntityDefect::SkipsFence);
+}
+
+#[test]
+fn entity_worlds_detect_request_handled_twice() {
+    finds(EntityDefect::ForgetsReplies);
+}
+
+#[test]
+fn entity_worlds_detect_message_handled_twice() {
+    finds(EntityDefect::KeepsMessage);
+}
+
+#[test]
+fn entity_worlds_detect_ignored_failure_of_commit() {
+    finds(EntityDefect::KeepsMemoryAfterFailedCommit);
+}
+
+#[test]
+fn entity_worlds_detect_reminder_lost_at_eviction() {
+    finds(EntityDefect::ForgetsReminderAtEviction);
+}
+
+#[test]
+fn entity_worlds_detect_message_that_is_never_found() {
+    finds(EntityDefect::NoSweep);
+}

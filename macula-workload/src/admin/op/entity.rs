@@ -1,0 +1,328 @@
+//! Operations on entities.
+
+use macula_core::wire;
+use macula_platform::entity::{
+    EntityAddress, EntityMessage, EntityRequest, HostShards, KindShards, KindStatus, ShardMove,
+    StoredReminder,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{count, number, timeout};
+use crate::ErrorCode;
+use crate::admin::any_value::AnyValue;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::Handler;
+use crate::admin::scope::DataResource;
+
+fn to_json(bytes: &[u8], code: ErrorCode) -> Result<Value, RequestFailure> {
+    let value = wire::decode(bytes).map(|AnyValue(value)| value);
+    value.map_err(|error| {
+        RequestFailure::new(code, format!("the value has no form in JSON: {error}"))
+    })
+}
+
+/// Kinds of entities, their hosts, and the latest moves of shards.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityKinds {}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EntityKindList {
+    /// `embedded` or `postgres`; null before the first host has started.
+    store: Option<String>,
+    /// True while the entities are copied to another store.
+    copying: bool,
+    kinds: Vec<EntityKindStatus>,
+    /// The latest moves that this node has seen since it first hosted or called an entity, the oldest first.
+    moves: Vec<ShardMoveStatus>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct EntityKindStatus {
+    kind: String,
+    hosts: Vec<EntityHostStatus>,
+    /// Number of the 128 shards that have no owner.
+    free_shards: usize,
+    /// Number of entities in the memory of this node.
+    active_here: usize,
+    /// Entities that fail on this node.
+    failing_here: Vec<FailingEntity>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct EntityHostStatus {
+    node: String,
+    version: String,
+    /// True if the node hands its shards over.
+    leaving: bool,
+    shards: usize,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct FailingEntity {
+    id: String,
+    reason: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ShardMoveStatus {
+    kind: String,
+    shard: u8,
+    from: MoveEnd,
+    to: MoveEnd,
+    at_ms: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct MoveEnd {
+    node: String,
+}
+
+fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
+    let local = local.iter().find(|local| local.kind == kind.kind);
+    let failing = local.iter().flat_map(|local| &local.failing);
+    let failing = failing
+        .map(|(entity, why)| FailingEntity { id: entity.id().to_owned(), reason: why.clone() });
+    let host = |host: HostShards| EntityHostStatus {
+        node: host.node.to_string(),
+        version: host.version,
+        leaving: host.is_leaving,
+        shards: host.shards,
+    };
+    EntityKindStatus {
+        kind: kind.kind,
+        hosts: kind.hosts.into_iter().map(host).collect(),
+        free_shards: kind.free,
+        active_here: local.map_or(0, |local| local.active),
+        failing_here: failing.collect(),
+    }
+}
+
+impl Handler for EntityKinds {
+    type Response = EntityKindList;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (placement, local) =
+            (call.node.entities.placement().await?, call.node.entities.local_kinds());
+        let status = |moved: ShardMove| ShardMoveStatus {
+            kind: moved.kind,
+            shard: moved.shard,
+            from: MoveEnd { node: moved.from.to_string() },
+            to: MoveEnd { node: moved.to.to_string() },
+            at_ms: moved.at_ms,
+        };
+        Ok(EntityKindList {
+            store: placement.store,
+            copying: placement.is_copying,
+            kinds: placement.kinds.into_iter().map(|kind| kind_status(kind, &local)).collect(),
+            moves: placement.moves.into_iter().map(status).collect(),
+        })
+    }
+}
+
+/// Ids of the stored entities of a kind, in order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityList {
+    /// The kind.
+    pub kind: String,
+    /// Only ids that begin with this text.
+    #[serde(default)]
+    pub prefix: String,
+    /// Only ids after this one: `next` of the previous page.
+    #[serde(default)]
+    pub after: Option<String>,
+    /// Maximum number of ids, at most 1000.
+    #[serde(default = "count::<100>")]
+    pub max: usize,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EntityIdPage {
+    ids: Vec<String>,
+    /// Value of `after` for the next page; null on the last page.
+    next: Option<String>,
+}
+
+impl Handler for EntityList {
+    type Response = EntityIdPage;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let page = call
+            .node
+            .entities
+            .list(&self.kind, &self.prefix, self.after.as_deref(), self.max)
+            .await?;
+        Ok(EntityIdPage { ids: page.ids, next: page.next })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entities { kind: &self.kind, prefix: &self.prefix }]
+    }
+}
+
+/// Shard of an entity, and the node that owns it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityWhere {
+    /// The kind.
+    pub kind: String,
+    /// The id.
+    pub id: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EntityOwner {
+    shard: u8,
+    /// Null while the shard has no owner.
+    node: Option<String>,
+}
+
+impl Handler for EntityWhere {
+    type Response = EntityOwner;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let address = EntityAddress::new(&self.kind, &self.id)?;
+        let node = call.node.entities.owner(&address).await?.map(|node| node.to_string());
+        Ok(EntityOwner { shard: address.shard_number(), node })
+    }
+}
+
+/// Committed state of an entity, read from the store. The entity is not started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityGet {
+    /// The kind.
+    pub kind: String,
+    /// The id.
+    pub id: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EntityData {
+    /// Null if the entity has only reminders or messages.
+    state: Value,
+    reminders: Vec<ReminderStatus>,
+    /// Time at which the entity is deleted, in milliseconds since the Unix epoch.
+    expires_ms: Option<u64>,
+    /// Keys of the first messages that wait for the entity.
+    messages: Vec<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ReminderStatus {
+    name: String,
+    request: String,
+    /// Milliseconds since the Unix epoch.
+    due_ms: u64,
+    period_ms: Option<u64>,
+}
+
+impl Handler for EntityGet {
+    type Response = EntityData;
+
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let address = EntityAddress::new(&self.kind, &self.id)?;
+        let missing =
+            || RequestFailure::new(ErrorCode::NotFound, format!("nothing is stored for {address}"));
+        let stored = call.node.entities.stored(&address).await?.ok_or_else(missing)?;
+        let status = |StoredReminder { name, request, due_ms, period_ms, .. }| ReminderStatus {
+            name,
+            request,
+            due_ms,
+            period_ms,
+        };
+        Ok(EntityData {
+            state: stored
+                .state
+                .map_or(Ok(Value::Null), |state| to_json(&state, ErrorCode::Undecodable))?,
+            reminders: stored.reminders.into_iter().map(status).collect(),
+            expires_ms: stored.expires_ms,
+            messages: stored.messages,
+        })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: &self.kind, id: &self.id }]
+    }
+}
+
+/// Call an entity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityInvoke {
+    /// The kind.
+    pub kind: String,
+    /// The id.
+    pub id: String,
+    /// Name of the request's type.
+    pub request: String,
+    /// The request. One without fields needs none.
+    #[serde(default)]
+    pub body: Value,
+    /// Key of the request. A later call with the same key gets the same reply, and is not handled.
+    #[serde(default)]
+    pub once: Option<String>,
+    /// Timeout in milliseconds, at most 50000.
+    #[serde(default = "number::<10_000>")]
+    pub within_ms: u64,
+}
+
+impl Handler for EntityInvoke {
+    type Response = Value;
+
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let body = wire::encode(&AnyValue(self.body)).map_err(RequestFailure::invalid)?;
+        let request = EntityRequest {
+            to: EntityAddress::new(&self.kind, &self.id)?,
+            message: EntityMessage { name: self.request, body },
+            once: self.once,
+            timeout: timeout(self.within_ms)?,
+        };
+        to_json(&call.node.entities.call(request).await?, ErrorCode::Unknown)
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: &self.kind, id: &self.id }]
+    }
+}
+
+/// Copy all entities to another store, which the cluster uses from then on. Calls wait during the copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityCopy {
+    /// `embedded` or `postgres`.
+    pub to: String,
+    /// Delete the entities of that store first.
+    #[serde(default)]
+    pub force: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EntityCopyResult {
+    from: String,
+    to: String,
+    entities: u64,
+    messages: u64,
+}
+
+impl Handler for EntityCopy {
+    type Response = EntityCopyResult;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let copied = call.node.entities.copy_to(&self.to, self.force).await?;
+        Ok(EntityCopyResult {
+            from: copied.from,
+            to: self.to,
+            entities: copied.entities,
+            messages: copied.messages,
+        })
+    }
+}

@@ -84,6 +84,8 @@ pub(in crate::entity) struct ShardHost {
     idle: BTreeMap<u64, EntityAddress>,
     /// Calls without a response, by tenant.
     calls: FairShares<u64>,
+    /// Entities with work, by tenant.
+    busy: FairShares<u64>,
     commits: CommitQueue,
     wakes: WakeQueue,
     problems: BTreeMap<EntityAddress, String>,
@@ -109,8 +111,9 @@ impl ShardHost {
             activations: BTreeMap::new(),
             idle: BTreeMap::new(),
             calls: FairShares::new(config.calls_max),
+            busy: FairShares::new(config.entities_max),
             commits: CommitQueue::default(),
-            wakes: WakeQueue::default(),
+            wakes: WakeQueue::new(config.entities_max),
             problems: BTreeMap::new(),
             clock,
             last_number: 0,

@@ -1,1 +1,44 @@
-//! x
+//! Plans of hosts that share a table.
+
+use proptest::prelude::*;
+
+use crate::entity::proto::balance::plan;
+use crate::entity::table::{HostEntry, HostOffer, KindTable, ShardClaim};
+use crate::raft::tests::harness::node;
+
+proptest! {
+    /// In any order of the hosts' steps, the shards end up even, few are free at a time, and none moves twice.
+    #[test]
+    fn plans_converge_to_even_shares(
+        leaving in prop::collection::vec(any::<bool>(), 0..6),
+        owners in prop::collection::vec(0..7_usize, 128),
+        moves_max in 1..20_usize,
+        first in 0..7_usize,
+    ) {
+        let mut table = KindTable::default();
+        let hosts: Vec<(u8, bool)> = (1..).zip(leaving.into_iter().chain([false])).collect();
+        for (number, is_leaving) in &hosts {
+            let offer = HostOffer { version: String::new(), is_leaving: *is_leaving };
+            table.hosts.insert(node(*number), HostEntry { offer, lease: (*number).into(), joined: (*number).into() });
+        }
+        let claim = |number: u8| ShardClaim { node: node(number), lease: number.into(), created: 0 };
+        table.claims = (0..).zip(owners).map(|(shard, owner)| (shard, claim(hosts[owner % hosts.len()].0))).collect();
+        let (mut gave, mut took) = (Vec::new(), Vec::new());
+        for (number, _) in hosts.iter().cycle().skip(first).take(300 * hosts.len()) {
+            let own = plan(&table, (*number).into(), false, moves_max);
+            let owned = table.claims.iter().filter(|(_, claim)| claim.node == node(*number));
+            for shard in owned.map(|(shard, _)| *shard).take(own.release).collect::<Vec<_>>() {
+                table.claims.remove(&shard);
+                gave.push(*number);
+            }
+            prop_assert!(table.claims.len() + moves_max >= 128);
+            took.extend((!own.claim.is_empty()).then_some(*number));
+            table.claims.extend(own.claim.into_iter().map(|shard| (shard, claim(*number))));
+        }
+        let share = |number| table.claims.values().filter(|claim| claim.node == node(number)).count();
+        let staying: Vec<_> = hosts.iter().filter(|(_, is_leaving)| !is_leaving).map(|(number, _)| share(*number)).collect();
+        prop_assert_eq!(staying.iter().sum::<usize>(), 128);
+        prop_assert!(staying.iter().max().unwrap() - staying.iter().min().unwrap() <= 1, "{staying:?}");
+        prop_assert!(!gave.iter().any(|number| took.contains(number)), "{gave:?} gave, and {took:?} took");
+    }
+}

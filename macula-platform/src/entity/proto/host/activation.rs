@@ -121,6 +121,8 @@ pub(super) struct Activation {
     pub(super) committing: Option<EntityChanges>,
     /// Key in the host's list of idle entities.
     pub(super) idle_number: Option<u64>,
+    /// True while the entity counts against its tenant's share of the busy ones.
+    pub(super) is_counted_busy: bool,
     pub(super) last_used: Instant,
     /// True while the entity counts against the limit of those that are being woken.
     pub(super) is_waking: bool,
@@ -145,6 +147,7 @@ impl Activation {
             is_queued_for_commit: false,
             committing: None,
             idle_number: None,
+            is_counted_busy: false,
             last_used: now,
             is_waking: false,
         }

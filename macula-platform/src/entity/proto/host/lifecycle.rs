@@ -31,7 +31,10 @@ impl ShardHost {
             return self.outputs.push_back(Output::Respond(responder, response));
         }
         let deadline = deadline_after(now, Duration::from_millis(attempt.timeout_ms));
-        let Some(activation) = self.activate(now, &address) else {
+        let is_busy =
+            self.activations.get(&address).is_some_and(|found| found.idle_number.is_none());
+        let has_share = is_busy || self.busy.has_capacity(address.tenant_key(), 1);
+        let Some(activation) = has_share.then(|| self.activate(now, &address)).flatten() else {
             let response = overloaded("has too many busy entities (entities.entities_max)");
             return self.respond(&address, responder, response);
         };
@@ -143,7 +146,8 @@ impl ShardHost {
             (activation.actor != ActorPhase::NotRequested)
                 .then_some(Output::StopActor(activation.number)),
         );
-        self.set_idle(address, &mut activation, false);
+        self.set_idle(address, &mut activation, true);
+        activation.idle_number.and_then(|number| self.idle.remove(&number));
         self.release_wake(address, &mut activation);
         self.timers.clear(Timer::Entity(address.clone()));
         self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active -= 1);
@@ -165,6 +169,11 @@ impl ShardHost {
         activation: &mut Activation,
         is_idle: bool,
     ) {
+        if is_idle && std::mem::take(&mut activation.is_counted_busy) {
+            self.busy.release(address.tenant_key(), 1);
+        } else if !is_idle && !activation.is_counted_busy {
+            activation.is_counted_busy = self.busy.take(address.tenant_key(), 1);
+        }
         match (activation.idle_number, is_idle) {
             (None, true) => {
                 let number = self.next_number();

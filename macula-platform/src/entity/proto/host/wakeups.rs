@@ -43,14 +43,16 @@ pub(super) struct WakeQueue {
     waking: FairShares<u64>,
 }
 
-impl Default for WakeQueue {
-    fn default() -> Self {
-        let (queued, waking) = (FairShares::new(QUEUED_MAX), FairShares::new(WAKING_MAX));
+impl WakeQueue {
+    /// Returns a queue that leaves half of a node's entities to calls.
+    pub(super) fn new(entities_max: usize) -> Self {
+        let (queued, waking) = (
+            FairShares::new(QUEUED_MAX),
+            FairShares::new(WAKING_MAX.min(entities_max.div_ceil(2))),
+        );
         Self { reasons: BTreeMap::new(), tenants: BTreeMap::new(), last_tenant: 0, queued, waking }
     }
-}
 
-impl WakeQueue {
     /// Returns the entry of an entity; `None` if its tenant has no capacity for a new one.
     fn entry(&mut self, address: &EntityAddress) -> Option<&mut WakeReason> {
         if !self.reasons.contains_key(address) {
@@ -61,7 +63,8 @@ impl WakeQueue {
     }
 
     fn pop(&mut self) -> Option<(EntityAddress, WakeReason)> {
-        if self.waking.used() == WAKING_MAX {
+        // Key 0 stands for a tenant without entities, which has capacity unless the limit is reached.
+        if self.tenants.is_empty() || !self.waking.has_capacity(0, 1) {
             return None;
         }
         let after = self.last_tenant.wrapping_add(1);

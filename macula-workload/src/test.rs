@@ -50,6 +50,7 @@ mod builder;
 mod error;
 mod loopback;
 mod mesh;
+mod postgres;
 mod setup;
 mod simulated;
 // Mechanism of simulations, for the tests of Macula itself.
@@ -62,3 +63,5 @@ mod tests;
 pub use builder::MeshBuilder;
 pub use error::{BoxError, Failure, NodeDown, NotReached, StartFailed, TestResult as Result};
 pub use mesh::LocalMesh;
+#[doc(hidden)]
+pub use postgres::PostgresServer;

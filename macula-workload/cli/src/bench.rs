@@ -2,6 +2,7 @@
 
 mod crdt;
 mod dht;
+pub(crate) mod entities;
 mod kv;
 mod pubsub;
 mod recording;
@@ -21,6 +22,7 @@ pub(crate) fn run(suite: SuiteName, amounts: Amounts, folder: &Path) -> anyhow::
         SuiteName::Pubsub => pubsub::run(amounts),
         SuiteName::Dht => dht::run(amounts),
         SuiteName::Kv => kv::run(amounts, folder),
+        SuiteName::Entities => entities::run(amounts, folder),
         SuiteName::Crdt => crdt::run(amounts),
     }
 }
@@ -64,6 +66,9 @@ pub(crate) enum SuiteName {
     /// Replicated types: updates and merges in memory beside plain collections and the `crdts` crate, and
     /// what two replicas of a million keys send to come together. It takes a minute or two, and some GiB.
     Crdt,
+    /// Entities: three processes that are hosts and voters, beside plain calls and puts. With --large, a million stored
+    /// entities beside a tenth of them. `MACULA_ENTITIES__POSTGRES_URL_FILE` selects an empty PostgreSQL database.
+    Entities,
 }
 
 /// Instructions to measure other systems on the same machine.

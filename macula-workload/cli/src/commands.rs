@@ -249,6 +249,9 @@ pub(crate) struct RunArgs {
     /// Print lifecycle events as JSON, one object a line.
     #[arg(long)]
     pub(crate) json: bool,
+    /// Host the entities of `macula bench entities`.
+    #[arg(long, hide = true)]
+    host_bench_entities: bool,
 }
 
 #[derive(Debug, Args)]
@@ -265,10 +268,10 @@ struct BenchArgs {
     /// Seed of the simulated meshes (dht, crdt).
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Simulate a mesh of 100,000 nodes as well, which takes many minutes and some GiB (dht).
+    /// Simulate a mesh of 100,000 nodes as well, which takes many minutes and some GiB (dht). Store a million entities (entities).
     #[arg(long)]
     large: bool,
-    /// Folder for temporary files, which has to be on a disk (kv).
+    /// Folder for temporary files, which has to be on a disk (kv, entities).
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
 }

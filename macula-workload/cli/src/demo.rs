@@ -1,5 +1,6 @@
 //! `macula demo`: a game lobby on some nodes that is broken while it runs, and heals.
 
+mod duel;
 mod game;
 mod lobby;
 mod matchmaker;

@@ -1,1 +1,177 @@
-//! Tests of entities on whole nodes.
+//! Entities on whole nodes.
+
+mod access;
+mod cart;
+mod stores;
+
+use std::time::Duration;
+
+use macula_core::supervision::TreeEventKind;
+use macula_core::supervision::proto::LifecycleChange;
+use serde::{Deserialize, Serialize};
+
+use self::cart::{Add, Cart, CartOp, Items, carts};
+use super::{Entities, Entity, EntityContext, Error, Request};
+use crate::health::FindingKind;
+use crate::test::{self, LocalMesh};
+use crate::{Config, Node};
+
+#[test]
+fn entities_continue_after_crash_and_expire_in_virtual_time() -> test::Result {
+    let mesh = LocalMesh::simulated(3)
+        .program(async |node: Node| node.spawn_entities(carts()).await.map(drop));
+    mesh.run(async |mesh| {
+        mesh.node(0).entity::<Cart>("ada").call(&CartOp::Expire(Duration::from_secs(120))).await?;
+        for crashed in 0..3 {
+            mesh.crash(crashed).await;
+            let added = mesh
+                .node((crashed + 1) % 3)
+                .entity::<Cart>("ada")
+                .call(&Add("tea".to_owned()))
+                .await?;
+            assert_eq!(added, crashed + 1);
+            mesh.restart(crashed).await?;
+        }
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        assert!(mesh.node(0).entities().list("cart", "", None, 10).await?.ids.is_empty());
+        Ok(())
+    })
+}
+
+#[tokio::test]
+async fn invalid_kinds_ids_and_requests_are_named() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Reserved;
+    impl Entity for Reserved {
+        const KIND: &str = "entities";
+    }
+
+    let node = Node::start().await.unwrap();
+    let twice =
+        node.spawn_entities(Entities::<Cart>::new().on::<Add>().on::<Add>()).await.unwrap_err();
+    assert_eq!(
+        twice.to_string(),
+        "the kind \"cart\" has two requests named Add: override `Request::name`"
+    );
+    assert_eq!(
+        node.spawn_entities(Entities::<Reserved>::new()).await.unwrap_err().to_string(),
+        "the kind \"entities\" is reserved"
+    );
+    node.spawn_entities(Entities::<Cart>::default().on::<Add>()).await.unwrap();
+    assert_eq!(
+        node.spawn_entities(carts()).await.unwrap_err().to_string(),
+        "child cart already runs"
+    );
+    let unknown = node.entity::<Cart>("a").call(&Items).await.unwrap_err();
+    assert_eq!(
+        unknown.to_string(),
+        "the owner of cart/a has no handler for Items, only for: Add. Add it with `Entities::on`"
+    );
+    let (tea, long) = (Add("tea".to_owned()), Add("x".repeat(300_000)));
+    for call in [
+        node.entity::<Cart>("").call(&tea),
+        node.entity::<Cart>("a").call(&tea).once(""),
+        node.entity::<Cart>("a").call(&long),
+    ] {
+        assert!(matches!(call.await, Err(Error::Invalid(_))));
+    }
+    assert_eq!(node.entity::<Cart>("a").call(&tea).timeout(Duration::MAX).await, Ok(1));
+    node.shutdown().await.unwrap();
+    assert!(!node.entity::<Cart>("a").call(&tea).await.unwrap_err().may_have_run());
+}
+
+#[tokio::test]
+async fn handler_publishes_only_what_it_commits_and_gets_provided_values() {
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(carts().provide(7_u32)).await.unwrap();
+    let mut messages = node.pubsub().receive("carts").await.unwrap();
+    let cart = node.entity::<Cart>("acme/ada");
+    let failed = cart.call(&CartOp::Announce { fails: true }).await.unwrap_err();
+    assert_eq!(
+        failed,
+        Error::Failed("cart/acme/ada has failed to handle CartOp: as requested".to_owned())
+    );
+    cart.call(&CartOp::Announce { fails: false }).await.unwrap();
+    let Some(crate::pubsub::Event::Message(message)) = messages.next().await else { panic!("no message") };
+    let announced: (String, u32, usize) = message.decode().unwrap();
+    assert_eq!(announced, ("acme".to_owned(), 7, 1));
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn policy_of_a_kind_delays_one_entity_and_no_other() {
+    let policy =
+        "supervision.\"workload/cart/*\".backoff={ initial = \"1h\", max = \"1h\" }".to_owned();
+    let node =
+        Node::builder().config(Config::load(None, [], &[policy]).unwrap()).start().await.unwrap();
+    node.spawn_entities(carts()).await.unwrap();
+    let (mut events, broken) = (node.events(), node.entity::<Cart>("acme/ada"));
+    assert!(
+        matches!(broken.call(&CartOp::Panic).await, Err(Error::Failed(why)) if why.contains("out of tea"))
+    );
+    let delay_ms = loop {
+        let event = events.recv().await.unwrap();
+        if let TreeEventKind::Life(LifecycleChange::Restarting { delay_ms }) = event.what {
+            assert_eq!(event.path.as_str(), "workload/cart/acme:ada");
+            break delay_ms;
+        }
+    };
+    assert!(delay_ms > 1_000_000, "{delay_ms}");
+    assert_eq!(node.entity::<Cart>("acme/ben").call(&Add("tea".to_owned())).await, Ok(1));
+    while !node
+        .health()
+        .await
+        .findings()
+        .iter()
+        .any(|finding| finding.kind == FindingKind::EntityFailing)
+    {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert!(node.health().await.is_ready());
+    node.shutdown().await.unwrap();
+}
+
+/// Earlier version of [`Cart`], without its items.
+#[derive(Default, Serialize, Deserialize)]
+struct OldCart {
+    visits: u32,
+}
+
+impl Entity for OldCart {
+    const KIND: &str = "cart";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Visit;
+
+impl Request<OldCart> for Visit {
+    type Reply = u32;
+
+    async fn handle(
+        self,
+        cart: &mut OldCart,
+        _: &mut EntityContext<OldCart>,
+    ) -> crate::Result<u32> {
+        cart.visits += 1;
+        Ok(cart.visits)
+    }
+}
+
+#[test]
+fn earlier_version_keeps_fields_that_it_does_not_know() -> test::Result {
+    LocalMesh::simulated(3).run(async |mesh| {
+        let cart = mesh.node(0).entity::<Cart>("ada");
+        mesh.node(1).spawn_entities(carts()).await?;
+        cart.call(&Add("tea".to_owned())).await?;
+        mesh.node(1).shutdown().await?;
+        mesh.node(2).spawn_entities(Entities::<OldCart>::new().on::<Visit>()).await?;
+        for visits in 1..=2 {
+            assert_eq!(mesh.node(0).entity::<OldCart>("ada").call(&Visit).await?, visits);
+        }
+        // A kind whose supervisor has ended moves on, too.
+        mesh.node(2).workload().terminate_child(crate::path::ChildId::new("cart")?).await?;
+        mesh.node(0).spawn_entities(carts()).await?;
+        assert_eq!(cart.call(&Items).await?, ["tea"]);
+        Ok(())
+    })
+}

@@ -118,6 +118,13 @@ async fn start_with_signals(
 }
 
 impl Node {
+    /// Ends all actors of the node at once and without a hand-over, for fault injection.
+    #[doc(hidden)]
+    pub async fn kill(&self) {
+        self.0.root.kill();
+        self.wait().await;
+    }
+
     /// Starts the node of a folder, which `macula init` has made. Variables of the environment
     /// override the configuration, as they do for `macula run`.
     ///

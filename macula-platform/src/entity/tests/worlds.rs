@@ -56,11 +56,17 @@ fn pick(rng: &mut SeededRng, from: impl IntoIterator<Item = u8>) -> u8 {
     all[usize::try_from(rng.gen_range(u64::try_from(all.len()).unwrap())).unwrap()]
 }
 
-async fn client(runtime: EntityRuntime, history: Arc<CallHistory>, mut rng: SeededRng) {
+async fn client(
+    runtime: EntityRuntime,
+    history: Arc<CallHistory>,
+    mut rng: SeededRng,
+    only_reads: bool,
+) {
     loop {
         sleep(millis(&mut rng, 250)).await;
         let (id, token) = (rng.gen_range(ACCOUNTS).to_string(), history.tick());
         let op = match rng.gen_range(20) {
+            _ if only_reads => AccountOp::Read,
             0..=7 => AccountOp::Read,
             8..=10 => AccountOp::Append(token),
             11 => AccountOp::Slow(rng.gen_range(200), Box::new(AccountOp::Append(token))),
@@ -103,8 +109,11 @@ struct EntityStorm {
 
 impl EntityStorm {
     fn add_clients(&mut self, number: u8, runtime: &EntityRuntime) {
+        // A write would tell an old owner that it is one.
+        let only_reads = number != CALLER && self.rng.gen_bool(0.5);
         for _ in 0..2 {
-            let calls = client(runtime.clone(), Arc::clone(&self.history), self.rng.split());
+            let calls =
+                client(runtime.clone(), Arc::clone(&self.history), self.rng.split(), only_reads);
             self.clients.entry(number).or_default().spawn(calls);
         }
     }

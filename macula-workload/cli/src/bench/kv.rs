@@ -1,10 +1,10 @@
 //! The suite of agreement: keys and values that three voters agree upon, each a process of its own of this
 //! very binary with its files on one disk, beside that disk by itself in the same run.
 
-mod cluster;
-mod disk;
+pub(super) mod cluster;
+pub(super) mod disk;
 mod failover;
-mod load;
+pub(super) mod load;
 
 use std::path::Path;
 use std::time::Duration;
@@ -54,7 +54,7 @@ async fn measure(
     place: &disk::ScratchDir,
 ) -> anyhow::Result<(KeyValueSamples, Vec<f64>)> {
     let mut plain = PlainFile::new(place)?;
-    let mut cluster = KvTestbed::start(place).await?;
+    let mut cluster = KvTestbed::start(place, &[]).await?;
     let load = Load::new(cluster.kv().timeout(WITHIN), VALUE_LEN);
     let part = |whole: usize, callers: usize| (whole / scale / ROUNDS / callers).max(1);
     let mut samples = KeyValueSamples::default();

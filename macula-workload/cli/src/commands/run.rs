@@ -99,6 +99,9 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     if serves {
         ping::serve(&node, &handle)?;
     }
+    if args.host_bench_entities {
+        crate::bench::entities::host(&node).await.map_err(anyhow::Error::from)?;
+    }
     if !is_reached {
         tracing::warn!(
             "the node has no listen address and no relay: only nodes that this node connects to can call its services"

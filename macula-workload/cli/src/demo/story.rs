@@ -293,6 +293,9 @@ impl Story {
             lines.push(ScoreLine { player, expected, found });
         }
         self.narrator.scores(&lines)?;
+        if self.world.is_alone(DemoRole::Rooms) && self.world.is_alone(DemoRole::Scores) {
+            super::duel::play(&mut self.world, self.narrator).await?;
+        }
         let total: u32 = lines.iter().map(|line| line.expected).sum();
         let scores_right = total == ROUNDS && lines.iter().all(ScoreLine::is_right);
         let verdict = DemoResult {

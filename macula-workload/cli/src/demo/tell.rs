@@ -136,6 +136,29 @@ impl Narrator {
         })
     }
 
+    pub(super) fn kill(self, node: &str) -> anyhow::Result<()> {
+        self.emit("kill", json!({ "node": node }), |paint| {
+            format!("{}  {}", paint.dim(&format!("{node:>10}")), paint.red("this node is killed"))
+        })
+    }
+
+    /// Reports a move of the match that is an entity.
+    pub(super) fn duel(
+        self,
+        node: &str,
+        moves: &[String],
+        took: std::time::Duration,
+    ) -> anyhow::Result<()> {
+        self.emit("match", json!({ "node": node, "moves": moves }), |paint| {
+            let line = format!(
+                "the match has the moves {} (after {} ms)",
+                moves.join(" "),
+                took.as_millis()
+            );
+            format!("{}  {}", paint.dim(&format!("{node:>10}")), paint.green(&line))
+        })
+    }
+
     pub(super) fn scores(self, lines: &[ScoreLine]) -> anyhow::Result<()> {
         let rows: Vec<Value> = lines
             .iter()

@@ -218,6 +218,13 @@ impl DemoCluster {
         Ok(())
     }
 
+    /// Ends a node without a hand-over, as `kill -9` does.
+    pub(super) async fn kill(&mut self, role: DemoRole) -> anyhow::Result<()> {
+        let node = self.member(role)?.node.take().context("the node is already stopped")?;
+        node.kill().await;
+        Ok(())
+    }
+
     pub(super) async fn stop(self) -> anyhow::Result<()> {
         for node in self.0.into_iter().filter_map(|member| member.node) {
             node.stop().await?;

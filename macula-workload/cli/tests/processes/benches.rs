@@ -165,3 +165,23 @@ fn bench_kv_reports_all_figures_and_disk() {
         assert!(text(&refused.stderr).contains("is not stored on a disk"), "{refused:?}");
     }
 }
+
+#[test]
+fn bench_entities_reports_all_figures() {
+    let folders = Folders::new("bench-entities");
+    let arguments = ["bench", "entities", "--json", "--scale", "1000", "--dir", &folders.at("")];
+    let figures = [
+        "entity_memory",
+        "write_1024",
+        "read_64",
+        "write_one_entity_64",
+        "first_request",
+        "planned_move",
+        "takeover",
+    ];
+    has_figures(&told(&arguments), &figures);
+    has_figures(
+        &told(&[&arguments[..], &["--large"]].concat()),
+        &["first_request_1m", "write_1024_1m", "takeover_1m"],
+    );
+}

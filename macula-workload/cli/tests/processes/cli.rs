@@ -244,6 +244,9 @@ fn demo_recovers_from_all_faults_and_exits_with_0() {
         .collect();
     let [(first, before), (second, after)] = matchmakers[..] else { panic!("{matchmakers:?}") };
     assert!(first == "rooms" && second != first && after > before, "{matchmakers:?}");
+    let duel: Vec<_> = told.iter().filter(|line| line["type"] == "match").collect();
+    assert_eq!([&duel[0]["node"], &duel[3]["node"]], ["rooms", "scores"]);
+    assert_eq!(duel[3]["moves"].to_string(), r#"["e4","e5","Nf3","Nc6"]"#);
 }
 
 #[test]

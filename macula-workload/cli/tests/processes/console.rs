@@ -1,20 +1,16 @@
 //! The console in a real browser: it shows failures, acts, and outlives a restart of its node.
-//!
-//! The test needs the programs `chromium` and `chromedriver`. Without them it passes, unless `MACULA_TOOLS` is
-//! `required`, as in `.ci/run`. With `MACULA_PICTURES=DIR` it leaves pictures there.
 
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::prelude::*;
 use macula_workload::{Config, path::ChildId};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{Folders, SILENT, http};
+use super::browser::Browser;
+use super::{Folders, http};
 
 /// Actor that fails on request.
 struct Fragile;
@@ -35,123 +31,6 @@ impl Actor for Fragile {
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
         Err(why.into())
-    }
-}
-
-/// Chromium, driven by chromedriver.
-struct Browser {
-    driver: Child,
-    address: String,
-    session: String,
-}
-
-impl Drop for Browser {
-    fn drop(&mut self) {
-        drop(http::ask(&self.address, "DELETE", &self.session, &[], ""));
-        drop(self.driver.kill());
-        drop(self.driver.wait());
-    }
-}
-
-impl Browser {
-    /// Starts the browser, if it is installed.
-    fn start(folder: &Path) -> Option<Self> {
-        // Another process could take the free port before the driver does.
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let mut command = Command::new("chromedriver");
-        let driver = command
-            .arg(format!("--port={port}"))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-        let are_required = std::env::var("MACULA_TOOLS").is_ok_and(|said| said == "required");
-        assert!(driver.is_ok() || !are_required, "chromedriver is not installed");
-        let mut browser = Self {
-            driver: driver.ok()?,
-            address: format!("127.0.0.1:{port}"),
-            session: String::new(),
-        };
-        let profile = format!("--user-data-dir={}", folder.join("chromium").display());
-        let mut arguments = vec![
-            "--headless",
-            "--disable-gpu",
-            "--disable-quic",
-            "--no-first-run",
-            "--disable-background-networking",
-            "--disable-component-update",
-            "--disable-sync",
-            "--window-size=1440,1100",
-            &profile,
-        ];
-        if rustix::process::geteuid().is_root() {
-            arguments.push("--no-sandbox");
-        }
-        // The page never stops loading: it follows events.
-        let capabilities = json!({ "capabilities": { "alwaysMatch": {
-            "pageLoadStrategy": "none",
-            "goog:chromeOptions": { "args": arguments },
-            "goog:loggingPrefs": { "browser": "ALL" },
-        } } });
-        let until = TokioClock.now() + SILENT;
-        loop {
-            let answer =
-                http::ask(&browser.address, "POST", "/session", &[], &capabilities.to_string());
-            if answer.status == 200 {
-                browser.session =
-                    format!("/session/{}", answer.json()["value"]["sessionId"].as_str().unwrap());
-                return Some(browser);
-            }
-            assert!(TokioClock.now() < until, "the browser does not start: {}", answer.body);
-            std::thread::sleep(Duration::from_millis(100));
-        }
-    }
-
-    fn command(&self, name: &str, body: &Value) -> Value {
-        let answer = http::ask(
-            &self.address,
-            "POST",
-            &format!("{}/{name}", self.session),
-            &[],
-            &body.to_string(),
-        );
-        assert_eq!(answer.status, 200, "{name}: {}", answer.body);
-        answer.json()["value"].clone()
-    }
-
-    fn run(&self, script: &str) -> Value {
-        self.command("execute/sync", &json!({ "script": script, "args": [] }))
-    }
-
-    /// Waits until an expression is true in the page.
-    fn until(&self, expression: &str) {
-        let until = TokioClock.now() + SILENT;
-        while self.run(&format!("return Boolean({expression})")) != json!(true) {
-            let page = self.run("return document.body?.innerText");
-            assert!(
-                TokioClock.now() < until,
-                "never: {expression}\n{}",
-                page.as_str().unwrap_or_default()
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
-
-    /// Returns the errors that the page has logged since the last call.
-    fn complaints(&self) -> Vec<String> {
-        let log = self.command("se/log", &json!({ "type": "browser" }));
-        let entries = log.as_array().unwrap().iter().filter(|entry| entry["level"] == "SEVERE");
-        entries.map(|entry| entry["message"].to_string()).collect()
-    }
-
-    /// Leaves a picture of the page, if pictures are wanted.
-    fn picture(&self, name: &str) {
-        let Some(folder) = std::env::var_os("MACULA_PICTURES").map(PathBuf::from) else { return };
-        let answer =
-            http::ask(&self.address, "GET", &format!("{}/screenshot", self.session), &[], "");
-        let picture = data_encoding::BASE64
-            .decode(answer.json()["value"].as_str().unwrap().as_bytes())
-            .unwrap();
-        std::fs::write(folder.join(format!("{name}.png")), picture).unwrap();
     }
 }
 

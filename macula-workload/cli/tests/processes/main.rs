@@ -7,7 +7,9 @@
     reason = "a test may panic"
 )]
 
+mod arena;
 mod benches;
+mod browser;
 mod child;
 mod cli;
 mod command;
@@ -19,6 +21,7 @@ mod doctor;
 mod drain;
 mod election;
 mod endpoint;
+mod entity;
 mod health;
 mod home;
 mod host;

@@ -9,14 +9,16 @@ use anyhow::{Context as _, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::kv::{ClusterMemberStatus, Kv};
 use macula_workload::{Config, Node, NodeId};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::disk::ScratchDir;
+use crate::bench::report::resident_bytes_of;
 
 /// Number of voters.
 const VOTERS: usize = 3;
 
 /// Maximum time to wait for a response or for an expected state, even on the slowest machine.
-pub(super) const WITHIN: Duration = Duration::from_secs(60);
+pub(in crate::bench) const WITHIN: Duration = Duration::from_secs(60);
 
 /// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -35,17 +37,23 @@ struct VoterProcess {
     address: SocketAddr,
     /// True for the voter that bootstraps the cluster.
     founds: bool,
+    /// Further arguments of `macula run`.
+    flags: &'static [&'static str],
     process: Option<Child>,
 }
 
 /// Voters and their client node.
-pub(super) struct KvTestbed {
+pub(in crate::bench) struct KvTestbed {
     voters: Vec<VoterProcess>,
     client: Node,
 }
 
 impl VoterProcess {
-    fn new(place: &ScratchDir, number: usize) -> anyhow::Result<Self> {
+    fn new(
+        place: &ScratchDir,
+        number: usize,
+        flags: &'static [&'static str],
+    ) -> anyhow::Result<Self> {
         let address = free_address()?;
         let folder = place.at(&format!("voter-{number}"));
         let first = place.at("voter-0");
@@ -57,13 +65,13 @@ impl VoterProcess {
         }
         let node = init(&folder, &words)?;
         let configuration = folder.join("macula.toml");
-        Ok(Self { node, configuration, address, founds, process: None })
+        Ok(Self { node, configuration, address, founds, flags, process: None })
     }
 
     fn start(&mut self, seeds: &str) -> anyhow::Result<()> {
         let role = if self.founds { "founder" } else { "voter" };
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("run").arg("--config").arg(&self.configuration);
+        command.arg("run").arg("--config").arg(&self.configuration).args(self.flags);
         let sets = [
             format!("mesh.seeds={seeds}"),
             format!("consensus.role={role}"),
@@ -118,9 +126,12 @@ fn init(folder: &Path, words: &[&str]) -> anyhow::Result<NodeId> {
 
 impl KvTestbed {
     /// Starts all, and waits until each voter votes and has what there is.
-    pub(super) async fn start(place: &ScratchDir) -> anyhow::Result<Self> {
+    pub(in crate::bench) async fn start(
+        place: &ScratchDir,
+        flags: &'static [&'static str],
+    ) -> anyhow::Result<Self> {
         let voters: anyhow::Result<Vec<VoterProcess>> =
-            (0..VOTERS).map(|number| VoterProcess::new(place, number)).collect();
+            (0..VOTERS).map(|number| VoterProcess::new(place, number, flags)).collect();
         let mut voters = voters?;
         let seeds = seeds(&voters);
         for voter in &mut voters {
@@ -140,7 +151,7 @@ impl KvTestbed {
     }
 
     /// The client.
-    pub(super) fn kv(&self) -> &Kv {
+    pub(in crate::bench) fn kv(&self) -> &Kv {
         self.client.kv()
     }
 
@@ -155,7 +166,7 @@ impl KvTestbed {
     }
 
     /// Waits until all voters have what there is, and gives the leader.
-    pub(super) async fn settled(&self) -> anyhow::Result<NodeId> {
+    pub(in crate::bench) async fn settled(&self) -> anyhow::Result<NodeId> {
         let end = TokioClock.now() + WITHIN;
         loop {
             match self.leader().await {
@@ -194,21 +205,40 @@ impl KvTestbed {
     }
 
     /// Kills a voter's process, as `kill -9` does.
-    pub(super) fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
+    pub(in crate::bench) fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
         self.voter(node)?.kill()
     }
 
     /// Starts a voter again that was killed.
-    pub(super) fn restart(&mut self, node: NodeId) -> anyhow::Result<()> {
+    pub(in crate::bench) fn restart(&mut self, node: NodeId) -> anyhow::Result<()> {
         let seeds = seeds(&self.voters);
         self.voter(node)?.start(&seeds)
+    }
+
+    /// Stops a voter in order, and waits for its end.
+    pub(in crate::bench) async fn terminate(&mut self, node: NodeId) -> anyhow::Result<()> {
+        let mut process = self.voter(node)?.process.take().context("the voter is not running")?;
+        kill_process(Pid::from_child(&process), Signal::TERM)?;
+        let status = tokio::task::spawn_blocking(move || process.wait()).await??;
+        ensure!(status.success(), "the voter has ended with {status}");
+        Ok(())
+    }
+
+    pub(in crate::bench) const fn client(&self) -> &Node {
+        &self.client
+    }
+
+    /// Returns the resident memory of all voters, in bytes.
+    pub(in crate::bench) fn resident_bytes(&self) -> anyhow::Result<u64> {
+        let processes = self.voters.iter().filter_map(|voter| voter.process.as_ref());
+        processes.map(|process| resident_bytes_of(process.id())).sum()
     }
 
     fn voter(&mut self, node: NodeId) -> anyhow::Result<&mut VoterProcess> {
         self.voters.iter_mut().find(|voter| voter.node == node).context("the node is not a voter")
     }
 
-    pub(super) async fn stop(self) -> anyhow::Result<()> {
+    pub(in crate::bench) async fn stop(self) -> anyhow::Result<()> {
         self.client.stop().await?;
         Ok(())
     }

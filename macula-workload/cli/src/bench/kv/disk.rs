@@ -15,14 +15,14 @@ pub(super) const VALUE_LEN: usize = 256;
 const NO_DISKS: [&str; 2] = ["tmpfs", "ramfs"];
 
 /// A folder for the files of one run, which goes with it, and the file system that it is on.
-pub(super) struct ScratchDir {
+pub(in crate::bench) struct ScratchDir {
     folder: PathBuf,
     kind: String,
     device: String,
 }
 
 impl ScratchDir {
-    pub(super) fn new(within: &Path) -> anyhow::Result<Self> {
+    pub(in crate::bench) fn new(within: &Path) -> anyhow::Result<Self> {
         let within = within.canonicalize();
         let within = within.context("cannot open the folder for temporary files (--dir)")?;
         let mounts = std::fs::read_to_string("/proc/self/mountinfo");
@@ -44,7 +44,7 @@ impl ScratchDir {
     }
 
     /// On what the files are.
-    pub(super) fn described(&self) -> String {
+    pub(in crate::bench) fn described(&self) -> String {
         format!("{} on {}", self.kind, self.device)
     }
 }

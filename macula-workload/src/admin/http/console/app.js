@@ -175,6 +175,19 @@ async function refreshLeaders(status) {
   fill($("leaders"), rows, "Nobody leads anything yet.");
 }
 
+async function refreshEntities() {
+  const { store, copying, kinds, moves } = await read("/api/v1/entities");
+  for (const card of document.querySelectorAll(".entities")) card.hidden = !store;
+  $("shards-store").textContent = `store: ${store}${copying ? ", being copied" : ""}`;
+  const shares = kinds.flatMap(({ kind, hosts, free_shards }) => [
+    ...hosts.map((host) => [kind, `${nameOf(host)}${host.leaving ? " (leaving)" : ""}`, host.shards]),
+    ...(free_shards ? [[kind, "no owner", free_shards]] : []),
+  ]);
+  fill($("shards"), shares, "No node hosts entities.");
+  const row = (move) => [new Date(move.at_ms).toLocaleTimeString(), `${nameOf(move.from)} → ${nameOf(move.to)}`, `${move.kind} ${move.shard}`];
+  fill($("moves"), moves.reverse().map(row), "This node has seen no move.");
+}
+
 const counts = new Map();
 async function refreshNames() {
   const [procedures, topics] = await Promise.all([read("/api/v1/procedures"), read("/api/v1/topics")]);
@@ -244,6 +257,7 @@ every(1, async () => {
 });
 every(2, async () => series.take(await readText("/metrics")));
 every(3, async () => refreshLeaders(await read("/api/v1/status")));
+every(2, refreshEntities);
 every(0.5, async () => {
   if (!isStale) return;
   isStale = false;

@@ -1,0 +1,193 @@
+//! The entity suite: three processes that host the entities and are the voters, and callers on a fourth node.
+
+mod counter;
+mod load;
+mod moves;
+
+use std::path::Path;
+use std::time::Duration;
+
+use macula_workload::Node;
+
+pub(crate) use self::counter::host;
+use self::counter::{COLD_IDLE, Cold, ECHO, Hot, VALUE_LEN, Work};
+use self::load::{CallTimings, run_callers};
+use super::kv::cluster::{KvTestbed, WITHIN};
+use super::kv::disk::ScratchDir;
+use super::report::{Measure, Suite, quantile};
+use super::{Amounts, round_count};
+
+/// Number of rounds of a measurement. The median counts.
+const ROUNDS: usize = 5;
+
+/// Number of entities among which the callers choose.
+const ENTITIES: usize = 10_000;
+
+/// Number of stored entities with `--large`.
+const LARGE: usize = 1_000_000;
+
+pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
+    let place = ScratchDir::new(folder)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let results = runtime.block_on(async {
+        let mut cluster = KvTestbed::start(&place, &["--host-bench-entities"]).await?;
+        moves::balanced(&cluster).await?;
+        let (node, scale) = (cluster.client().clone(), amounts.scale);
+        let mut results = Vec::new();
+        if amounts.large {
+            results.extend(growth(&mut cluster, scale).await?);
+        } else {
+            results.push(memory(&cluster, scale).await?);
+            results.extend(rates(&node, scale).await?);
+            results.push(first_request(&node, scale).await?);
+            results.extend(moves::measure(&mut cluster, round_count(scale, 6)).await?);
+        }
+        cluster.stop().await?;
+        anyhow::Ok(results)
+    })?;
+    Ok(Suite { disk: Some(place.described()), ..Suite::new("entities", results) })
+}
+
+/// Sends `count` requests to the entities with the numbers below `entities`.
+async fn hot(
+    node: &Node,
+    work: Work,
+    callers: usize,
+    count: usize,
+    entities: usize,
+) -> anyhow::Result<CallTimings> {
+    run_callers(node, callers, count, move |node, number| async move {
+        Ok(node
+            .entity::<Hot>((number % entities).to_string())
+            .call(&work)
+            .timeout(WITHIN)
+            .await
+            .map(drop)?)
+    })
+    .await
+}
+
+async fn cold(
+    node: &Node,
+    work: Work,
+    callers: usize,
+    numbers: std::ops::Range<usize>,
+) -> anyhow::Result<CallTimings> {
+    let first = numbers.start;
+    run_callers(node, callers, numbers.len(), move |node, number| async move {
+        let work = if work == Work::WriteAndRemind && number % 10 > 0 { Work::Write } else { work };
+        Ok(node
+            .entity::<Cold>((first + number).to_string())
+            .call(&work)
+            .timeout(WITHIN)
+            .await
+            .map(drop)?)
+    })
+    .await
+}
+
+async fn puts(node: &Node, callers: usize, count: usize) -> anyhow::Result<CallTimings> {
+    run_callers(node, callers, count, |node, number| async move {
+        Ok(node
+            .kv()
+            .timeout(WITHIN)
+            .put(format!("bench/{}", number % ENTITIES), vec![7; VALUE_LEN])
+            .await
+            .map(drop)?)
+    })
+    .await
+}
+
+#[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
+async fn memory(cluster: &KvTestbed, scale: usize) -> anyhow::Result<Measure> {
+    let count = (3 * ENTITIES / scale).max(300);
+    hot(cluster.client(), Work::Read, 64, count / 3, 64).await?;
+    let before = cluster.resident_bytes()?;
+    hot(cluster.client(), Work::Read, 64, count, count).await?;
+    let each = cluster.resident_bytes()?.saturating_sub(before) as f64 / count as f64;
+    Ok(Measure::new("entity_memory", "B", each)
+        .note("growth of the hosts' resident memory for each of 30,000 entities"))
+}
+
+async fn rates(node: &Node, scale: usize) -> anyhow::Result<Vec<Measure>> {
+    let (part, entities) = (|whole: usize| (whole / scale).max(8), (ENTITIES / scale).max(1));
+    let mut samples: [Vec<f64>; 6] = Default::default();
+    for _ in 0..round_count(scale, ROUNDS) {
+        let calls = run_callers(node, 64, part(40_000), |node, number| async move {
+            Ok(node.rpc().request::<_, usize>(ECHO, &number).await.map(drop)?)
+        });
+        let round = [
+            calls.await?,
+            hot(node, Work::Read, 64, part(40_000), entities).await?,
+            puts(node, 1_024, part(40_000)).await?,
+            hot(node, Work::Write, 1_024, part(40_000), entities).await?,
+            puts(node, 1, part(500)).await?,
+            hot(node, Work::Write, 64, part(10_000), 1).await?,
+        ];
+        samples.iter_mut().zip(round).for_each(|(all, timings)| all.push(timings.rate));
+    }
+    let [calls, reads, puts, writes, single_puts, one_entity] =
+        samples.map(|mut all| quantile(&mut all, 0.5));
+    Ok(vec![
+        Measure::new("write_1024", "1/s", writes)
+            .against("puts to the key-value store", puts)
+            .note("1,024 callers, 10,000 entities with 256 bytes of state"),
+        Measure::new("read_64", "1/s", reads)
+            .against("calls of a procedure", calls)
+            .note("64 callers, 10,000 entities"),
+        Measure::new("write_one_entity_64", "1/s", one_entity)
+            .against("puts, one after another", single_puts)
+            .note("64 callers"),
+    ])
+}
+
+/// Returns the median durations of the first and of the second read of stored entities, in microseconds.
+async fn read_twice(node: &Node, numbers: impl Iterator<Item = usize>) -> anyhow::Result<[f64; 2]> {
+    tokio::time::sleep(COLD_IDLE + Duration::from_secs(1)).await;
+    let mut samples: [Vec<f64>; 2] = Default::default();
+    for number in numbers {
+        for all in &mut samples {
+            all.push(
+                cold(node, Work::Read, 1, number..number + 1).await?.longest.as_secs_f64() * 1e6,
+            );
+        }
+    }
+    Ok(samples.map(|mut all| quantile(&mut all, 0.5)))
+}
+
+async fn first_request(node: &Node, scale: usize) -> anyhow::Result<Measure> {
+    let numbers = 0..(1_000 / scale).max(8);
+    cold(node, Work::Write, 64, numbers.clone()).await?;
+    let [first, later] = read_twice(node, numbers).await?;
+    Ok(Measure::new("first_request", "us", first)
+        .against("a later request", later)
+        .note("read of a stored entity"))
+}
+
+/// Measures with a tenth of [`LARGE`] stored entities, and then with all. Every tenth has a reminder.
+async fn growth(cluster: &mut KvTestbed, scale: usize) -> anyhow::Result<Vec<Measure>> {
+    let (node, all, mut stored, mut found) =
+        (cluster.client().clone(), (LARGE / scale).max(80), 0, Vec::new());
+    for count in [all / 10, all] {
+        cold(&node, Work::WriteAndRemind, 256, stored..count).await?;
+        stored = count;
+        let [first, _] = read_twice(&node, (0..count).step_by(count.div_ceil(1_000))).await?;
+        let mut writes = Vec::new();
+        for _ in 0..round_count(scale, ROUNDS) {
+            writes.push(
+                hot(&node, Work::Write, 1_024, all / 25, (ENTITIES / scale).max(1)).await?.rate,
+            );
+        }
+        let mut takeovers = moves::takeovers(cluster, round_count(scale, 3)).await?;
+        found.push([first, quantile(&mut writes, 0.5), quantile(&mut takeovers, 0.5)]);
+    }
+    let names = [("first_request_1m", "us"), ("write_1024_1m", "1/s"), ("takeover_1m", "ms")];
+    let (tenth, whole) =
+        (found.first().copied().unwrap_or_default(), found.last().copied().unwrap_or_default());
+    let measures = names.into_iter().zip(whole).zip(tenth);
+    Ok(measures
+        .map(|(((name, unit), whole), tenth)| {
+            Measure::new(name, unit, whole).against("a tenth of the entities", tenth)
+        })
+        .collect())
+}

@@ -1,0 +1,42 @@
+//! Callers that share a number of requests.
+
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::Node;
+use tokio::task::JoinSet;
+
+use crate::bench::kv::load::rate;
+
+pub(super) struct CallTimings {
+    /// Requests per second.
+    pub(super) rate: f64,
+    pub(super) longest: Duration,
+}
+
+/// Sends the requests with the numbers below `count`. Each caller sends one at a time.
+pub(super) async fn run_callers<F: Future<Output = anyhow::Result<()>> + Send>(
+    node: &Node,
+    callers: usize,
+    count: usize,
+    request: impl Fn(Node, usize) -> F + Copy + Send + 'static,
+) -> anyhow::Result<CallTimings> {
+    let (began, mut tasks) = (TokioClock.now(), JoinSet::new());
+    for caller in 0..callers.min(count) {
+        let node = node.clone();
+        tasks.spawn(async move {
+            let mut longest = Duration::ZERO;
+            for number in (caller..count).step_by(callers) {
+                let sent = TokioClock.now();
+                request(node.clone(), number).await?;
+                longest = longest.max(TokioClock.now() - sent);
+            }
+            anyhow::Ok(longest)
+        });
+    }
+    let mut longest = Duration::ZERO;
+    while let Some(done) = tasks.join_next().await {
+        longest = longest.max(done??);
+    }
+    Ok(CallTimings { rate: rate(count, TokioClock.now() - began), longest })
+}

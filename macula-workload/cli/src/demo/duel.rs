@@ -1,0 +1,69 @@
+//! Last chapter of the demo: a match is an entity, and continues on another node when its node is killed.
+
+use anyhow::{Context as _, ensure};
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::entity::{Entities, Entity, EntityAddress, EntityContext, Request};
+use serde::{Deserialize, Serialize};
+
+use super::tell::Narrator;
+use super::world::{DemoCluster, DemoRole, PATIENCE};
+
+const ID: &str = "final";
+
+/// Moves before the kill, and after it.
+const MOVES: [[&str; 2]; 2] = [["e4", "e5"], ["Nf3", "Nc6"]];
+
+#[derive(Default, Serialize, Deserialize)]
+struct Duel(Vec<String>);
+
+impl Entity for Duel {
+    const KIND: &str = "match";
+}
+
+#[derive(Serialize, Deserialize)]
+struct DuelMove(String);
+
+impl Request<Duel> for DuelMove {
+    type Reply = Vec<String>;
+
+    async fn handle(
+        self,
+        duel: &mut Duel,
+        _: &mut EntityContext<Duel>,
+    ) -> macula_workload::Result<Self::Reply> {
+        duel.0.push(self.0);
+        Ok(duel.0.clone())
+    }
+}
+
+/// Plays the match. The node of the rooms must have no other role.
+pub(super) async fn play(world: &mut DemoCluster, narrator: Narrator) -> anyhow::Result<()> {
+    narrator.chapter("A match continues on another node")?;
+    let (players, mut moves) = (world.node(DemoRole::Players)?.clone(), Vec::new());
+    let mut hosts = [DemoRole::Rooms, DemoRole::Scores].into_iter();
+    for turns in MOVES {
+        let host = hosts.next().context("too few hosts")?;
+        if host != DemoRole::Rooms {
+            narrator.kill(world.name(DemoRole::Rooms)?)?;
+            world.kill(DemoRole::Rooms).await?;
+        }
+        world.node(host)?.spawn_entities(Entities::<Duel>::new().on::<DuelMove>()).await?;
+        for turn in turns {
+            let began = TokioClock.now();
+            moves = players
+                .entity::<Duel>(ID)
+                .call(&DuelMove(turn.to_owned()))
+                .timeout(PATIENCE)
+                .await?;
+            let took = TokioClock.now() - began;
+            let owner = players.entities().owner(&EntityAddress::new(Duel::KIND, ID)?).await?;
+            let (name, _) = world
+                .nodes()
+                .find(|(_, node)| Some(node.id()) == owner)
+                .context("the match has no node")?;
+            narrator.duel(name, &moves, took)?;
+        }
+    }
+    ensure!(moves == MOVES.concat(), "the match has lost a move");
+    Ok(())
+}

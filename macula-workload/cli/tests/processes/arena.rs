@@ -1,0 +1,329 @@
+//! The example `arena` on real processes: through crashes, pauses and deploys, and in a browser.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{LazyLock, Mutex};
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use serde_json::{Value, json};
+
+use super::browser::Browser;
+use super::{Folders, HANGS, Running, SILENT, http, macula, text, told};
+
+const TENANTS: usize = 8;
+const MATCHES: usize = 2_000;
+
+/// The example, built with the features of the whole workspace, as `cargo test --workspace` has done.
+static ARENA: LazyLock<PathBuf> = LazyLock::new(|| {
+    let profile = PathBuf::from(env!("CARGO_BIN_EXE_macula")).with_file_name("");
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args([
+        "build",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--examples",
+        "--bins",
+        "--target-dir",
+    ]);
+    cargo.arg(profile.parent().unwrap()).args(profile.ends_with("release").then_some("--release"));
+    assert!(cargo.status().unwrap().success(), "the examples were not built");
+    profile.join("examples/arena")
+});
+
+fn until<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
+    let end = TokioClock.now() + SILENT;
+    loop {
+        if let Some(found) = found() {
+            return found;
+        }
+        assert!(TokioClock.now() < end, "never: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Front doors of the servers, as a load balancer knows them.
+#[derive(Default)]
+struct LoadBalancer {
+    doors: Mutex<BTreeMap<String, String>>,
+    requests: AtomicUsize,
+    /// Errors with which doors have responded.
+    errors: Mutex<Vec<String>>,
+}
+
+impl LoadBalancer {
+    /// Sends a request to one door after the other, until one replies.
+    fn request(&self, path: &str, body: Option<Value>) -> Value {
+        let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
+        until(path, || {
+            let doors: Vec<_> = self.doors.lock().unwrap().values().cloned().collect();
+            let door = &doors[self.requests.fetch_add(1, Ordering::Relaxed) % doors.len()];
+            let response =
+                http::ask(door, method, path, &[("content-type", "application/json")], &body);
+            if ![0, 200].contains(&response.status) {
+                self.errors.lock().unwrap().push(response.body.clone());
+            }
+            (response.status == 200).then(|| response.json())
+        })
+    }
+
+    /// Begins a match of two players, and returns its path.
+    fn begin(&self, tenant: &str, number: usize, players: &[String; 2]) -> String {
+        for player in players {
+            let join = json!({ "player": player, "key": format!("{number}-{player}") });
+            assert_eq!(self.request(&format!("/{tenant}/join"), Some(join)), json!(number));
+        }
+        let path = format!("/{tenant}/matches/{number}");
+        until("the match begins", || self.request(&path, None)["players"].is_array().then_some(()));
+        path
+    }
+
+    /// Takes three stones. Returns false if the turn was over.
+    fn take(&self, path: &str, player: &str, turn: usize) -> bool {
+        self.request(path, Some(json!({ "player": player, "take": 3, "key": turn.to_string() })))
+            == json!(true)
+    }
+}
+
+/// Plays the matches of a tenant, and checks them at the end. Every fourth is played to its end, and the others time out.
+fn play(doors: &LoadBalancer, tenant: &str, played: &AtomicUsize, may_stop: &AtomicBool) {
+    let mut matches = Vec::new();
+    while matches.len() < MATCHES / TENANTS || !may_stop.load(Ordering::Relaxed) {
+        let number = matches.len();
+        let players = [format!("a{}", number % 3), format!("b{}", number % 5)];
+        let path = doors.begin(tenant, number, &players);
+        let turns = 0..if number % 4 == 0 { 4 } else { 1 };
+        let moves = turns.take_while(|turn| doors.take(&path, &players[turn % 2], *turn)).count();
+        assert_eq!(
+            doors.request(&path, None)["moves"],
+            json!(vec![3; moves]),
+            "a stale read of {path}"
+        );
+        matches.push((path, moves, players[(moves + 1) % 2].clone()));
+        played.fetch_add(1, Ordering::Relaxed);
+        if number >= MATCHES / TENANTS {
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+    let mut wins = BTreeMap::<_, u32>::new();
+    matches.iter().for_each(|(.., winner)| *wins.entry(winner).or_default() += 1);
+    // Only timers wake the matches meanwhile.
+    until("the leaderboard is exact", || {
+        std::thread::sleep(Duration::from_millis(500));
+        (doors.request(&format!("/{tenant}/board"), None) == json!(wins)).then_some(())
+    });
+    for (path, moves, winner) in &matches {
+        let game = doors.request(path, None);
+        assert_eq!(
+            (&game["moves"], &game["winner"]),
+            (&json!(vec![3; *moves]), &json!(winner)),
+            "{path}"
+        );
+    }
+    assert_eq!(doors.request(&format!("/{tenant}/board"), None), json!(wins));
+}
+
+struct ArenaServers<'a> {
+    folders: &'a Folders,
+    doors: &'a LoadBalancer,
+    running: BTreeMap<String, Running>,
+}
+
+impl ArenaServers<'_> {
+    /// Starts the server of a folder, which is made if necessary.
+    fn start(&mut self, name: &str, version: &str, voters: usize) {
+        let (folder, realm) = (self.folders.at(name), self.folders.at("realm"));
+        if !std::fs::exists(&folder).unwrap() {
+            told(&[
+                "init",
+                &folder,
+                "--json",
+                "--listen",
+                "127.0.0.1:0",
+                "--join",
+                &realm,
+                "--role",
+                "voter",
+            ]);
+        }
+        let seeds: Vec<_> =
+            self.running.values().map(|server| server.address.to_string()).collect();
+        let mut command = Command::new(&*ARENA);
+        command.args([&folder, "127.0.0.1:0"]).stdout(Stdio::piped()).env("MACULA_LOG", "info");
+        command
+            .env("MACULA_MESH__SEEDS", format!("{seeds:?}"))
+            .env("MACULA_ENTITIES__VERSION", version);
+        command
+            .env("MACULA_CONSENSUS__EXPECTED_VOTERS", voters.to_string())
+            .env("MACULA_ADMIN__LISTEN", "127.0.0.1:0");
+        let mut server = Running::run(command, String::new());
+        let line =
+            BufReader::new(server.process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        self.doors
+            .doors
+            .lock()
+            .unwrap()
+            .insert(name.to_owned(), line.rsplit('/').next().unwrap().to_owned());
+        self.running.insert(name.to_owned(), server);
+    }
+
+    fn remove(&mut self, name: &str) -> Running {
+        self.doors.doors.lock().unwrap().remove(name);
+        self.running.remove(name).unwrap()
+    }
+
+    fn command(&self, name: &str, arguments: &[&str]) -> Option<Value> {
+        let output = macula(arguments)
+            .args(["--json", "--config", &self.folders.configuration(name)])
+            .output()
+            .unwrap();
+        output.status.success().then(|| serde_json::from_str(&text(&output.stdout)).unwrap())
+    }
+
+    /// Waits until all servers are ready, and `count` of them share the matches evenly.
+    fn balanced(&self, count: u64) {
+        for name in self.running.keys() {
+            until("the shards are balanced", || {
+                let kinds = self.command(name, &["entity", "list"])?;
+                let shares = kinds["kinds"]
+                    .as_array()?
+                    .iter()
+                    .flat_map(|kind| kind["hosts"].as_array().unwrap());
+                let even = shares
+                    .filter(|host| host["shards"].as_u64().unwrap().abs_diff(128 / count) <= 1);
+                (u64::try_from(even.count()) == Ok(3 * count)).then_some(())
+            });
+        }
+    }
+
+    /// Pauses the owner of a match until another node has changed the match. The old owner must not answer from memory.
+    fn pause_owner(&self) {
+        let players = ["ada".to_owned(), "ben".to_owned()];
+        let path = self.doors.begin("pause", 0, &players);
+        let any = self.running.keys().next().unwrap();
+        let owner =
+            until("an owner", || self.command(any, &["entity", "where", "match", "pause/0"]));
+        let name = owner["node_name"].as_str().unwrap();
+        let door = self.doors.doors.lock().unwrap().remove(name).unwrap();
+        self.running[name].signal("STOP");
+        let moves = usize::from(self.doors.take(&path, "ada", 0));
+        let read = std::thread::scope(|scope| {
+            let read = scope.spawn(|| http::ask(&door, "GET", &path, &[], ""));
+            std::thread::sleep(Duration::from_millis(200));
+            self.running[name].signal("CONT");
+            read.join().unwrap()
+        });
+        assert!(
+            read.status != 200 || read.json()["moves"] == json!(vec![3; moves]),
+            "a stale read: {}",
+            read.body
+        );
+        self.doors.doors.lock().unwrap().insert(name.to_owned(), door);
+    }
+}
+
+/// Tells the players to stop, also after a failure.
+struct StopsPlayers<'a>(&'a AtomicBool);
+
+impl Drop for StopsPlayers<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
+    LazyLock::force(&ARENA);
+    let (folders, doors) = (Folders::lasting("arena", 3 * HANGS), LoadBalancer::default());
+    folders.init("realm", None);
+    let mut servers = ArenaServers { folders: &folders, doors: &doors, running: BTreeMap::new() };
+    ["a", "b", "c"].into_iter().for_each(|name| servers.start(name, "old", 3));
+    servers.balanced(3);
+    let (played, may_stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let play_on = || {
+        let before = played.load(Ordering::Relaxed);
+        until("matches are played", || {
+            (played.load(Ordering::Relaxed) > before + 50).then_some(())
+        });
+    };
+    std::thread::scope(|scope| {
+        let _stops = StopsPlayers(&may_stop);
+        for tenant in 0..TENANTS {
+            let (doors, played, may_stop) = (&doors, &played, &may_stop);
+            scope.spawn(move || play(doors, &format!("tenant{tenant}"), played, may_stop));
+        }
+        play_on();
+        servers.start("d", "old", 3);
+        servers.balanced(4);
+        servers.command("d", &["drain"]).unwrap();
+        servers.balanced(3);
+        servers.remove("d").stop();
+        for name in ["a", "b", "c"] {
+            play_on();
+            servers.remove(name).stop();
+            servers.start(name, "new", 3);
+            until("the server is ready", || servers.command(name, &["status"]));
+        }
+        servers.balanced(3);
+        assert_eq!(
+            *doors.errors.lock().unwrap(),
+            Vec::<String>::new(),
+            "planned moves have failed calls"
+        );
+        play_on();
+        drop(servers.remove("a"));
+        play_on();
+        servers.start("a", "new", 3);
+        servers.balanced(3);
+        servers.pause_owner();
+        play_on();
+    });
+    assert!(played.into_inner() >= MATCHES);
+}
+
+#[test]
+fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
+    LazyLock::force(&ARENA);
+    let (folders, doors) = (Folders::new("arena-browser"), LoadBalancer::default());
+    let Some(browser) = Browser::start(&folders.path) else { return };
+    folders.init("realm", None);
+    let mut servers = ArenaServers { folders: &folders, doors: &doors, running: BTreeMap::new() };
+    servers.start("realm", "1", 0);
+    let page = json!({ "url": format!("http://{}/", doors.doors.lock().unwrap()["realm"]) });
+    let tabs = ["ada", "ben"].map(|player| {
+        let tab = json!({ "handle": browser.command("window/new", &json!({}))["handle"] });
+        browser.command("window", &tab);
+        browser.command("url", &page);
+        browser.until("document.querySelector('#join')?.onsubmit");
+        browser.run(&format!(
+            "player.value = '{player}'; document.querySelector('#join button').click()"
+        ));
+        browser.until("document.querySelector('#stones').textContent");
+        tab
+    });
+    for (turn, tab) in tabs.iter().cycle().take(4).enumerate() {
+        browser.command("window", tab);
+        browser.until(&format!(
+            "!takes.hidden && stones.textContent.indexOf('○') === {}",
+            [-1, 9, 6, 3][turn]
+        ));
+        browser.run("document.querySelector('#takes [value=\"3\"]').click()");
+    }
+    browser.until("document.querySelector('#status').textContent === 'ben has won' && board.innerText === 'ben: 1'");
+    browser.picture("arena");
+
+    servers.start("b", "1", 0);
+    servers.balanced(2);
+    let console =
+        macula(&["console", "--config", &folders.configuration("realm")]).output().unwrap();
+    let console = text(&console.stdout);
+    browser.command("url", &json!({ "url": console.split_whitespace().find(|word| word.starts_with("http")).unwrap() }));
+    browser.until("document.querySelector('#shards')?.innerText.includes('match\\tb\\t64')");
+    browser.until("document.querySelector('#moves').innerText.includes('realm → b')");
+    browser.picture("entities");
+    assert_eq!(browser.complaints(), Vec::<String>::new());
+}

@@ -1,0 +1,165 @@
+//! `macula entity`, the same over HTTP, and PostgreSQL with TLS.
+
+use std::process::Output;
+use std::time::Duration;
+
+use macula_workload::test::PostgresServer;
+use serde_json::json;
+
+use super::{Folders, Running, http, macula, text};
+
+/// Starts a node that hosts the kind `hot`, whose request `Work` counts writes.
+fn host(folders: &Folders, sets: &[String]) -> Running {
+    let mut command =
+        macula(&["run", "--host-bench-entities", "--config", &folders.configuration("a")]);
+    command
+        .args(["--set", "admin.listen=127.0.0.1:0"])
+        .args(sets.iter().flat_map(|set| ["--set", set]));
+    Running::run(command, String::new())
+}
+
+fn run(folders: &Folders, arguments: &[&str]) -> Output {
+    macula(arguments).args(["--config", &folders.configuration("a")]).output().unwrap()
+}
+
+fn entity(folders: &Folders, arguments: &[&str]) -> String {
+    let output = run(folders, &[&["entity"], arguments].concat());
+    assert_eq!(output.status.code(), Some(0), "{arguments:?}: {}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+fn write(folders: &Folders, id: &str) -> String {
+    entity(folders, &["call", "hot", id, "Work", "\"WriteAndRemind\"", "--within", "50s"])
+}
+
+fn refusal(folders: &Folders, arguments: &[&str], code: i32) -> String {
+    let output = run(folders, &[&["entity"], arguments].concat());
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output.stdout));
+    text(&output.stderr)
+}
+
+#[test]
+fn entities_are_listed_found_read_and_called_by_command_and_over_http() {
+    let folders = Folders::new("entity");
+    folders.init("a", None);
+    let node = host(&folders, &[]);
+    assert_eq!(
+        ["acme/1", "acme/1", "acme/2", "zeta/1"].map(|id| write(&folders, id)),
+        ["1\n", "2\n", "1\n", "1\n"]
+    );
+    assert!(entity(&folders, &["list"]).contains("in the store embedded"));
+    let page = entity(&folders, &["list", "hot", "--prefix", "acme/", "--max", "1"]);
+    assert!(page.starts_with("1 entity, and more with --after \"acme/1\""), "{page}");
+    assert!(entity(&folders, &["where", "hot", "acme/1"]).contains(" is on a"));
+    let stored = entity(&folders, &["get", "hot", "acme/1"]);
+    assert!(
+        stored.contains("\"writes\":2") && stored.contains("reminder tomorrow (Work)"),
+        "{stored}"
+    );
+    assert!(
+        refusal(&folders, &["get", "hot", "nobody"], 1)
+            .contains("nothing is stored for hot/nobody")
+    );
+    assert!(
+        refusal(&folders, &["where", "unknown", "1"], 1).contains("whether a node hosts the kind")
+    );
+    assert!(refusal(&folders, &["call", "hot", "1", "Wrok"], 1).contains("only for: Work"));
+    assert!(refusal(&folders, &["call", "hot", "1", "Work", "7"], 2).contains("is no Work"));
+    assert!(
+        refusal(&folders, &["copy", "--to", "postgres"], 1).contains("entities.postgres_url_file")
+    );
+
+    let console = text(&run(&folders, &["console"]).stdout);
+    let address = console.split("http://").nth(1).unwrap().split('/').next().unwrap();
+    let token =
+        format!("Bearer {}", std::fs::read_to_string(folders.at("a/admin.token")).unwrap().trim());
+    let headers = [("authorization", token.as_str()), ("content-type", "application/json")];
+    let ask = |method, path: &str, body: &str| {
+        http::ask(address, method, &format!("/api/v1{path}"), &headers, body)
+    };
+    for _ in 0..2 {
+        assert_eq!(
+            ask(
+                "POST",
+                "/entities/hot/acme/1",
+                r#"{"request": "Work", "body": "Write", "once": "k"}"#
+            )
+            .json(),
+            json!(3)
+        );
+    }
+    assert_eq!(ask("GET", "/entities/hot/acme/1", "").json()["state"]["writes"], 3);
+    assert_eq!(
+        ask("GET", "/entities/hot?prefix=acme/", "").json()["ids"],
+        json!(["acme/1", "acme/2"])
+    );
+    assert_eq!(ask("GET", "/entity-owners/hot/acme/1", "").json()["node_name"], "a");
+    assert_eq!(ask("GET", "/entities/hot/nobody", "").status, 404);
+    let metrics = http::ask(address, "GET", "/metrics", &headers, "").body;
+    assert!(
+        metrics.contains("macula_entity_requests_total{kind=\"hot\",outcome=\"ok\"} 5")
+            && !metrics.contains("acme")
+    );
+    node.stop();
+    let node = host(&folders, &[]);
+    assert_eq!(write(&folders, "acme/1"), "4\n");
+    node.stop();
+}
+
+#[test]
+fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
+    let certified = |_| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let [own, foreign] = [0, 1].map(certified);
+    let Some(server) =
+        PostgresServer::start(Some((&own.cert.pem(), &own.signing_key.serialize_pem()))).unwrap()
+    else {
+        return;
+    };
+    let folders = Folders::new("entity-postgres");
+    folders.init("a", None);
+    for (name, content) in
+        [("url", server.url()), ("own.pem", own.cert.pem()), ("foreign.pem", foreign.cert.pem())]
+    {
+        std::fs::write(folders.at(name), content).unwrap();
+    }
+    let trusting = |name| {
+        [
+            format!("entities.postgres_url_file={}", folders.at("url")),
+            format!("entities.postgres_ca_file={}", folders.at(name)),
+        ]
+    };
+    let node = host(&folders, &[]);
+    write(&folders, "1");
+    node.stop();
+
+    let node = host(&folders, &trusting("foreign.pem"));
+    assert!(
+        refusal(&folders, &["copy", "--to", "postgres"], 1).contains("invalid peer certificate")
+    );
+    node.stop();
+    let node = host(&folders, &trusting("own.pem"));
+    assert!(
+        entity(&folders, &["copy", "--to", "postgres"])
+            .starts_with("copied 1 entity and 0 messages from embedded to postgres")
+    );
+    assert_eq!(write(&folders, "1"), "2\n");
+    node.stop();
+
+    // Without the URL, the node must not continue with the old rows of the embedded store.
+    let node = host(&folders, &[]);
+    node.says("cannot use their store");
+    assert!(
+        refusal(&folders, &["call", "hot", "1", "Work", "\"Read\"", "--within", "300ms"], 1)
+            .contains("no reply")
+    );
+    while !text(&run(&folders, &["status"]).stdout).contains("no entity store \"postgres\"") {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    node.stop();
+    let node = host(&folders, &trusting("own.pem"));
+    assert!(refusal(&folders, &["copy", "--to", "embedded"], 1).contains("--force"));
+    entity(&folders, &["copy", "--to", "embedded", "--force"]);
+    drop(server);
+    assert_eq!(write(&folders, "1"), "3\n");
+    node.stop();
+}

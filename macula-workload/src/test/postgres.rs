@@ -1,0 +1,141 @@
+//! PostgreSQL server of one test, on a free port of the loopback interface.
+
+use std::io::{self, Write as _};
+use std::net::TcpListener;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// Folder of Debian's versions of PostgreSQL, whose programs are not in the `PATH`.
+const VERSIONS: &str = "/usr/lib/postgresql";
+
+/// User `nobody`: the server refuses to run as root.
+const UNPRIVILEGED: u32 = 65_534;
+
+/// Server, which ends with this value.
+#[derive(Debug)]
+pub struct PostgresServer {
+    programs: PathBuf,
+    folder: PathBuf,
+    port: u16,
+}
+
+impl PostgresServer {
+    /// Starts a server, with TLS if it gets a certificate and its key in PEM.
+    ///
+    /// Without PostgreSQL it says on standard error that the test has not run, and returns `None`.
+    ///
+    /// # Errors
+    ///
+    /// If the server does not start, or is not installed while `MACULA_TOOLS` is `required`.
+    pub fn start(tls: Option<(&str, &str)>) -> io::Result<Option<Self>> {
+        let versions = std::fs::read_dir(VERSIONS)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|version| version.path().join("bin"));
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let mut folders = std::env::split_paths(&path).chain(versions);
+        let Some(programs) = folders.find(|folder| folder.join("initdb").exists()) else {
+            if std::env::var("MACULA_TOOLS").is_ok_and(|tools| tools == "required") {
+                return Err(io::Error::other("PostgreSQL is not installed"));
+            }
+            // The test harness captures `eprintln!`, and not this.
+            let test = std::thread::current().name().unwrap_or("a test").to_owned();
+            writeln!(io::stderr(), "NOT RUN: {test} needs PostgreSQL (the program `initdb`)")?;
+            return Ok(None);
+        };
+        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let folder =
+            std::env::temp_dir().join(format!("macula-postgres-{}-{port}", std::process::id()));
+        std::fs::create_dir(&folder)?;
+        let server = Self { programs, folder, port };
+        give_away(&server.folder)?;
+        server
+            .run("initdb", &["--pgdata=data", "--auth=trust", "--username=macula", "--no-sync"])?;
+        let mut settings = format!(
+            "listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = ''\n"
+        );
+        if let Some((certificate, key)) = tls {
+            server.write("server.crt", certificate)?;
+            server.write("server.key", key)?;
+            settings.push_str("ssl = on\n");
+        }
+        server.write("postgresql.auto.conf", &settings)?;
+        server.resume()?;
+        Ok(Some(server))
+    }
+
+    /// Returns the URL of the server's database, without an `sslmode`.
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("postgresql://macula@127.0.0.1:{}/postgres", self.port)
+    }
+
+    /// Writes a file with the URL for connections without TLS, and returns its path.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn url_file(&self) -> io::Result<PathBuf> {
+        let path = self.folder.join("url");
+        std::fs::write(&path, format!("{}?sslmode=disable\n", self.url())).map(|()| path)
+    }
+
+    /// Ends the server as a crash does.
+    ///
+    /// # Errors
+    ///
+    /// If it does not run.
+    pub fn crash(&self) -> io::Result<()> {
+        self.run("pg_ctl", &["stop", "--pgdata=data", "--mode=immediate"])
+    }
+
+    /// Starts the server after a crash.
+    ///
+    /// # Errors
+    ///
+    /// If it does not start.
+    pub fn resume(&self) -> io::Result<()> {
+        self.run("pg_ctl", &["start", "--pgdata=data", "--log=log", "--timeout=180"])
+    }
+
+    fn write(&self, name: &str, text: &str) -> io::Result<()> {
+        let path = self.folder.join("data").join(name);
+        std::fs::write(&path, text)?;
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+        give_away(&path)
+    }
+
+    fn run(&self, program: &str, arguments: &[&str]) -> io::Result<()> {
+        let mut command = Command::new(self.programs.join(program));
+        command.args(arguments).current_dir(&self.folder).env("LC_ALL", "C").stdin(Stdio::null());
+        if rustix::process::geteuid().is_root() {
+            command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
+        }
+        let output = command.output()?;
+        let log = || std::fs::read_to_string(self.folder.join("log")).unwrap_or_default();
+        let failed = || {
+            io::Error::other(format!(
+                "{program}: {}{}",
+                String::from_utf8_lossy(&output.stderr),
+                log()
+            ))
+        };
+        output.status.success().then_some(()).ok_or_else(failed)
+    }
+}
+
+/// Gives a file to the user of the server.
+fn give_away(path: &Path) -> io::Result<()> {
+    let user = rustix::process::geteuid().is_root().then_some(UNPRIVILEGED);
+    chown(path, user, user)
+}
+
+impl Drop for PostgresServer {
+    fn drop(&mut self) {
+        drop(self.crash());
+        drop(std::fs::remove_dir_all(&self.folder));
+    }
+}

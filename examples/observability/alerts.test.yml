@@ -73,3 +73,24 @@ tests:
             exp_annotations:
               summary: "The node certificate of one has less than three days left"
               action: "Renew it now. The node loads the new file by itself."
+  - interval: 1m
+    input_series:
+      - { series: 'macula_entity_shards{instance="one", kind="match"}', values: "64x20" }
+      - { series: 'macula_entity_shards{instance="two", kind="match"}', values: "64x4 0x15" }
+      - { series: 'macula_entity_commits_total{instance="one", outcome="full"}', values: "0+5x20" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: MaculaShardsWithoutOwner, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: MaculaShardsWithoutOwner
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: match }
+            exp_annotations:
+              summary: "64 shards of the entities match have no owner"
+              action: "`macula entity list` shows the hosts, and `macula raft status` whether the voters have a majority."
+      - eval_time: 15m
+        alertname: MaculaEntityCommitsFail
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: one }
+            exp_annotations:
+              summary: "one cannot store its entities"
+              action: "The label `outcome` of macula_entity_commits_total says whether the store is full."

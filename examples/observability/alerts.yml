@@ -151,3 +151,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not keep up with its work: {{ $labels.kind }}"
           action: "`macula status` and `macula events --failures` on that machine show the cause."
+      - alert: MaculaShardsWithoutOwner
+        expr: 128 - sum by (kind) (macula_entity_shards) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} shards of the entities {{ $labels.kind }} have no owner"
+          action: "`macula entity list` shows the hosts, and `macula raft status` whether the voters have a majority."
+      - alert: MaculaEntitiesFail
+        expr: macula_node_finding{kind=~"entity_failing|entity_store_failing"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Entities on {{ $labels.instance }} do not work: {{ $labels.kind }}"
+          action: "`macula status` and `macula entity list` on that machine name the entities and the cause."
+      - alert: MaculaEntityCommitsFail
+        expr: (sum by (instance) (rate(macula_entity_commits_total{outcome=~"full|failed"}[5m])) or vector(0)) > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot store its entities"
+          action: "The label `outcome` of macula_entity_commits_total says whether the store is full."

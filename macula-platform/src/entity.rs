@@ -41,7 +41,7 @@ pub use actor::HOST_ID;
 pub use address::EntityAddress;
 pub use client::EntityRequest;
 pub use config::{Config, KindOptions};
-pub use error::{Error, StoreError};
+pub use error::{EntityStoreError, Error};
 pub use inspect::{
     EntityPage, EntityPlacement, HostShards, KindShards, KindStatus, StoredEntity, StoredReminder,
 };

@@ -58,7 +58,7 @@ macula_core::error_codes! {
         Self::Unavailable(_) => Unavailable,
         Self::Unknown(_) => Unknown,
     }
-    entity::StoreError + may_have_run {
+    entity::EntityStoreError + may_have_run {
         Self::Fenced => Conflict,
         Self::Full(_) => Full,
         Self::Failed(_) => Unknown,

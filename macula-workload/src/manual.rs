@@ -16,6 +16,7 @@ pages! {
     Backup "../../docs/backup.md"
     Calls "../../docs/calls.md"
     ChangingTypes "../../docs/changing-types.md"
+    Entities "../../docs/entities.md"
     Errors "../../docs/errors.md"
     FromErlangMacula "../../docs/from-erlang-macula.md"
     FromEtcd "../../docs/from-etcd.md"

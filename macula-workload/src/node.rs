@@ -4,6 +4,7 @@ mod ballast;
 mod builder;
 mod drain;
 mod entities;
+mod entity_topics;
 mod error;
 mod hand_over;
 mod notices;
@@ -18,23 +19,22 @@ mod systemd;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod tiers;
 mod voter;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
 use macula_core::audit::ChangeRecorder;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::counters::{Counters, INCARNATION};
-use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::path::Path;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{
-    AdminError, Backoff, BlockingDetector, ChildSpec, Event, ExitReason, Handle, RunningTree,
-    StartedChild, Supervisor, SupervisorHandle, TreeEnvironment, TreeNode, TreeOptions, Worker,
+    AdminError, BlockingDetector, ChildSpec, Event, ExitReason, Handle, RunningTree, StartedChild,
+    Supervisor, SupervisorHandle, TreeEnvironment, TreeNode, TreeOptions, Worker,
 };
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
@@ -47,7 +47,7 @@ use macula_infra::remote::{Remote, ReplyTo, ServeError, ServiceRegistration};
 use macula_infra::rpc::Rpc;
 use macula_infra::stack::{Discovery, Infrastructure};
 use macula_infra::transport::tls::Credentials;
-use macula_platform::consensus::{self, Consensus};
+use macula_platform::consensus::Consensus;
 use macula_platform::crdt::state::Kinds;
 use macula_platform::crdt::{self, Crdts};
 use macula_platform::election::Elections;
@@ -78,42 +78,12 @@ use reload::{CertificateFiles, Reloader};
 use runtime::{NodeRuntime, RuntimeLease};
 use saved::{CountersSaver, RoutingTableSaver};
 use signals::Hangups;
+pub use tiers::WORKLOADS_MAX;
+use tiers::{TierTree, WORKLOAD, tree};
 pub use voter::UnusedVoterFiles;
-
-/// The port of the members of the realm's group, as the rules of access know it.
-const RAFT: &str = "macula/raft";
-
-/// The port of the key-value service.
-const KV: &str = "macula/kv";
-
-/// Port for cluster administration: changes of the voters and the leader.
-const CHANGE: &str = "macula/raft/change";
-
-/// Port at which a founder asks a client for the voters that it knows.
-const KNOWN_VOTERS: &str = "macula/raft/known";
-
-/// Port for replicas of the same CRDT buckets.
-const CRDT: &str = "macula/crdt";
 
 /// Realm of nodes without a configured one.
 const REALM: &str = "default";
-
-/// Id of the workload tier.
-const WORKLOAD: &str = "workload";
-
-/// The most children of the workload tier.
-pub const WORKLOADS_MAX: usize = 1_000_000;
-
-/// Immediate restarts in [`WORKLOAD_PERIOD`] of a workload without a back-off of its own.
-const WORKLOAD_INTENSITY: u32 = 5;
-
-/// The period of [`WORKLOAD_INTENSITY`].
-const WORKLOAD_PERIOD: Duration = Duration::from_secs(10);
-
-/// The delay of further restarts: long enough to cost nothing, and short enough that a workload runs
-/// soon after what it needs is back.
-const WORKLOAD_BACKOFF: Backoff =
-    Backoff::exponential(Duration::from_secs(1), Duration::from_secs(30));
 
 impl Builder {
     /// Starts the node, and waits until all of its tree is up.
@@ -272,111 +242,6 @@ fn address_book(config: &Config) -> AddressBook {
 fn incarnation(counters: &Counters, credentials: &Credentials) -> u64 {
     let now_ms = u64::try_from(credentials.now().as_millis()).unwrap_or(u64::MAX);
     counters.next(INCARNATION, now_ms)
-}
-
-struct TierTree {
-    root: Supervisor,
-    infrastructure: Infrastructure,
-    platform: Platform,
-    entities: EntityRuntime,
-    workload: SupervisorHandle,
-}
-
-/// The tree of a node, with these children in its workload tier. A bootstrap node has only the
-/// lowest of the tiers.
-fn tree(
-    config: &Config,
-    infrastructure: macula_infra::stack::Config,
-    kinds: Kinds,
-    workloads: Vec<ChildSpec>,
-) -> Result<TierTree, Error> {
-    let is_bootstrap = infrastructure.discovery.role == MemberRole::Bootstrap;
-    if is_bootstrap && !workloads.is_empty() {
-        return Err(Error::Workloads(workloads.len()));
-    }
-    let mut rng = infrastructure.seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
-    let (incarnation, counters) = (infrastructure.incarnation, infrastructure.counters.clone());
-    let contacts = voter::contacts(config, &infrastructure.discovery.saved);
-    let (infrastructure_spec, infrastructure) =
-        macula_infra::stack::spec_with(infrastructure, config.nat.clone())?;
-    let mesh = &infrastructure.mesh;
-    mesh.membership().set_features(FeatureSet::ALL.without(&config.runtime.held_features));
-    let parts = consensus_parts(config, mesh, contacts, incarnation, counters, rng.next_u64());
-    let (mut consensus, mut settings) = (config.consensus(), config.crdt());
-    if is_bootstrap {
-        // A bootstrap node is a client of the voters, and stores nothing.
-        consensus =
-            consensus::Config { role: consensus::ClusterRole::Client, folder: None, ..consensus };
-        settings = crdt::ReplicationConfig::default();
-    }
-    let origin = crdt::tree::ReplicaOrigin {
-        node: mesh.node(),
-        new_life: incarnation,
-        seed: rng.next_u64(),
-    };
-    let wiring = crdt::tree::ReplicationTransport {
-        call: Arc::new(mesh.port_client(CRDT)),
-        near: mesh.membership().peers(),
-        knows_mesh: mesh.membership().is_known(),
-    };
-    let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
-    let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
-    let entities =
-        entities::runtime(&config.entities, mesh, &platform.agreement.kv, rng.next_u64())?;
-    if !is_bootstrap {
-        entities::serve(mesh, &entities)?;
-        if let Some(path) = config.bucket_members_file() {
-            platform.types.remember_members_in(path);
-        }
-        mesh.serve_port(CRDT, Arc::clone(&platform.types.service))?.keep();
-        mesh.serve_port(KNOWN_VOTERS, platform.agreement.known_voters_service())?.keep();
-    }
-    if let Some(voter) = &platform.agreement.voter {
-        let services = &voter.services;
-        mesh.serve_port(RAFT, Arc::clone(&services.raft))?.keep();
-        mesh.serve_port(KV, Arc::clone(&services.kv))?.keep();
-        mesh.serve_port(CHANGE, Arc::clone(&services.change))?.keep();
-    }
-    let workload = Supervisor::dynamic(WORKLOAD, WORKLOADS_MAX)?
-        .restart_dynamic_children()
-        .intensity(WORKLOAD_INTENSITY, WORKLOAD_PERIOD)
-        .backoff(WORKLOAD_BACKOFF)
-        .intensity_per_child();
-    let workload = workloads.into_iter().fold(workload, Supervisor::child);
-    let (workload_spec, workload) = workload.split();
-    let workload_spec = workload_spec.on_program_runtime();
-    let root =
-        Supervisor::new("root")?.intensity(10, Duration::from_secs(60)).child(infrastructure_spec);
-    let root = if is_bootstrap { root } else { root.child(platform_spec).child(workload_spec) };
-    Ok(TierTree { root, infrastructure, platform, entities, workload })
-}
-
-/// Returns the dependencies of consensus on the mesh.
-fn consensus_parts(
-    config: &Config,
-    mesh: &Mesh,
-    contacts: BTreeSet<NodeId>,
-    incarnation: u64,
-    counters: Counters,
-    seed: u64,
-) -> consensus::RaftKvParts {
-    let (members, is_known) = (mesh.membership().peers(), mesh.membership().is_known());
-    consensus::RaftKvParts {
-        node: mesh.node(),
-        mesh: consensus::MeshView { members, is_known, contacts },
-        formation: config.formation,
-        store_size: config.store_size,
-        has_seeds: !config.mesh.bootstrap.seeds.is_empty() || !config.peers.is_empty(),
-        raft: Arc::new(mesh.port_client(RAFT)),
-        kv: Arc::new(mesh.port_client(KV)),
-        change: Arc::new(mesh.port_client(CHANGE)),
-        known_voters: Arc::new(mesh.port_client(KNOWN_VOTERS)),
-        directory: mesh.directory(),
-        new_life: incarnation,
-        counters,
-        seed,
-        drain: mesh.drain_signal().clone(),
-    }
 }
 
 /// The tree that every node has, with an empty workload tier: what configuration can speak of.

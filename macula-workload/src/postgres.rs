@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use deadpool_postgres::{Manager, Object, Pool};
 use macula_infra::transport::tls::postgres_connector;
-use macula_platform::entity::{EntityStore, RowPage, StoreCommit, StoreError, StoreFuture};
+use macula_platform::entity::{EntityStore, EntityStoreError, RowPage, StoreCommit, StoreFuture};
 use tokio_postgres::Row;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
@@ -85,20 +85,21 @@ fn describe(error: &dyn std::error::Error) -> String {
     })
 }
 
-fn store_error(error: tokio_postgres::Error) -> StoreError {
+fn store_error(error: tokio_postgres::Error) -> EntityStoreError {
     let why = format!("PostgreSQL: {}", describe(&error));
     if error.code() == Some(&SqlState::DISK_FULL) {
-        StoreError::Full(why)
+        EntityStoreError::Full(why)
     } else {
-        StoreError::Failed(why)
+        EntityStoreError::Failed(why)
     }
 }
 
 fn column<'a, T: tokio_postgres::types::FromSql<'a>>(
     row: Option<&'a Row>,
     index: usize,
-) -> Result<T, StoreError> {
-    let row = row.ok_or_else(|| StoreError::Failed("PostgreSQL has returned no row".to_owned()))?;
+) -> Result<T, EntityStoreError> {
+    let row =
+        row.ok_or_else(|| EntityStoreError::Failed("PostgreSQL has returned no row".to_owned()))?;
     row.try_get(index).map_err(store_error)
 }
 
@@ -134,11 +135,12 @@ impl PostgresStore {
     async fn with_connection<T>(
         &self,
         work: impl AsyncFnOnce(&Object) -> Result<T, tokio_postgres::Error>,
-    ) -> Result<T, StoreError> {
+    ) -> Result<T, EntityStoreError> {
         let operation = async {
             let connection = self.0.get().await;
-            let connection = connection
-                .map_err(|error| StoreError::Failed(format!("PostgreSQL: {}", describe(&error))))?;
+            let connection = connection.map_err(|error| {
+                EntityStoreError::Failed(format!("PostgreSQL: {}", describe(&error)))
+            })?;
             let mut busy = BusyConnection(None);
             let result = work(busy.0.insert(connection)).await;
             // After a failover, the connections to the old primary only fail.
@@ -146,7 +148,7 @@ impl PostgresStore {
             result.map_err(store_error)
         };
         let silent = || {
-            StoreError::Failed(format!(
+            EntityStoreError::Failed(format!(
                 "PostgreSQL has not responded within {} s",
                 TIMEOUT.as_secs()
             ))
@@ -158,7 +160,7 @@ impl PostgresStore {
         &self,
         statement: &'static str,
         values: &[&(dyn ToSql + Sync)],
-    ) -> Result<Vec<Row>, StoreError> {
+    ) -> Result<Vec<Row>, EntityStoreError> {
         self.with_connection(async |connection| {
             connection.query(&connection.prepare_cached(statement).await?, values).await
         })
@@ -179,9 +181,9 @@ impl EntityStore for PostgresStore {
             let row = self.with_connection(read).await?;
             match (column(row.as_ref(), 1)?, column(row.as_ref(), 2)?) {
                 (true, _) => {
-                    Err(StoreError::Failed("the PostgreSQL server is a standby".to_owned()))
+                    Err(EntityStoreError::Failed("the PostgreSQL server is a standby".to_owned()))
                 }
-                (_, true) => Err(StoreError::Failed(
+                (_, true) => Err(EntityStoreError::Failed(
                     "with `synchronous_commit = off`, PostgreSQL can lose commits".to_owned(),
                 )),
                 _ => column(row.as_ref(), 0),
@@ -232,7 +234,7 @@ impl EntityStore for PostgresStore {
             let deletions = commit.writes.iter().filter(|(_, value)| value.is_none());
             let deletions: Vec<_> = deletions.map(|(key, _)| key.as_bytes()).collect();
             let rows = self.query(COMMIT, &[&names, &epochs, &keys, &values, &deletions]).await?;
-            column::<bool>(rows.first(), 0)?.then_some(()).ok_or(StoreError::Fenced)
+            column::<bool>(rows.first(), 0)?.then_some(()).ok_or(EntityStoreError::Fenced)
         })
     }
 }

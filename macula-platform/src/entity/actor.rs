@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use super::address::{EntityAddress, check_kind};
 use super::config::KindOptions;
 use super::directory::owner_in;
-use super::error::{Error, StoreError};
+use super::error::{EntityStoreError, Error};
 use super::job::EntityBehavior;
 use super::limits::PAGE_ROWS;
 use super::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
@@ -103,7 +103,12 @@ impl EntityRuntime {
     ) -> Result<Option<Arc<dyn EntityStore>>, Error> {
         let parts = &self.0.parts;
         match marker {
-            Some(marker) => parts.stores.marked(marker).await.map(Some),
+            Some(marker) => {
+                let store = parts.stores.marked(marker).await?;
+                // Access rules may keep this node from the rows.
+                store.get(rows::states(HOST_ID)).await?;
+                Ok(Some(store))
+            }
             None => parts.stores.choose(&parts.kv.for_new_user()).await.map(|()| None),
         }
     }
@@ -156,13 +161,18 @@ impl HostEffects {
                 drains.push_unbounded(Input::Placement(placement::Input::Drain(false)));
             }
         });
-        let (mut view, tables) = (shared.directory.subscribe(), inbox.clone());
+        let (mut view, tables, own) =
+            (shared.directory.subscribe(), inbox.clone(), runtime.clone());
         view.mark_changed();
         tasks.spawn(async move {
             while view.changed().await.is_ok() {
                 let table = view.borrow_and_update().clone();
-                if let Ok(table) = table {
-                    tables.push_unbounded(Input::Placement(placement::Input::Table(table)));
+                match table {
+                    Ok(table) => {
+                        tables.push_unbounded(Input::Placement(placement::Input::Table(table)));
+                    }
+                    Err(Error::Forbidden(why)) => own.set_store_problem(Some(why)),
+                    Err(_) => {}
                 }
             }
         });
@@ -185,16 +195,16 @@ impl HostEffects {
     }
 
     /// Runs an operation of the store, and gives its result to the host.
-    fn use_store<T, F: Future<Output = Result<T, StoreError>> + Send>(
+    fn use_store<T, F: Future<Output = Result<T, EntityStoreError>> + Send>(
         &mut self,
         operation: impl FnOnce(Arc<dyn EntityStore>) -> F + Send + 'static,
-        input: impl FnOnce(Result<T, StoreError>) -> host::Input + Send + 'static,
+        input: impl FnOnce(Result<T, EntityStoreError>) -> host::Input + Send + 'static,
     ) {
         let store = self.store.lock().clone();
         self.spawn(async move {
             Input::Host(input(match store {
                 Some(store) => operation(store).await,
-                None => Err(StoreError::Failed("it is not open".to_owned())),
+                None => Err(EntityStoreError::Failed("it is not open".to_owned())),
             }))
         });
     }
@@ -349,15 +359,15 @@ impl HostEffects {
 async fn measured_commit(
     store: Arc<dyn EntityStore>,
     commit: StoreCommit,
-) -> Result<(), StoreError> {
+) -> Result<(), EntityStoreError> {
     let began = TokioClock.now();
     let result = store.commit(commit).await;
     metrics::histogram!(COMMIT_DURATION).record(TokioClock.now().saturating_duration_since(began));
     let outcome = match result {
         Ok(()) => "ok",
-        Err(StoreError::Fenced) => "fenced",
-        Err(StoreError::Full(_)) => "full",
-        Err(StoreError::Failed(_)) => "failed",
+        Err(EntityStoreError::Fenced) => "fenced",
+        Err(EntityStoreError::Full(_)) => "full",
+        Err(EntityStoreError::Failed(_)) => "failed",
     };
     metrics::counter!(COMMITS, "outcome" => outcome).increment(1);
     result

@@ -47,7 +47,7 @@ pub enum Error {
 /// Error of an [`EntityStore`](super::EntityStore).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum StoreError {
+pub enum EntityStoreError {
     /// A fence has another epoch. Nothing was written.
     #[error("the shard has a newer epoch")]
     Fenced,
@@ -59,11 +59,13 @@ pub enum StoreError {
     Failed(String),
 }
 
-impl From<StoreError> for Error {
-    fn from(error: StoreError) -> Self {
+impl From<EntityStoreError> for Error {
+    fn from(error: EntityStoreError) -> Self {
         match error {
-            StoreError::Full(_) => Self::Full(error.to_string()),
-            StoreError::Fenced | StoreError::Failed(_) => Self::Unavailable(error.to_string()),
+            EntityStoreError::Full(_) => Self::Full(error.to_string()),
+            EntityStoreError::Fenced | EntityStoreError::Failed(_) => {
+                Self::Unavailable(error.to_string())
+            }
         }
     }
 }

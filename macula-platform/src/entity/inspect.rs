@@ -36,7 +36,7 @@ pub struct EntityPlacement {
 pub struct KindShards {
     /// The kind.
     pub kind: String,
-    /// Its hosts.
+    /// Nodes that host the kind.
     pub hosts: Vec<HostShards>,
     /// Number of shards without an owner.
     pub free: usize,
@@ -92,7 +92,7 @@ pub struct StoredReminder {
     pub request: String,
     /// Time at which it fires next.
     pub due_ms: u64,
-    /// Its period, if it repeats.
+    /// The period, if it repeats.
     pub period_ms: Option<u64>,
 }
 

@@ -9,7 +9,7 @@ use macula_core::network::BoxedFuture;
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, millis};
-use super::record::Reminder;
+use super::record::ReminderEntry;
 use super::wire::EntityMessage;
 
 /// Handlers of a kind.
@@ -53,7 +53,7 @@ pub struct JobOutcome {
 #[derive(Debug, Clone, Default)]
 pub struct JobActions {
     /// Reminders to set, or to remove.
-    pub(super) reminders: Vec<(String, Option<Reminder>)>,
+    pub(super) reminders: Vec<(String, Option<ReminderEntry>)>,
     pub(super) expiry: Option<Option<u64>>,
     pub(super) messages: Vec<(EntityAddress, EntityMessage)>,
     pub(super) publications: Vec<(String, Bytes)>,
@@ -77,7 +77,8 @@ impl JobActions {
         if period == Some(Duration::ZERO) {
             return Err(Error::Invalid(format!("the period of the reminder {name:?} is zero")));
         }
-        let reminder = Reminder { due_ms: millis(due), period_ms: period.map(millis), message };
+        let reminder =
+            ReminderEntry { due_ms: millis(due), period_ms: period.map(millis), message };
         self.reminders.push((name.to_owned(), Some(reminder)));
         Ok(())
     }

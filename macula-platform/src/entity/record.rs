@@ -19,7 +19,7 @@ pub(super) struct EntityRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) state: Option<Bytes>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) reminders: BTreeMap<String, Reminder>,
+    pub(super) reminders: BTreeMap<String, ReminderEntry>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) expires_ms: Option<u64>,
     /// Calls of each client.
@@ -33,7 +33,7 @@ pub(super) struct EntityRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Reminder {
+pub(super) struct ReminderEntry {
     pub(super) due_ms: u64,
     pub(super) period_ms: Option<u64>,
     pub(super) message: EntityMessage,
@@ -142,6 +142,12 @@ impl EntityRecord {
         reminders.chain(self.expires_ms).chain(self.obsolete_ms()).min()
     }
 
+    /// Returns an upper bound of the length of the record, apart from a few hundred bytes.
+    pub(super) fn len(&self) -> usize {
+        let reminders = self.reminders.iter().map(|(name, reminder)| reminder_len(name, reminder));
+        self.state.as_ref().map_or(0, Bytes::len) + reminders.sum::<usize>() + self.replies_len()
+    }
+
     /// Returns an upper bound of the length of the stored replies.
     pub(super) fn replies_len(&self) -> usize {
         let outcomes = self.sessions.values().flat_map(|session| session.outcomes.values());
@@ -153,23 +159,27 @@ impl EntityRecord {
             .once
             .iter()
             .map(|(key, stored)| key.len() + stored.request.len() + stored.reply.len());
-        outcomes.chain(keyed).map(|len| len + ENTRY_OVERHEAD).sum()
+        outcomes
+            .chain(keyed)
+            .chain(self.sessions.values().map(|_| 0))
+            .map(|len| len + ENTRY_OVERHEAD)
+            .sum()
     }
 }
 
 /// Returns an upper bound of the length of a stored reminder.
-pub(super) fn reminder_len(name: &str, reminder: &Reminder) -> usize {
+pub(super) fn reminder_len(name: &str, reminder: &ReminderEntry) -> usize {
     name.len() + reminder.message.len() + ENTRY_OVERHEAD
 }
 
 /// Removes a reminder that has fired, or moves it to its first tick after `now_ms`.
 pub(super) fn advance_reminder(
-    reminders: &mut BTreeMap<String, Reminder>,
+    reminders: &mut BTreeMap<String, ReminderEntry>,
     name: &str,
     now_ms: u64,
 ) {
     match reminders.get_mut(name) {
-        Some(Reminder { due_ms, period_ms: Some(period), .. }) => {
+        Some(ReminderEntry { due_ms, period_ms: Some(period), .. }) => {
             let missed = now_ms.saturating_sub(*due_ms).checked_div(*period).unwrap_or(0);
             *due_ms = due_ms.saturating_add(period.saturating_mul(missed + 1));
         }

@@ -1,4 +1,4 @@
-//! What the parts of entities on one node share.
+//! State that the parts of entities on one node share.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -32,9 +32,9 @@ pub trait EntityPublisher: Debug + Send + Sync {
 /// Dependencies of an [`EntityRuntime`].
 #[derive(Debug)]
 pub struct EntityRuntimeParts {
-    /// This node.
+    /// Id of this node.
     pub node: NodeId,
-    /// Its settings.
+    /// Settings of this node.
     pub config: Config,
     /// The store of the cluster, which has the placement.
     pub kv: Kv,

@@ -10,10 +10,10 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use macula_core::network::BoxedFuture;
 
-use super::error::StoreError;
+use super::error::EntityStoreError;
 
 /// Result of an operation of a store.
-pub type StoreFuture<'a, T> = BoxedFuture<'a, Result<T, StoreError>>;
+pub type StoreFuture<'a, T> = BoxedFuture<'a, Result<T, EntityStoreError>>;
 
 /// Map from text keys to bytes, ordered by the bytes of the keys. Each operation is linearizable, and ends within seconds.
 pub trait EntityStore: Debug + Send + Sync {

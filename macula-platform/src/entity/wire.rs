@@ -87,7 +87,7 @@ pub(super) enum Request {
 pub(super) enum Response {
     /// Outcome of the call, whichever attempt had it.
     Done(Result<Bytes, Error>),
-    /// This attempt has had no effect, and another one is of no use.
+    /// The attempt has had no effect, and another one is of no use.
     Refused(Error),
     /// The node does not own the shard. This attempt has had no effect.
     NotOwner,

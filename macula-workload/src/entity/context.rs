@@ -1,4 +1,4 @@
-//! What a handler can do besides changing its state.
+//! Context of a handler: reminders, messages, expiry, and calls to other entities.
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -119,7 +119,8 @@ impl<E: Entity> EntityContext<E> {
 
     /// Deletes the state and the reminders of this entity after a delay, in place of an earlier expiry.
     pub fn expire(&mut self, delay: Duration) {
-        self.actions.expire(Some(from_now(delay)));
+        // At once means in this commit, whichever way the clock is rounded.
+        self.actions.expire(Some(if delay.is_zero() { delay } else { from_now(delay) }));
     }
 
     /// Removes the expiry of this entity.

@@ -12,7 +12,7 @@ use macula_core::supervision::{AdminError, Backoff, Supervisor, SupervisorHandle
 use macula_platform::entity::{EntityBehavior, EntityRuntime, Error, KindOptions};
 
 use super::call::EntityRef;
-use super::instance::{HandlerFn, KindHandlers, TypedBehavior, handle};
+use super::instance::{KindHandlers, RequestFn, TypedBehavior, handle};
 use super::request::{Entity, Request};
 use crate::node::{Node, WORKLOADS_MAX};
 
@@ -37,7 +37,7 @@ static PROGRAM_VERSION: LazyLock<String> = LazyLock::new(|| {
 /// Requests and options of the kind `E`, for [`Node::spawn_entities`].
 #[must_use]
 pub struct Entities<E> {
-    handlers: Vec<(&'static str, HandlerFn<E>)>,
+    handlers: Vec<(&'static str, RequestFn<E>)>,
     provided: Vec<Box<dyn Any + Send + Sync>>,
     options: KindOptions,
 }

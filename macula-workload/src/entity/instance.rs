@@ -15,7 +15,7 @@ use super::context::{EntityContext, ProvidedValues};
 use super::request::{Entity, Request};
 
 /// Function that decodes a request, handles it, and encodes the reply.
-pub(super) type HandlerFn<E> =
+pub(super) type RequestFn<E> =
     for<'a> fn(Bytes, &'a mut E, &'a mut EntityContext<E>) -> BoxFuture<'a, Result<Bytes, Error>>;
 
 pub(super) fn handle<'a, E: Entity, R: Request<E>>(
@@ -42,7 +42,7 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
 
 pub(super) struct KindHandlers<E> {
     pub(super) runtime: EntityRuntime,
-    pub(super) handlers: BTreeMap<&'static str, HandlerFn<E>>,
+    pub(super) handlers: BTreeMap<&'static str, RequestFn<E>>,
     pub(super) provided: ProvidedValues,
 }
 

@@ -92,7 +92,9 @@ async fn handler_publishes_only_what_it_commits_and_gets_provided_values() {
         Error::Failed("cart/acme/ada has failed to handle CartOp: as requested".to_owned())
     );
     cart.call(&CartOp::Announce { fails: false }).await.unwrap();
-    let Some(crate::pubsub::Event::Message(message)) = messages.next().await else { panic!("no message") };
+    let Some(crate::pubsub::Event::Message(message)) = messages.next().await else {
+        panic!("no message")
+    };
     let announced: (String, u32, usize) = message.decode().unwrap();
     assert_eq!(announced, ("acme".to_owned(), 7, 1));
     node.shutdown().await.unwrap();

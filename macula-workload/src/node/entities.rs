@@ -2,28 +2,16 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use macula_infra::mesh::Mesh;
-use macula_infra::pubsub::PubSub;
-use macula_platform::entity::{EntityPublisher, EntityRuntime, EntityRuntimeParts, EntityStores};
+use macula_platform::entity::{EntityRuntime, EntityRuntimeParts, EntityStores};
 use macula_platform::kv::Kv;
 
+use super::entity_topics::QueueingPublisher;
 use super::error::Error;
 use crate::config::EntitiesSection;
 
 /// Port of the hosts of entities.
 const PORT: &str = "macula/entity";
-
-#[derive(Debug)]
-struct TopicPublisher(PubSub);
-
-impl EntityPublisher for TopicPublisher {
-    fn publish(&self, topic: &str, body: Bytes) {
-        if let Err(error) = self.0.send_bytes(topic, body).try_send() {
-            tracing::warn!(topic, %error, "a message of an entity was not published");
-        }
-    }
-}
 
 /// Returns the runtime of a node. `client` is a random number.
 pub(super) fn runtime(
@@ -38,7 +26,7 @@ pub(super) fn runtime(
         kv: kv.clone(),
         stores: stores(config, kv)?,
         port: Arc::new(mesh.port_client(PORT)),
-        publisher: Arc::new(TopicPublisher(mesh.pubsub().clone())),
+        publisher: Arc::new(QueueingPublisher::new(mesh.pubsub().clone())),
         drain: mesh.drain_signal().clone(),
         client,
     }))

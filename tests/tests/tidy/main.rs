@@ -14,7 +14,7 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 500;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 41] = [
+const PURE_MODULES: [&str; 44] = [
     "macula-core/src/backoff.rs",
     "macula-core/src/fair_shares.rs",
     "macula-core/src/hlc.rs",
@@ -50,6 +50,9 @@ const PURE_MODULES: [&str; 41] = [
     "macula-platform/src/crdt/replication",
     "macula-platform/src/crdt/types",
     "macula-platform/src/election/proto",
+    "macula-platform/src/entity/proto",
+    "macula-platform/src/entity/record.rs",
+    "macula-platform/src/entity/table.rs",
     "macula-platform/src/kv/server/lease_timers.rs",
     "macula-platform/src/kv/server/rates.rs",
     "macula-platform/src/kv/state",

@@ -22,7 +22,7 @@ use macula_core::machine::Machine;
 use super::placement::ShardOrder;
 use crate::entity::address::{EntityAddress, ShardId};
 use crate::entity::config::{Config, KindOptions};
-use crate::entity::error::StoreError;
+use crate::entity::error::EntityStoreError;
 use crate::entity::limits::COMMIT_ROWS_MAX;
 use crate::entity::store::rows;
 use crate::entity::wire::Response;
@@ -42,6 +42,9 @@ const ACQUIRE_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum number of failing entities that a node names.
 const PROBLEMS_MAX: usize = 1_000;
+
+/// Time after its last failure for which an entity is named.
+const PROBLEM_TTL: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -88,7 +91,8 @@ pub(in crate::entity) struct ShardHost {
     busy: FairShares<u64>,
     commits: CommitQueue,
     wakes: WakeQueue,
-    problems: BTreeMap<EntityAddress, String>,
+    /// Entities that fail, each with its last failure and the time of that.
+    problems: BTreeMap<EntityAddress, (String, Instant)>,
     /// A time, and what the wall clock showed just before.
     clock: (Instant, Duration),
     /// Source of the numbers of activations and jobs.
@@ -252,7 +256,7 @@ impl ShardHost {
         }
     }
 
-    fn set_epochs(&mut self, now: Instant, result: &Result<u64, StoreError>) {
+    fn set_epochs(&mut self, now: Instant, result: &Result<u64, EntityStoreError>) {
         let epoch = result.as_ref().map_or(ShardEpoch::Needed, |epoch| ShardEpoch::Is(*epoch));
         let requested =
             self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Requested);
@@ -274,20 +278,21 @@ impl ShardHost {
         }
     }
 
-    fn set_problem(&mut self, address: &EntityAddress, why: String) {
+    fn set_problem(&mut self, now: Instant, address: &EntityAddress, why: String) {
         if self.problems.len() < PROBLEMS_MAX || self.problems.contains_key(address) {
-            let is_new = self.problems.insert(address.clone(), why.clone()).is_none();
+            let is_new = self.problems.insert(address.clone(), (why.clone(), now)).is_none();
             self.outputs.extend(is_new.then(|| Output::Problem(address.clone(), why)));
         }
     }
 
-    fn report(&mut self, kind: &Arc<str>) {
+    fn report(&mut self, now: Instant, kind: &Arc<str>) {
+        self.problems.retain(|_, (_, at)| now < *at + PROBLEM_TTL);
         let of_kind = self.problems.iter().filter(|(address, _)| address.kind() == &**kind);
         self.outputs.push_back(Output::Report(KindReport {
             kind: Arc::clone(kind),
             active: self.kinds.get(kind).map_or(0, |kind| kind.active),
             shards: self.shards.keys().filter(|shard| shard.kind == *kind).count(),
-            problems: of_kind.map(|(address, why)| (address.clone(), why.clone())).collect(),
+            problems: of_kind.map(|(address, (why, _))| (address.clone(), why.clone())).collect(),
         }));
     }
 

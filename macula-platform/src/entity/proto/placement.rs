@@ -131,7 +131,7 @@ struct KindPlacement {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NodePhase {
+enum HostPhase {
     Running,
     Draining,
     Stopping,
@@ -143,7 +143,7 @@ pub(in crate::entity) struct ShardPlacement {
     node: NodeId,
     version: String,
     config: Config,
-    phase: NodePhase,
+    phase: HostPhase,
     table: Option<Arc<PlacementTable>>,
     kinds: BTreeMap<Arc<str>, KindPlacement>,
     lease: Option<LeaseId>,
@@ -165,7 +165,7 @@ impl ShardPlacement {
             node,
             version,
             config,
-            phase: NodePhase::Running,
+            phase: HostPhase::Running,
             table: None,
             kinds: BTreeMap::new(),
             lease: None,
@@ -245,13 +245,13 @@ impl ShardPlacement {
                 .flat_map(|kind| kind.shards.values())
                 .any(|(_, state)| *state != Ownership::Closed)
         };
-        if self.phase == NodePhase::Revoking {
+        if self.phase == HostPhase::Revoking {
             return;
         }
         if let Some(table) = self.table.clone() {
             self.request(Timer::CheckStore, Output::CheckStore(table.marker.clone()));
             match self.lease {
-                None if self.phase == NodePhase::Stopping => {}
+                None if self.phase == HostPhase::Stopping => {}
                 None => self.request(Timer::Grant, Output::Grant(self.config.lease_ttl)),
                 Some(lease) => {
                     self.request(Timer::Renew, Output::Renew(lease));
@@ -259,14 +259,14 @@ impl ShardPlacement {
                 }
             }
         }
-        if self.phase == NodePhase::Stopping && !has_shards(&self.kinds) {
-            self.phase = NodePhase::Revoking;
+        if self.phase == HostPhase::Stopping && !has_shards(&self.kinds) {
+            self.phase = HostPhase::Revoking;
             self.timers.clear_all();
             self.outputs.push_back(self.lease.take().map_or(Output::Stopped, Output::Revoke));
         }
         let holds = self.kinds.iter().any(|(kind, state)| {
             !state.shards.is_empty()
-                && (self.phase == NodePhase::Running || self.has_successor(kind))
+                && (self.phase == HostPhase::Running || self.has_successor(kind))
         });
         if std::mem::replace(&mut self.holds_drain, holds) != holds {
             self.outputs.push_back(Output::HoldDrain(holds));
@@ -288,7 +288,7 @@ impl ShardPlacement {
         for (kind, state) in &mut kinds {
             let step =
                 KindStep { now, lease, kind, table: table.kinds.get(kind).unwrap_or(&empty) };
-            let serves = state.is_hosted && self.phase != NodePhase::Stopping && !table.is_copying;
+            let serves = state.is_hosted && self.phase != HostPhase::Stopping && !table.is_copying;
             step.observe_hosts(state);
             self.follow_claims(&step, state, serves && self.usable_store.is_some());
             let is_deploying = state.deploy_until.is_some();
@@ -304,7 +304,7 @@ impl ShardPlacement {
             self.timers.set(Timer::Plan, at);
         }
         self.kinds = kinds;
-        let may_send = self.timers.get(Timer::Retry).is_none() && self.phase != NodePhase::Stopping;
+        let may_send = self.timers.get(Timer::Retry).is_none() && self.phase != HostPhase::Stopping;
         if let Some(txn) = next.filter(|_| may_send && self.in_flight.insert(Timer::Retry)) {
             // A newer table clears the timer.
             self.timers.set(Timer::Retry, now + RETRY_DELAY);
@@ -346,7 +346,7 @@ impl ShardPlacement {
     /// Returns the transaction that corrects this node's key as a host.
     fn offer_txn(&self, step: &KindStep<'_>, state: &KindPlacement) -> Option<Txn> {
         let (key, found) = (host_key(step.kind, self.node), step.table.hosts.get(&self.node));
-        let is_leaving = self.phase != NodePhase::Running || self.usable_store.is_none();
+        let is_leaving = self.phase != HostPhase::Running || self.usable_store.is_none();
         let offer = HostOffer { version: self.version.clone(), is_leaving };
         let op = match found {
             Some(found) if !state.is_hosted && found.lease == step.lease => TxnOp::Delete(key),
@@ -368,7 +368,7 @@ impl ShardPlacement {
     ) -> Option<Txn> {
         let marker = self.usable_store?;
         let is_overdue =
-            state.claim_at.is_some_and(|at| at <= step.now) && self.phase == NodePhase::Running;
+            state.claim_at.is_some_and(|at| at <= step.now) && self.phase == HostPhase::Running;
         let shards = match plan.claim {
             own if own.is_empty() && is_overdue => balance::free_shards(step.table).collect(),
             own => own,
@@ -444,12 +444,12 @@ impl Machine for ShardPlacement {
                 self.kinds.entry(kind).or_default().is_hosted = is_hosted;
             }
             Input::Drain(is_draining)
-                if matches!(self.phase, NodePhase::Running | NodePhase::Draining) =>
+                if matches!(self.phase, HostPhase::Running | HostPhase::Draining) =>
             {
-                self.phase = if is_draining { NodePhase::Draining } else { NodePhase::Running };
+                self.phase = if is_draining { HostPhase::Draining } else { HostPhase::Running };
             }
-            Input::Stop if self.phase != NodePhase::Revoking => self.phase = NodePhase::Stopping,
-            Input::Revoked if self.phase == NodePhase::Revoking => {
+            Input::Stop if self.phase != HostPhase::Revoking => self.phase = HostPhase::Stopping,
+            Input::Revoked if self.phase == HostPhase::Revoking => {
                 self.outputs.push_back(Output::Stopped);
             }
             Input::Drain(_) | Input::Stop | Input::Revoked => {}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{EntityStore, RowPage, StoreCommit, StoreFuture};
-use crate::entity::error::StoreError;
+use crate::entity::error::EntityStoreError;
 use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{ENTITIES, ENTITY_FENCES, RESTORING};
 use crate::kv::{self, Consistency, Kv};
@@ -29,7 +29,7 @@ fn key_of(prefix: &str, key: &str) -> Bytes {
     [prefix, key].concat().into()
 }
 
-impl From<kv::Error> for StoreError {
+impl From<kv::Error> for EntityStoreError {
     fn from(error: kv::Error) -> Self {
         match error {
             kv::Error::Refused(full @ KvRejection::Full { .. }) => Self::Full(full.to_string()),
@@ -86,6 +86,8 @@ impl EntityStore for EmbeddedStore {
             None => TxnOp::Delete(key_of(ENTITIES, &key)),
         });
         let txn = Txn { conditions: conditions.collect(), then: then.collect(), ..Txn::default() };
-        Box::pin(async move { self.0.txn(txn).await?.held.then_some(()).ok_or(StoreError::Fenced) })
+        Box::pin(async move {
+            self.0.txn(txn).await?.held.then_some(()).ok_or(EntityStoreError::Fenced)
+        })
     }
 }

@@ -20,7 +20,7 @@ use crate::entity::bug::EntityDefect;
 use crate::entity::wire::Request;
 use crate::entity::{
     Config, EmbeddedStore, EntityPublisher, EntityRuntime, EntityRuntimeParts, EntityStore,
-    EntityStores, KindOptions, RowPage, StoreCommit, StoreError, StoreFuture,
+    EntityStoreError, EntityStores, KindOptions, RowPage, StoreCommit, StoreFuture,
 };
 use crate::kv::tests::world::World;
 use crate::raft;
@@ -109,7 +109,7 @@ impl EntityStore for MemoryStore {
         Box::pin(round_trip(move || {
             if commit.fences.iter().any(|(name, epoch)| self.fences.lock().get(name) != Some(epoch))
             {
-                return Err(StoreError::Fenced);
+                return Err(EntityStoreError::Fenced);
             }
             let mut rows = self.rows.lock();
             for (key, value) in commit.writes {
@@ -127,7 +127,7 @@ impl EntityStore for MemoryStore {
 struct FaultyStore(Arc<dyn EntityStore>, SharedRates);
 
 impl FaultyStore {
-    fn run<T: Send + 'static, F: Future<Output = Result<T, StoreError>> + Send + 'static>(
+    fn run<T: Send + 'static, F: Future<Output = Result<T, EntityStoreError>> + Send + 'static>(
         &self,
         operation: impl FnOnce(Arc<dyn EntityStore>) -> F,
     ) -> StoreFuture<'_, T> {
@@ -144,7 +144,7 @@ impl FaultyStore {
                     operation.await
                 })),
             }
-            Err(StoreError::Failed("an injected fault".to_owned()))
+            Err(EntityStoreError::Failed("an injected fault".to_owned()))
         })
     }
 }
@@ -181,7 +181,9 @@ impl EntityStore for FaultyStore {
         );
         self.1.lock().commits += 1;
         if self.1.lock().is_full && commit.writes.iter().any(|(_, value)| value.is_some()) {
-            return Box::pin(round_trip(|| Err(StoreError::Full("an injected fault".to_owned()))));
+            return Box::pin(round_trip(|| {
+                Err(EntityStoreError::Full("an injected fault".to_owned()))
+            }));
         }
         self.run(|store| async move { store.commit(commit).await })
     }

@@ -170,7 +170,8 @@ async fn undecodable_entity_is_named_and_kept_and_affects_no_other() {
     let reads = cluster.rates.lock().rows_read;
     sleep(60 * SECOND).await;
     assert_eq!((failing(&cluster).len(), cluster.rates.lock().rows_read), (2, reads));
-    assert_eq!(*cluster.memory.rows.lock(), before);
+    sleep(70 * SECOND).await;
+    assert_eq!((&*cluster.memory.rows.lock(), failing(&cluster)), (&before, Vec::new()));
     assert_eq!(call(&cluster.caller, "c", AccountOp::Append(1)).await, Ok((1, Some(1))));
 }
 

@@ -7,7 +7,8 @@ use macula_workload::admin::op;
 use serde_json::{Value, json};
 
 use super::ask::{TargetArgs, ask, len, list, millis, tell, text, within};
-use super::report::{count, field, number, report, table, time};
+use super::operate::name;
+use super::report::{count, number, report, table, time};
 use super::typed::{argument, line};
 use super::{CommandFailure, print_json};
 
@@ -105,7 +106,7 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
             let has_owner = found.get("node").is_some_and(Value::is_string);
             tell(&target, &found, |found| {
                 let owner = if has_owner {
-                    format!("is on {}", field(found, "node"))
+                    format!("is on {}", name(found))
                 } else {
                     "has no owner".to_owned()
                 };
@@ -155,18 +156,18 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
 fn kinds(found: &Value) -> String {
     let (mut hosts, mut failing) = (Vec::new(), Vec::new());
     for kind in list(found, "kinds") {
-        let name = text(kind, "kind");
+        let kind_name = text(kind, "kind");
         hosts.extend(list(kind, "hosts").iter().map(|host| {
             let state = if host.get("leaving") == Some(&Value::Bool(true)) { "leaving" } else { "serving" };
-            let (node, shards, version) = (field(host, "node"), number(host, "shards"), text(host, "version"));
-            json!({ "kind": name, "host": node, "shards": shards, "state": state, "version": version })
+            let (shards, version) = (number(host, "shards"), text(host, "version"));
+json!({ "kind": kind_name, "host": name(host), "shards": shards, "state": state, "version": version })
         }));
         let free = number(kind, "free_shards");
         hosts.extend(
-            (free > 0).then(|| json!({ "kind": name, "shards": free, "state": "no owner" })),
+            (free > 0).then(|| json!({ "kind": kind_name, "shards": free, "state": "no owner" })),
         );
         failing.extend(list(kind, "failing_here").iter().map(|entity| {
-            json!({ "failing": format!("{name}/{}", text(entity, "id")), "reason": text(entity, "reason") })
+            json!({ "failing": format!("{kind_name}/{}", text(entity, "id")), "reason": text(entity, "reason") })
         }));
     }
     let verdict = match len(found, "kinds") {

@@ -140,7 +140,7 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
     let node = host(&folders, &trusting("own.pem"));
     assert!(
         entity(&folders, &["copy", "--to", "postgres"])
-            .starts_with("copied 1 entity and 0 messages from embedded to postgres")
+            .starts_with("copied 1 entity and no messages from embedded to postgres")
     );
     assert_eq!(write(&folders, "1"), "2\n");
     node.stop();

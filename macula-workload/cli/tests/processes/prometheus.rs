@@ -132,6 +132,7 @@ fn load(endpoint: &Endpoint, round: usize) {
         "/api/v1/topics/load.topic/messages",
         json!({ "value": "hello", "at_least_once": true }),
     );
+    done("POST", "/api/v1/entities/hot/load", json!({ "request": "Work", "body": "Write" }));
     done("PUT", "/api/v1/kv/load/key", json!({ "value": round.to_string() }));
     done(
         "POST",
@@ -150,7 +151,9 @@ fn prometheus_has_data_for_every_panel_and_rule() {
     let folders = Folders::new("prometheus");
     let ids = ["a", "b", "c"].map(|name| folders.init(name, (name != "a").then_some("a")));
     let [a, b, c] = ids;
-    let a = Running::start(&folders, "a", a);
+    let host =
+        super::macula(&["run", "--host-bench-entities", "--config", &folders.configuration("a")]);
+    let a = Running::run(host, a);
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(&folders, "b", b, &[&seed]);
     let c = Running::start_with(&folders, "c", c, &[&seed]);

@@ -1,5 +1,6 @@
 //! Operations on entities.
 
+use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
     EntityAddress, EntityMessage, EntityRequest, HostShards, KindShards, KindStatus, ShardMove,
@@ -10,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{count, number, timeout};
-use crate::ErrorCode;
 use crate::admin::any_value::AnyValue;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;

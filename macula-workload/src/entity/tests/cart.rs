@@ -75,7 +75,7 @@ impl Request<Cart> for CartOp {
             }
             Self::Panic => panic!("out of tea"),
             Self::GiveLater(to) => {
-                cx.remind("give", Duration::from_millis(100), &Self::Give(to))?
+                cx.remind("give", Duration::from_millis(100), &Self::Give(to))?;
             }
             Self::Give(to) => cart.items.drain(..).try_for_each(|item| cx.tell(&to, &Add(item)))?,
             Self::Copy(from) => cart.items = cx.entity::<Cart>(&from).call(&Items).await?,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_platform::entity::{EmbeddedStore, EntityStore, StoreCommit, StoreError};
+use macula_platform::entity::{EmbeddedStore, EntityStore, EntityStoreError, StoreCommit};
 
 use super::cart::{Add, Cart, CartOp, Items, carts};
 use crate::entity::Error;
@@ -38,7 +38,7 @@ async fn check_store(store: &dyn EntityStore) {
     for fences in [[("a", old), ("b", old)], [("a", old), ("unknown", old)]] {
         assert_eq!(
             store.commit(commit(&fences, &[("t/1", None), ("t/3", Some("x"))])).await,
-            Err(StoreError::Fenced)
+            Err(EntityStoreError::Fenced)
         );
     }
     assert_eq!(

@@ -9,7 +9,7 @@ use super::activation::{Activation, EntityChanges};
 use super::messages::{ActivationId, Output};
 use super::{ShardEpoch, ShardHost};
 use crate::entity::address::{EntityAddress, ShardId};
-use crate::entity::error::StoreError;
+use crate::entity::error::EntityStoreError;
 use crate::entity::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
 use crate::entity::record::EntityRecord;
 use crate::entity::store::{StoreCommit, rows};
@@ -136,7 +136,7 @@ impl ShardHost {
         &mut self,
         now: Instant,
         number: u64,
-        result: Result<(), StoreError>,
+        result: Result<(), EntityStoreError>,
     ) {
         let Some(mut group) = self.commits.in_flight.remove(&number) else { return };
         let ignores =
@@ -144,8 +144,8 @@ impl ShardHost {
         let size = group.entities.len();
         group.entities.retain(|id| self.current(id).is_some());
         match result {
-            Err(StoreError::Full(_)) if size > 1 => self.commits.alone.extend(group.entities),
-            Err(error @ StoreError::Full(_)) => {
+            Err(EntityStoreError::Full(_)) if size > 1 => self.commits.alone.extend(group.entities),
+            Err(error @ EntityStoreError::Full(_)) => {
                 for id in &group.entities {
                     self.end_activation(
                         now,

@@ -104,7 +104,7 @@ impl ShardHost {
     fn expire_calls(&mut self, now: Instant, address: &EntityAddress, activation: &mut Activation) {
         while let Some(call) = activation.calls.pop_front_if(|call| call.deadline <= now) {
             let why = match (activation.load, self.problems.get(address)) {
-                (LoadPhase::Done, Some(problem)) => format!("{address} fails: {problem}"),
+                (LoadPhase::Done, Some((problem, _))) => format!("{address} fails: {problem}"),
                 (LoadPhase::Done, None) => format!("{address} was busy with earlier requests"),
                 _ => format!("the store has not returned {address}"),
             };

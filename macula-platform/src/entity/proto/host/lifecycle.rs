@@ -10,7 +10,7 @@ use super::activation::{Activation, ActorPhase, JobSource, LoadPhase, WaitingCal
 use super::messages::{ActivationId, CallResponder, Output};
 use super::{ShardHost, Timer};
 use crate::entity::address::EntityAddress;
-use crate::entity::error::{Error, StoreError};
+use crate::entity::error::{EntityStoreError, Error};
 use crate::entity::record::EntityRecord;
 use crate::entity::store::rows;
 use crate::entity::wire::{CallAttempt, EntityCallId, Response};
@@ -78,7 +78,7 @@ impl ShardHost {
         &mut self,
         now: Instant,
         id: &ActivationId,
-        result: Result<Option<Bytes>, StoreError>,
+        result: Result<Option<Bytes>, EntityStoreError>,
     ) {
         let address = &id.address;
         let Some(activation) = self.current(id) else { return };
@@ -92,7 +92,7 @@ impl ShardHost {
                 let why = format!(
                     "the stored record of {address} cannot be decoded, and is kept: {error}"
                 );
-                self.set_problem(address, why.clone());
+                self.set_problem(now, address, why.clone());
                 return self.end_activation(
                     now,
                     address,

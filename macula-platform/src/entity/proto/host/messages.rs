@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::entity::address::{EntityAddress, ShardId};
 use crate::entity::config::KindOptions;
-use crate::entity::error::{Error, StoreError};
+use crate::entity::error::{EntityStoreError, Error};
 use crate::entity::job::{EntityJob, JobOutcome};
 use crate::entity::proto::placement::ShardOrder;
 use crate::entity::store::{RowPage, StoreCommit};
@@ -67,11 +67,11 @@ pub(in crate::entity) enum Input {
         cycle: Vec<String>,
     },
     Notify(Vec<EntityAddress>),
-    Acquired(Result<u64, StoreError>),
-    Loaded(ActivationId, Result<Option<Bytes>, StoreError>),
-    Range(RangePurpose, Result<RowPage, StoreError>),
+    Acquired(Result<u64, EntityStoreError>),
+    Loaded(ActivationId, Result<Option<Bytes>, EntityStoreError>),
+    Range(RangePurpose, Result<RowPage, EntityStoreError>),
     Actor(ActivationId, ActorEvent),
-    Committed(u64, Result<(), StoreError>),
+    Committed(u64, Result<(), EntityStoreError>),
 }
 
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use crate::entity::address::EntityAddress;
 use crate::entity::error::Error;
 use crate::entity::job::JobOutcome;
 use crate::entity::limits::{RECORD_LEN_MAX, REMINDERS_MAX, millis};
-use crate::entity::record::{Reminder, advance_reminder, reminder_len};
+use crate::entity::record::{ReminderEntry, advance_reminder, reminder_len};
 use crate::entity::store::rows;
 use crate::entity::wire::Response;
 
@@ -25,7 +25,7 @@ impl ShardHost {
         self.change(now, address, |host, activation| match event {
             ActorEvent::Started => activation.actor = ActorPhase::Running,
             ActorEvent::StartFailed(why) => {
-                host.set_problem(address, format!("its actor does not start: {why}"));
+                host.set_problem(now, address, format!("its actor does not start: {why}"));
             }
             ActorEvent::Finished(number, result) => {
                 if let Some((_, source)) =
@@ -44,7 +44,7 @@ impl ShardHost {
                 activation.actor = ActorPhase::Awaited;
                 if let Some((_, source)) = activation.running.take() {
                     let error = Error::Failed(format!("the actor of {address} has ended: {why}"));
-                    host.set_problem(address, error.to_string());
+                    host.set_problem(now, address, error.to_string());
                     host.finish_job(now, address, activation, source, Err(error));
                 }
             }
@@ -71,7 +71,7 @@ impl ShardHost {
         match (source, result) {
             (JobSource::Call(call), result) => {
                 if let Err(error @ Error::Undecodable(_)) = &result {
-                    self.set_problem(address, error.to_string());
+                    self.set_problem(now, address, error.to_string());
                 }
                 self.finish_call(address, activation, call, result, wall_ms);
             }
@@ -96,7 +96,7 @@ impl ShardHost {
                 format!("the message {:?}", first.map_or("", |(key, _)| key))
             }
         };
-        self.set_problem(address, format!("{what} is repeated until it succeeds: {why}"));
+        self.set_problem(now, address, format!("{what} is repeated until it succeeds: {why}"));
         activation.note_failure(work, now);
     }
 
@@ -109,9 +109,16 @@ impl ShardHost {
         wall_ms: u64,
     ) {
         let (attempt, options) = (&call.attempt, self.options(address.kind()));
-        let is_stored = result.as_ref().map_or(attempt.is_retry, |applied| applied.stores_reply);
+        let mut is_stored =
+            result.as_ref().map_or(attempt.is_retry, |applied| applied.stores_reply);
         let has_rows = result.as_ref().is_ok_and(|applied| applied.has_rows);
-        let outcome = result.map(|applied| applied.reply);
+        let mut outcome = result.map(|applied| applied.reply);
+        if let Some(error) = outcome.as_ref().err().filter(|_| is_stored).map(ToString::to_string)
+            && activation.record.len() + error.len() > RECORD_LEN_MAX
+        {
+            // Without the stored error, an earlier attempt may still succeed.
+            (is_stored, outcome) = (false, Err(Error::Unknown(error)));
+        }
         if is_stored {
             activation.record.store_outcome(attempt, &outcome, wall_ms);
             if let Ok(reply) = &outcome {
@@ -250,7 +257,7 @@ fn changed_reminders(
     source: &JobSource,
     outcome: &JobOutcome,
     wall_ms: u64,
-) -> Option<BTreeMap<String, Reminder>> {
+) -> Option<BTreeMap<String, ReminderEntry>> {
     let fired = match source {
         JobSource::Background(Background::Reminder(name)) => Some(name),
         _ if outcome.actions.reminders.is_empty() => return None,
@@ -272,7 +279,7 @@ fn changed_reminders(
 fn check_limits(
     address: &EntityAddress,
     own_len: usize,
-    reminders: &BTreeMap<String, Reminder>,
+    reminders: &BTreeMap<String, ReminderEntry>,
     replies_len: usize,
 ) -> Result<(), Error> {
     if reminders.len() > REMINDERS_MAX {

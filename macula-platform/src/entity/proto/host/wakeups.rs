@@ -13,7 +13,7 @@ use super::activation::Activation;
 use super::messages::{ActivationId, Output, RangePurpose};
 use super::{ShardHost, Timer};
 use crate::entity::address::{EntityAddress, ShardId};
-use crate::entity::error::StoreError;
+use crate::entity::error::EntityStoreError;
 use crate::entity::store::{RowPage, rows};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -133,7 +133,7 @@ impl ShardHost {
     }
 
     pub(super) fn start_sweep(&mut self, now: Instant, kind: Arc<str>) {
-        self.report(&kind);
+        self.report(now, &kind);
         self.timers.set(Timer::Sweep(Arc::clone(&kind)), now + SWEEP_INTERVAL);
         let has_shards = self.shards.keys().any(|shard| shard.kind == kind);
         let sweeps = has_shards && !planted!(self.bug, crate::entity::bug::EntityDefect::NoSweep);
@@ -151,7 +151,7 @@ impl ShardHost {
         &mut self,
         now: Instant,
         purpose: RangePurpose,
-        result: Result<RowPage, StoreError>,
+        result: Result<RowPage, EntityStoreError>,
     ) {
         match purpose {
             RangePurpose::Inbox(id) => self.take_inbox(now, &id, result.unwrap_or_default()),

@@ -1,0 +1,86 @@
+//! Publication of the messages of entities. Their host cannot wait, and a topic may have to, for instance for its first lookup.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_infra::pubsub::{PubSub, PublishOutcome};
+use macula_platform::entity::EntityPublisher;
+use parking_lot::Mutex;
+
+/// Maximum size of the messages that wait, in bytes.
+const WAITING_LEN_MAX: usize = 16 << 20;
+
+/// Size that a waiting message has beside its payload.
+const MESSAGE_OVERHEAD: usize = 256;
+
+/// Time limit of one publication.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Publisher that keeps the order of each topic.
+#[derive(Debug, Clone)]
+pub(super) struct QueueingPublisher {
+    pubsub: PubSub,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Topics that have a task, and their messages.
+    waiting: BTreeMap<String, VecDeque<Bytes>>,
+    len: usize,
+}
+
+fn warn(topic: &str, why: &dyn std::fmt::Display) {
+    tracing::warn!(topic, %why, "a message of an entity was not published");
+}
+
+impl QueueingPublisher {
+    pub(super) fn new(pubsub: PubSub) -> Self {
+        Self { pubsub, state: Arc::default() }
+    }
+
+    /// Returns the next message of a topic, or ends its queue.
+    fn next(&self, topic: &str) -> Option<Bytes> {
+        let mut state = self.state.lock();
+        let next = state.waiting.get_mut(topic)?.pop_front();
+        match &next {
+            Some(body) => state.len -= body.len() + MESSAGE_OVERHEAD,
+            None => drop(state.waiting.remove(topic)),
+        }
+        next
+    }
+
+    async fn send_waiting(self, topic: String) {
+        while let Some(body) = self.next(&topic) {
+            match tokio::time::timeout(TIMEOUT, self.pubsub.send_bytes(&topic, body)).await {
+                Ok(Ok(_)) => {}
+                Ok(Err(error)) => warn(&topic, &error),
+                Err(elapsed) => warn(&topic, &elapsed),
+            }
+        }
+    }
+}
+
+impl EntityPublisher for QueueingPublisher {
+    fn publish(&self, topic: &str, body: Bytes) {
+        let mut state = self.state.lock();
+        let is_first = !state.waiting.contains_key(topic);
+        if is_first {
+            match self.pubsub.send_bytes(topic, body.clone()).try_send() {
+                Ok(PublishOutcome::WouldBlock) => {}
+                Ok(_) => return,
+                Err(error) => return warn(topic, &error),
+            }
+        }
+        if state.len > WAITING_LEN_MAX {
+            return warn(topic, &"too many messages wait");
+        }
+        state.len += body.len() + MESSAGE_OVERHEAD;
+        state.waiting.entry(topic.to_owned()).or_default().push_back(body);
+        if is_first {
+            tokio::spawn(self.clone().send_waiting(topic.to_owned()));
+        }
+    }
+}

@@ -110,6 +110,10 @@ impl PostgresStore {
             format!("{}: {}", path.display(), describe(error))
         };
         let url = std::fs::read_to_string(url_file).map_err(|error| in_file(url_file, &error))?;
+        // The driver knows only `require`, which verifies the certificate and the name here.
+        let url = url
+            .replace("sslmode=verify-full", "sslmode=require")
+            .replace("sslmode=verify-ca", "sslmode=require");
         let url = url.trim_start_matches('\u{feff}').trim();
         let mut config: tokio_postgres::Config =
             url.parse().map_err(|error| in_file(url_file, &error))?;

@@ -89,9 +89,12 @@ impl EntityAddress {
 
     /// Returns a number that identifies the tenant in queues.
     pub(super) fn tenant_key(&self) -> u64 {
-        // FNV-1a.
-        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-        self.tenant().bytes().fold(0xcbf2_9ce4_8422_2325, step)
+        fnv1a(self.tenant().bytes())
+    }
+
+    /// As [`tenant_key`](Self::tenant_key), for the tenant within one kind.
+    pub(super) fn kind_tenant_key(&self) -> u64 {
+        fnv1a([self.kind(), "/", self.tenant()].into_iter().flat_map(str::bytes))
     }
 
     /// Returns the id of the entity's actor in its supervisor. Different entities have different ones.
@@ -114,6 +117,12 @@ impl EntityAddress {
         }
         ChildId::new(text)
     }
+}
+
+fn fnv1a(bytes: impl Iterator<Item = u8>) -> u64 {
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    })
 }
 
 /// Returns an id with dots in place of its slashes. Other characters with a meaning in access rules become `:`.

@@ -24,6 +24,9 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(2), Duration::
 /// Time without an outcome after which a caller doubts its copy of the placement.
 const DOUBT_DELAY: Duration = Duration::from_secs(1);
 
+/// Time for which a response may still come from an owner that has handed its shard over.
+const MOVE_GRACE: Duration = Duration::from_millis(50);
+
 /// Part of the time limit that is kept for the way back, so that the owner can say that a call has not run.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
@@ -65,7 +68,8 @@ impl EntityRuntime {
                 chain.iter().skip(first).chain([&to]).map(ToString::to_string).collect(),
             ));
         }
-        let deadline = deadline_after(TokioClock.now(), timeout);
+        let began = TokioClock.now();
+        let deadline = deadline_after(began, timeout);
         let deadline = outer_deadline.map_or(deadline, |outer| outer.min(deadline));
         let ticket = self.0.sessions.begin(&to);
         let (id, done_below, caller) = (ticket.id, ticket.done_below, chain.last().cloned());
@@ -80,7 +84,7 @@ impl EntityRuntime {
             timeout_ms: 0,
         };
         attempt.check()?;
-        let attempts = self.attempts(attempt, deadline);
+        let attempts = self.attempts(attempt, began, deadline);
         match caller {
             None => attempts.await,
             Some(caller) => tokio::select! {
@@ -94,9 +98,10 @@ impl EntityRuntime {
     async fn attempts(
         &self,
         mut attempt: CallAttempt,
+        began: Instant,
         mut deadline: Instant,
     ) -> Result<Bytes, Error> {
-        let (began, mut view, mut failures) = (TokioClock.now(), self.0.directory.subscribe(), 0);
+        let (mut view, mut failures) = (self.0.directory.subscribe(), 0);
         loop {
             let (sent, owner) =
                 (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
@@ -117,7 +122,7 @@ impl EntityRuntime {
                     }
                     why
                 }
-                Response::NotOwner | Response::Callees(_) | Response::Accepted => {
+                Response::NotOwner | Response::Waiters(_) | Response::Accepted => {
                     "its shard moves".to_owned()
                 }
             };
@@ -164,7 +169,11 @@ impl EntityRuntime {
         };
         let has_moved =
             |view: &TableView| owner_in(view, &attempt.to).is_ok_and(|owner| owner != claim);
-        let moved = async { view.wait_for(has_moved).await.is_ok() };
+        let moved = async {
+            let is_moved = view.wait_for(has_moved).await.is_ok();
+            tokio::time::sleep(MOVE_GRACE).await;
+            is_moved
+        };
         let why = tokio::select! {
             biased;
             response = self.request(claim.node, request, left) => return response,

@@ -20,26 +20,6 @@ const SEARCH_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration
 /// Maximum number of entities that one search visits.
 const VISITS_MAX: usize = 64;
 
-/// Entry in the node's list of the calls that handlers wait for.
-struct CalleeEntry<'a> {
-    runtime: &'a EntityRuntime,
-    caller: &'a EntityAddress,
-    callee: &'a EntityAddress,
-}
-
-impl Drop for CalleeEntry<'_> {
-    fn drop(&mut self) {
-        let mut all = self.runtime.0.callees.lock();
-        let Some(callees) = all.get_mut(self.caller) else { return };
-        if let Some(at) = callees.iter().position(|callee| callee == self.callee) {
-            callees.swap_remove(at);
-        }
-        if callees.is_empty() {
-            all.remove(self.caller);
-        }
-    }
-}
-
 impl EntityRuntime {
     /// Runs beside the call of a handler, and withdraws it if it closes a cycle.
     pub(super) async fn break_cycles(
@@ -48,8 +28,6 @@ impl EntityRuntime {
         callee: &EntityAddress,
         id: EntityCallId,
     ) -> Infallible {
-        self.0.callees.lock().entry(caller.clone()).or_default().push(callee.clone());
-        let _entry = CalleeEntry { runtime: self, caller: &caller, callee };
         let mut searches = 0_u32;
         loop {
             searches = searches.saturating_add(1);
@@ -60,24 +38,35 @@ impl EntityRuntime {
         }
     }
 
+    /// Looks for the callee among the entities that wait for the caller, directly or through others.
     async fn find_cycle(
         &self,
         caller: &EntityAddress,
         callee: &EntityAddress,
     ) -> Option<Vec<String>> {
-        let mut paths = vec![(callee.clone(), vec![caller.to_string()])];
-        let mut visited = BTreeSet::new();
+        let (mut paths, mut visited) = (vec![(caller.clone(), Vec::new())], BTreeSet::new());
         while let Some((entity, mut path)) = paths.pop() {
             path.push(entity.to_string());
-            if entity == *caller {
-                return Some(path);
+            if entity == *callee {
+                return Some(
+                    std::iter::once(caller.to_string()).chain(path.into_iter().rev()).collect(),
+                );
             }
             if visited.len() < VISITS_MAX
                 && visited.insert(entity.clone())
-                && let Some(Response::Callees(next)) =
-                    self.ask_owner(&entity, Request::Callees(entity.clone())).await
+                && let Some(Response::Waiters(waiters)) =
+                    self.ask_owner(&entity, Request::Waiters(entity.clone())).await
             {
-                paths.extend(next.into_iter().map(|next| (next, path.clone())));
+                // The callee is looked at first.
+                let (found, others): (Vec<_>, Vec<_>) =
+                    waiters.into_iter().partition(|waiter| waiter == callee);
+                paths.extend(
+                    others
+                        .into_iter()
+                        .take(VISITS_MAX)
+                        .chain(found)
+                        .map(|waiter| (waiter, path.clone())),
+                );
             }
         }
         None

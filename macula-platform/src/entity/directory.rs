@@ -79,7 +79,10 @@ pub(super) fn owner_in(view: &TableView, address: &EntityAddress) -> Result<Shar
         let kind = address.kind();
         Error::Unavailable(match table.kinds.get(kind) {
             _ if table.is_copying => "the entities are being copied to another store".to_owned(),
-            Some(kind) if !kind.hosts.is_empty() => "its shard has no owner".to_owned(),
+            Some(table) if table.hosts.values().any(|host| !host.offer.is_leaving) => "its shard has no owner".to_owned(),
+            Some(table) if !table.hosts.is_empty() => {
+                format!("the hosts of {kind:?} are drained, or cannot use their store: see `macula status` there")
+            }
             _ => format!("no node hosts the kind {kind:?}"),
         })
     })

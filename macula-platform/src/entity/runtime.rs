@@ -63,8 +63,6 @@ pub(super) struct Shared {
     /// Inputs of the host, while it runs.
     pub(super) host: RwLock<Option<InputQueue<proto::Input>>>,
     pub(super) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
-    /// Calls for which handlers of this node wait: the caller, and the entities that it calls.
-    pub(super) callees: Mutex<BTreeMap<EntityAddress, Vec<EntityAddress>>>,
     pub(super) reports: Mutex<BTreeMap<Arc<str>, KindReport>>,
     /// Reason why the host cannot use its store.
     pub(super) store_problem: Mutex<Option<String>>,
@@ -84,7 +82,6 @@ impl EntityRuntime {
             parts,
             host: RwLock::default(),
             kinds: RwLock::default(),
-            callees: Mutex::default(),
             reports: Mutex::default(),
             store_problem: Mutex::default(),
             #[cfg(test)]

@@ -55,29 +55,21 @@ impl EntityRuntime {
     }
 
     async fn execute(&self, request: Request) -> Response {
-        let input = match request {
-            Request::Call(call) => {
-                let (sender, response) = oneshot::channel();
-                let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
-                if !self.send_to_host(Input::Host(host::Input::Call(Box::new(call), responder))) {
-                    return Response::NotOwner;
-                }
-                let ended = |_| Response::Retry {
-                    why: "its host has ended".to_owned(),
-                    may_have_run: true,
-                };
-                return response.await.unwrap_or_else(ended);
-            }
-            Request::Callees(caller) => {
-                return Response::Callees(
-                    self.0.callees.lock().get(&caller).cloned().unwrap_or_default(),
-                );
-            }
-            Request::Notify(receivers) => host::Input::Notify(receivers),
-            Request::Withdraw { to, id, cycle } => host::Input::Withdraw { to, id, cycle },
+        let (sender, response) = oneshot::channel();
+        let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
+        let (input, has_response) = match request {
+            Request::Call(call) => (host::Input::Call(Box::new(call), responder), true),
+            Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
+            Request::Notify(receivers) => (host::Input::Notify(receivers), false),
+            Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
         };
-        self.send_to_host(Input::Host(input));
-        Response::Accepted
+        let ended =
+            |_| Response::Retry { why: "its host has ended".to_owned(), may_have_run: true };
+        match self.send_to_host(Input::Host(input)) {
+            false => Response::NotOwner,
+            true if has_response => response.await.unwrap_or_else(ended),
+            true => Response::Accepted,
+        }
     }
 }
 
@@ -87,7 +79,7 @@ fn check_request(caller: &Caller, request: &Request) -> Result<(), RequestRefusa
             call.check().map_err(|error| RequestRefusal::Failed(error.to_string()))?;
             &call.to
         }
-        Request::Callees(address) | Request::Withdraw { to: address, .. } => address,
+        Request::Waiters(address) | Request::Withdraw { to: address, .. } => address,
         // A notification makes an entity read its inbox, and nothing else.
         Request::Notify(_) => return Ok(()),
     };

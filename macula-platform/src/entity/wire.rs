@@ -72,8 +72,8 @@ pub(super) enum Request {
     Call(CallAttempt),
     /// Messages for these entities were committed.
     Notify(Vec<EntityAddress>),
-    /// Asks which entities the handler of this one is calling.
-    Callees(EntityAddress),
+    /// Asks which entities have a handler whose call to this one is queued or running.
+    Waiters(EntityAddress),
     /// Fails a call that closes a cycle, unless its handler has begun.
     Withdraw {
         to: EntityAddress,
@@ -96,6 +96,6 @@ pub(super) enum Response {
         why: String,
         may_have_run: bool,
     },
-    Callees(Vec<EntityAddress>),
+    Waiters(Vec<EntityAddress>),
     Accepted,
 }

@@ -142,7 +142,7 @@ kinds! {
         /// An entity of this node has crashed, cannot be decoded, or repeats a message or a reminder.
         EntityFailing = "entity_failing", "entities", "`macula entity list` names all of them; deploy a version that handles them";
         /// The node hosts entities, and cannot use their store.
-        EntityStoreFailing = "entity_store_failing", "entities", "check the database and entities.postgres_url_file; the node continues by itself";
+        EntityStoreFailing = "entity_store_failing", "entities", "repair the voters or the database, and the node continues by itself; after a change of the URL, restart the node";
         /// The admin endpoint or the admin socket refuses clients at a limit.
         AdminLimit = "admin_limit", "admin", "close clients, or raise admin.streams_max and admin.connections_max";
         /// The admin endpoint cannot listen at its address.

@@ -68,7 +68,11 @@ pub(in crate::entity) fn plan(
 fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
     let mut hosts: Vec<_> = table.hosts.values().collect();
     hosts.sort_by_key(|host| host.joined);
-    let newest = hosts.iter().rfind(|host| !host.offer.is_leaving).map(|host| &host.offer.version);
+    // A version is as old as its first host, so an old host that restarts does not make its version the newest.
+    let first_of =
+        |version: &&String| hosts.iter().position(|host| host.offer.version == **version);
+    let staying = hosts.iter().filter(|host| !host.offer.is_leaving);
+    let newest = staying.map(|host| &host.offer.version).max_by_key(first_of);
     let loads = hosts.iter().map(|host| HostLoad {
         lease: host.lease,
         shards: table.claims.values().filter(|claim| claim.lease == host.lease).count(),

@@ -317,6 +317,7 @@ impl Machine for ShardHost {
             Input::Shard(order) => self.order(now, order),
             Input::Call(call, responder) => self.admit(now, *call, responder),
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),
+            Input::Waiters(entity, responder) => self.report_waiters(now, &entity, responder),
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
             Input::Acquired(result) => self.set_epochs(now, &result),
             Input::Loaded(id, result) => self.load(now, &id, result),

@@ -149,6 +149,7 @@ pub(in crate::entity) struct ShardPlacement {
     lease: Option<LeaseId>,
     /// Revision of the marker whose store has passed its last check.
     usable_store: Option<Revision>,
+    has_checked_store: bool,
     /// Timers whose requests are in flight.
     in_flight: BTreeSet<Timer>,
     holds_drain: bool,
@@ -170,6 +171,7 @@ impl ShardPlacement {
             kinds: BTreeMap::new(),
             lease: None,
             usable_store: None,
+            has_checked_store: false,
             in_flight: BTreeSet::new(),
             holds_drain: false,
             timers: TimerQueue::new(),
@@ -304,7 +306,7 @@ impl ShardPlacement {
             self.timers.set(Timer::Plan, at);
         }
         self.kinds = kinds;
-        let may_send = self.timers.get(Timer::Retry).is_none() && self.phase != HostPhase::Stopping;
+        let may_send = self.timers.get(Timer::Retry).is_none();
         if let Some(txn) = next.filter(|_| may_send && self.in_flight.insert(Timer::Retry)) {
             // A newer table clears the timer.
             self.timers.set(Timer::Retry, now + RETRY_DELAY);
@@ -354,7 +356,7 @@ impl ShardPlacement {
             Some(found) if found.offer == offer && found.lease == step.lease => return None,
             // The key of an earlier lease would keep its place in the order of joining.
             Some(found) if found.lease != step.lease => TxnOp::Delete(key),
-            None if self.usable_store.is_none() => return None,
+            None if !self.has_checked_store => return None,
             _ => TxnOp::Put { key, value: wire::encode(&offer).ok()?, lease: Some(step.lease) },
         };
         Some(Txn { then: vec![op], ..Txn::default() })
@@ -473,7 +475,8 @@ impl Machine for ShardPlacement {
             Input::StoreChecked { marker, is_usable } => {
                 self.in_flight.remove(&Timer::CheckStore);
                 if marker == self.marker_revision() {
-                    self.usable_store = marker.filter(|_| is_usable);
+                    (self.usable_store, self.has_checked_store) =
+                        (marker.filter(|_| is_usable), true);
                     let delay = if self.usable_store.is_some() {
                         STORE_CHECK_INTERVAL
                     } else {

@@ -69,13 +69,18 @@ pub(in crate::entity) async fn copy(
         let began = pause(kv, lease, chosen).await?;
         fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect())
             .await?;
-        let (entities, messages) = replace_rows(&*source, &*target).await?;
-        let holds = Compare::CreatedAt(began);
-        let conditions = vec![TxnCondition { key: COPY_KEY.into(), holds }];
+        let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
+        // If this process was paused, the target may be in use by now. From here on, a later copy fences this one.
+        if kv.get(COPY_KEY).await?.is_none_or(|found| found.created != began) {
+            return Err(lost_lease());
+        }
+        let (entities, messages) = replace_rows(&*source, &*target, epoch).await?;
+        let conditions =
+            vec![TxnCondition { key: COPY_KEY.into(), holds: Compare::CreatedAt(began) }];
         let txn = Txn { conditions, then: vec![put_marker(&new_marker)?], ..Txn::default() };
         match kv.txn(txn).await {
             Ok(done) if done.held => Ok(CopyReport { from: marker.name, entities, messages }),
-            Ok(_) => Err(Error::Unavailable("the copy has lost its lease".to_owned())),
+            Ok(_) => Err(lost_lease()),
             Err(error) => Err(Error::Unknown(format!("the last step of the copy failed: {error}"))),
         }
     };
@@ -87,6 +92,10 @@ pub(in crate::entity) async fn copy(
     // If this fails, the lease expires.
     drop(kv.revoke(lease).await);
     copied
+}
+
+fn lost_lease() -> Error {
+    Error::Unavailable("the copy has lost its lease".to_owned())
 }
 
 async fn keep_alive(kv: &Kv, lease: LeaseId) -> Error {
@@ -138,8 +147,8 @@ async fn fence_owners(
 async fn replace_rows(
     source: &dyn EntityStore,
     target: &dyn EntityStore,
+    epoch: u64,
 ) -> Result<(u64, u64), Error> {
-    let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
     let commit = |writes| {
         target.commit(StoreCommit { fences: vec![(COPY_FENCE.to_owned(), epoch)], writes })
     };

@@ -159,7 +159,8 @@ impl EntityStore for FaultyStore {
     }
 
     fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
-        self.1.lock().rows_read += 1;
+        // The check of the store reads a row of no kind.
+        self.1.lock().rows_read += usize::from(key.starts_with("state/account/"));
         self.run(|store| async move { store.get(key).await })
     }
 

@@ -214,3 +214,52 @@ async fn expired_entity_leaves_no_row_and_no_actor() {
     assert_eq!(cluster.memory.rows.lock().keys().next(), None);
     assert_eq!(cluster.hosts[&11].tree.snapshot().await.len(), 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn reminder_before_the_expiry_fires_although_both_are_overdue() {
+    let mut cluster = AccountCluster::of(2).await;
+    call(&cluster.caller, "a", AccountOp::Remind { token: 1, delay_ms: 500 }).await.unwrap();
+    call(&cluster.caller, "a", AccountOp::Expire { delay_ms: 1_000 }).await.unwrap();
+    cluster.kill(cluster.owner("a").await);
+    sleep(5 * SECOND).await;
+    assert_eq!(cluster.caller.stored(&address("a")).await, Ok(None));
+    assert_eq!(cluster.probe.lock().runs, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_reminder_keeps_its_back_off_without_idle_time_and_loses_it_when_replaced() {
+    let options = KindOptions { idle: Duration::ZERO, ..KindOptions::default() };
+    let cluster =
+        AccountCluster::start(1, ClusterSetup { options, ..ClusterSetup::default() }).await;
+    cluster.probe.lock().is_poisoned = true;
+    let remind = || call(&cluster.caller, "a", AccountOp::Remind { token: 1, delay_ms: 100 });
+    remind().await.unwrap();
+    sleep(60 * SECOND).await;
+    assert!(
+        cluster.rates.lock().rows_read < 20,
+        "{} rows were read",
+        cluster.rates.lock().rows_read
+    );
+    cluster.probe.lock().is_poisoned = false;
+    remind().await.unwrap();
+    sleep(SECOND).await;
+    assert_eq!(cluster.stored("a").await.fired, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_whose_reply_waits_for_a_slow_commit_closes_no_cycle() {
+    let cluster =
+        AccountCluster::start(1, ClusterSetup { is_embedded: true, ..ClusterSetup::default() })
+            .await;
+    let host = &cluster.hosts[&11].runtime;
+    for id in ["a", "b"] {
+        call(host, id, AccountOp::Read).await.unwrap();
+    }
+    (1..=3).for_each(|voter| cluster.world.group.wires.slow_pair(11, voter, SECOND / 5, 1 << 30));
+    let back = async {
+        sleep(SECOND / 100).await;
+        call(host, "b", forward("a", AccountOp::Read)).await
+    };
+    let (forth, back) = tokio::join!(call(host, "a", forward("b", AccountOp::Append(1))), back);
+    assert_eq!((forth, back), (Ok((0, None)), Ok((1, Some(1)))));
+}

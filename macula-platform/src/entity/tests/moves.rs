@@ -283,3 +283,28 @@ fn owner_refuses_call_after_pause_before_its_timers_have_run() {
         [true, false]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn old_host_that_restarts_during_a_deploy_receives_no_shards() {
+    let mut cluster = AccountCluster::of(2).await;
+    cluster.setup.version = "new".to_owned();
+    cluster.add_host().await;
+    cluster.setup.version = String::new();
+    cluster.stop(12).await;
+    cluster.add_host().await;
+    sleep(3 * SECOND).await;
+    assert_eq!(cluster.shards().await, [64, 64, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_handler_delays_only_its_own_shard_at_a_stop() {
+    let mut cluster = AccountCluster::of(2).await;
+    let (caller, owner) = (cluster.caller.clone(), cluster.owner("slow").await);
+    let load = SteadyLoad::start(&caller);
+    let slow = tokio::spawn(async move {
+        call(&caller, "slow", AccountOp::Slow(1_500, Box::new(AccountOp::Read))).await
+    });
+    sleep(SECOND / 10).await;
+    cluster.stop(owner).await;
+    assert!(slow.await.unwrap().is_ok() && load.stop().await < SECOND / 4);
+}

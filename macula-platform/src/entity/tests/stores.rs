@@ -96,3 +96,17 @@ async fn list_pages_through_ids_with_a_prefix() {
     );
     assert!(cluster.caller.list("account", "a/", Some("z"), 2).await.unwrap().ids.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_is_restored_into_a_new_cluster_whose_hosts_run() {
+    let mut old = embedded(1).await;
+    call(&old.caller, "a", AccountOp::Remind { token: 1, delay_ms: 5_000 }).await.unwrap();
+    let backup = old.world.client().backup().await.unwrap();
+    drop(old);
+    let mut new = embedded(2).await;
+    assert_eq!(call(&new.caller, "a", AccountOp::Read).await, Ok((0, None)));
+    new.world.client().restore(&backup).await.unwrap();
+    sleep(10 * SECOND).await;
+    assert_eq!(new.stored("a").await.fired, 1);
+    assert_eq!(call(&new.caller, "a", AccountOp::Read).await, Ok((1, Some(1))));
+}

@@ -158,7 +158,7 @@ fn kinds(found: &Value) -> String {
     for kind in list(found, "kinds") {
         let kind_name = text(kind, "kind");
         hosts.extend(list(kind, "hosts").iter().map(|host| {
-            let state = if host.get("leaving") == Some(&Value::Bool(true)) { "leaving" } else { "serving" };
+            let state = if host.get("leaving") == Some(&Value::Bool(true)) { "drained, or without store" } else { "serving" };
             let (shards, version) = (number(host, "shards"), text(host, "version"));
 json!({ "kind": kind_name, "host": name(host), "shards": shards, "state": state, "version": version })
         }));

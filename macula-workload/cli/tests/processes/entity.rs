@@ -94,7 +94,7 @@ fn entities_are_listed_found_read_and_called_by_command_and_over_http() {
         json!(["acme/1", "acme/2"])
     );
     assert_eq!(ask("GET", "/entity-owners/hot/acme/1", "").json()["node_name"], "a");
-    assert_eq!(ask("GET", "/entities/hot/nobody", "").status, 404);
+    assert_eq!(ask("GET", "/entities/hot/nobody", "").json()["code"], "not_found");
     let metrics = http::ask(address, "GET", "/metrics", &headers, "").body;
     assert!(
         metrics.contains("macula_entity_requests_total{kind=\"hot\",outcome=\"ok\"} 5")
@@ -117,9 +117,11 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
     };
     let folders = Folders::new("entity-postgres");
     folders.init("a", None);
-    for (name, content) in
-        [("url", server.url()), ("own.pem", own.cert.pem()), ("foreign.pem", foreign.cert.pem())]
-    {
+    for (name, content) in [
+        ("url", server.url() + "?sslmode=verify-full"),
+        ("own.pem", own.cert.pem()),
+        ("foreign.pem", foreign.cert.pem()),
+    ] {
         std::fs::write(folders.at(name), content).unwrap();
     }
     let trusting = |name| {
@@ -149,8 +151,8 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
     let node = host(&folders, &[]);
     node.says("cannot use their store");
     assert!(
-        refusal(&folders, &["call", "hot", "1", "Work", "\"Read\"", "--within", "300ms"], 1)
-            .contains("no reply")
+        refusal(&folders, &["call", "hot", "1", "Work", "\"Read\"", "--within", "3s"], 1)
+            .contains("cannot use their store")
     );
     while !text(&run(&folders, &["status"]).stdout).contains("no entity store \"postgres\"") {
         std::thread::sleep(Duration::from_millis(100));

@@ -56,7 +56,7 @@ struct EntityKindStatus {
 struct EntityHostStatus {
     node: String,
     version: String,
-    /// True if the node hands its shards over.
+    /// True if the node hands its shards over, because it drains or cannot use the store.
     leaving: bool,
     shards: usize,
 }

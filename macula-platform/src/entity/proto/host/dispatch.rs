@@ -75,7 +75,12 @@ impl ShardHost {
         let leaves_at = deadline_after(activation.last_used, self.options(address.kind()).idle);
         if !is_busy {
             self.release_wake(address, activation);
-            if leaves_at <= now {
+            // The back-off of work that fails is only in memory.
+            let has_work = || {
+                !activation.failures.is_empty()
+                    || activation.due_background(now, self.wall_ms(now)).is_some()
+            };
+            if leaves_at <= now && !has_work() {
                 return Some("the entity has left memory");
             }
         }
@@ -106,7 +111,9 @@ impl ShardHost {
             let why = match (activation.load, self.problems.get(address)) {
                 (LoadPhase::Done, Some((problem, _))) => format!("{address} fails: {problem}"),
                 (LoadPhase::Done, None) => format!("{address} was busy with earlier requests"),
-                _ => format!("the store has not returned {address}"),
+                _ => format!(
+                    "the owner of {address} cannot reach the store: see `macula status` there"
+                ),
             };
             self.respond(address, call.responder, Response::Refused(Error::Unavailable(why)));
         }
@@ -204,8 +211,13 @@ impl ShardHost {
         activation: &mut Activation,
         wall_ms: u64,
     ) {
-        let record = &mut activation.record;
-        if record.expires_ms.take_if(|at| *at <= wall_ms).is_some() {
+        let (record, failures) = (&mut activation.record, &activation.failures);
+        // A reminder that was due before the expiry fires first, also after an outage.
+        let has_earlier_reminder = |at: u64| {
+            let mut earlier = record.reminders.iter().filter(|(_, reminder)| reminder.due_ms <= at);
+            earlier.any(|(name, _)| !failures.contains_key(&Background::Reminder(name.clone())))
+        };
+        if record.expires_ms.take_if(|at| *at <= wall_ms && !has_earlier_reminder(*at)).is_some() {
             (record.state, activation.volatile_state) = (None, None);
             record.reminders.clear();
             activation.failures.retain(|work, _| *work == Background::Message);

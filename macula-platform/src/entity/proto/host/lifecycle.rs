@@ -18,6 +18,9 @@ use crate::entity::wire::{CallAttempt, EntityCallId, Response};
 /// Time after which an entity that ended with work left is woken again.
 const REWAKE_DELAY: Duration = Duration::from_secs(1);
 
+/// Time after which a record that cannot be decoded is read again for its reminders.
+const UNDECODABLE_DELAY: Duration = Duration::from_secs(60);
+
 impl ShardHost {
     pub(super) fn admit(&mut self, now: Instant, attempt: CallAttempt, responder: CallResponder) {
         let address = attempt.to.clone();
@@ -40,6 +43,25 @@ impl ShardHost {
         };
         activation.calls.push_back(WaitingCall { attempt, responder, deadline });
         self.advance(now, &address);
+    }
+
+    pub(super) fn report_waiters(
+        &mut self,
+        now: Instant,
+        entity: &EntityAddress,
+        responder: CallResponder,
+    ) {
+        let calls = self.activations.get(entity).into_iter().flat_map(|activation| {
+            let running = match &activation.running {
+                Some((_, JobSource::Call(call))) => Some(call),
+                _ => None,
+            };
+            activation.calls.iter().chain(running)
+        });
+        let waiters = calls
+            .filter(|call| call.deadline > now)
+            .filter_map(|call| call.attempt.chain.last().cloned());
+        self.outputs.push_back(Output::Respond(responder, Response::Waiters(waiters.collect())));
     }
 
     pub(super) fn withdraw(&mut self, to: &EntityAddress, id: EntityCallId, cycle: Vec<String>) {
@@ -154,8 +176,11 @@ impl ShardHost {
         let forgets =
             planted!(self.bug, crate::entity::bug::EntityDefect::ForgetsReminderAtEviction);
         let due = activation.indexed_due.map(|due| self.instant_of(now, due));
-        let scan_at =
-            if is_clean && activation.failures.is_empty() { due } else { Some(now + REWAKE_DELAY) };
+        let scan_at = match refusal {
+            Some(Error::Undecodable(_)) => Some(now + UNDECODABLE_DELAY),
+            _ if is_clean && activation.failures.is_empty() => due,
+            _ => Some(now + REWAKE_DELAY),
+        };
         if let Some(at) = scan_at.filter(|_| !forgets) {
             self.set_timer_by(Timer::Scan(address.shard().clone()), at);
         }

@@ -66,6 +66,7 @@ pub(in crate::entity) enum Input {
         id: EntityCallId,
         cycle: Vec<String>,
     },
+    Waiters(EntityAddress, CallResponder),
     Notify(Vec<EntityAddress>),
     Acquired(Result<u64, EntityStoreError>),
     Loaded(ActivationId, Result<Option<Bytes>, EntityStoreError>),

@@ -206,6 +206,9 @@ impl ShardHost {
         if let Some(reminders) = reminders {
             activation.record.reminders = reminders;
         }
+        for (name, _) in outcome.actions.reminders {
+            activation.failures.remove(&Background::Reminder(name));
+        }
         activation.pending.has_record |= has_rows;
         self.settle(address, activation, source);
         for (topic, body) in outcome.actions.publications {

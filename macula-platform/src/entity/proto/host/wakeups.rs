@@ -33,7 +33,7 @@ struct WakeReason {
     has_messages: bool,
 }
 
-/// Entities that have work. Tenants take turns.
+/// Entities that have work. The tenants of all kinds take turns.
 #[derive(Debug)]
 pub(super) struct WakeQueue {
     reasons: BTreeMap<EntityAddress, WakeReason>,
@@ -56,8 +56,8 @@ impl WakeQueue {
     /// Returns the entry of an entity; `None` if its tenant has no capacity for a new one.
     fn entry(&mut self, address: &EntityAddress) -> Option<&mut WakeReason> {
         if !self.reasons.contains_key(address) {
-            self.queued.take(address.tenant_key(), 1).then_some(())?;
-            self.tenants.entry(address.tenant_key()).or_default().push_back(address.clone());
+            self.queued.take(address.kind_tenant_key(), 1).then_some(())?;
+            self.tenants.entry(address.kind_tenant_key()).or_default().push_back(address.clone());
         }
         Some(self.reasons.entry(address.clone()).or_default())
     }
@@ -107,7 +107,7 @@ impl ShardHost {
                 activation.inbox.has_unread |= reason.has_messages;
                 if is_new {
                     activation.indexed_due = reason.due_ms;
-                    activation.is_waking = host.wakes.waking.take(address.tenant_key(), 1);
+                    activation.is_waking = host.wakes.waking.take(address.kind_tenant_key(), 1);
                 }
             });
         }
@@ -115,7 +115,7 @@ impl ShardHost {
 
     pub(super) fn release_wake(&mut self, address: &EntityAddress, activation: &mut Activation) {
         if std::mem::take(&mut activation.is_waking) {
-            self.wakes.waking.release(address.tenant_key(), 1);
+            self.wakes.waking.release(address.kind_tenant_key(), 1);
         }
     }
 

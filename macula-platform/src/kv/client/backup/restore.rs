@@ -13,7 +13,7 @@ use super::file::{Backup, KeyGroup, is_data};
 use crate::kv::client::Kv;
 use crate::kv::client::error::Error;
 use crate::kv::command::{Compare, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{OPS_MAX, PAGE_LEN_MAX, RESTORING};
+use crate::kv::limits::{ENTITY_FENCES, ENTITY_STORE, OPS_MAX, PAGE_LEN_MAX, RESTORING};
 use crate::kv::validate::size;
 use crate::kv::wire::report::report_of;
 
@@ -112,7 +112,13 @@ impl Restore {
         }
         let mut pages = kv.prefix(Bytes::new());
         while let Some(page) = pages.next().await? {
-            if let Some((key, _)) = page.items.iter().find(|(key, _)| is_data(key)) {
+            // Hosts of entities write these keys before they have any data.
+            let is_of_hosts = |key: &[u8]| {
+                key == ENTITY_STORE.as_bytes() || key.starts_with(ENTITY_FENCES.as_bytes())
+            };
+            if let Some((key, _)) =
+                page.items.iter().find(|(key, _)| is_data(key) && !is_of_hosts(key))
+            {
                 return Err(Error::NotEmpty { key: String::from_utf8_lossy(key).into_owned() });
             }
         }

@@ -180,7 +180,7 @@ async function refreshEntities() {
   for (const card of document.querySelectorAll(".entities")) card.hidden = !store;
   $("shards-store").textContent = `store: ${store}${copying ? ", being copied" : ""}`;
   const shares = kinds.flatMap(({ kind, hosts, free_shards }) => [
-    ...hosts.map((host) => [kind, `${nameOf(host)}${host.leaving ? " (leaving)" : ""}`, host.shards]),
+    ...hosts.map((host) => [kind, `${nameOf(host)}${host.leaving ? " (drained, or without store)" : ""}`, host.shards]),
     ...(free_shards ? [[kind, "no owner", free_shards]] : []),
   ]);
   fill($("shards"), shares, "No node hosts entities.");

@@ -22,7 +22,7 @@ use crate::entity::{
     Config, EmbeddedStore, EntityPublisher, EntityRuntime, EntityRuntimeParts, EntityStore,
     EntityStoreError, EntityStores, KindOptions, RowPage, StoreCommit, StoreFuture,
 };
-use crate::kv::tests::world::World;
+use crate::kv::tests::world::{Skewed, World};
 use crate::raft;
 use crate::raft::tests::harness::{From, Lane, node};
 
@@ -243,6 +243,9 @@ pub(super) struct AccountCluster {
     pub(super) probe: Arc<Mutex<HandlerProbe>>,
     pub(super) setup: ClusterSetup,
     pub(super) memory: Arc<MemoryStore>,
+    pub(super) voter_clocks: [Arc<Skewed>; 3],
+    /// Time of the wall clock at the start of the cluster.
+    pub(super) wall_start: Arc<Mutex<Duration>>,
     dead: BTreeSet<u8>,
     last_number: u8,
     _clock: RuntimeClock,
@@ -297,10 +300,16 @@ impl AccountCluster {
     /// Starts a cluster, and waits until its hosts have their shards.
     pub(super) async fn start(hosts: usize, setup: ClusterSetup) -> Self {
         let began = TokioClock.now();
-        let clock = RuntimeClock::set(move |_| {
-            Duration::from_secs(1_800_000_000) + (TokioClock.now() - began)
-        });
-        let world = World::of(3, raft::Config::default()).await;
+        let wall_start = Arc::new(Mutex::new(Duration::from_secs(1_800_000_000)));
+        let start = Arc::clone(&wall_start);
+        let clock = RuntimeClock::set(move |_| *start.lock() + (TokioClock.now() - began));
+        let (mut world, voter_clocks) =
+            (World::empty(raft::Config::default()), [1_000; 3].map(Skewed::new));
+        world.group.timers = (1..)
+            .zip(&voter_clocks)
+            .map(|(number, clock)| (number, Arc::clone(clock) as _))
+            .collect();
+        let world = world.grown(3).await;
         let rng = SeededRng::from_seed(setup.seed);
         let rates = FaultRates {
             rng,
@@ -322,6 +331,8 @@ impl AccountCluster {
             probe,
             setup,
             memory,
+            voter_clocks,
+            wall_start,
             dead,
             last_number: CALLER,
             _clock: clock,

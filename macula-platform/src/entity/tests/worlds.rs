@@ -158,7 +158,7 @@ impl EntityStorm {
         let nodes = || (1..=3).chain([CALLER]).chain(self.cluster.hosts.keys().copied());
         let (victim, other, voter) = (pick(rng, nodes()), pick(rng, nodes()), pick(rng, 1..=3));
         let wires = Arc::clone(&world.group.wires);
-        match rng.gen_range(18) {
+        match rng.gen_range(21) {
             0 => world.cut(victim),
             // The victim still reaches the other hosts, and the store outside of the cluster.
             1 | 2 => (1..=3).for_each(|voter| wires.cut_pair(victim, voter, true)),
@@ -183,6 +183,20 @@ impl EntityStorm {
                 (rates.is_full, rates.loses_notifications) =
                     (rng.gen_bool(0.15), rng.gen_bool(0.5));
             }
+            15 => {
+                let (operator, is_transfer) = (world.client().operator(), rng.gen_bool(0.5));
+                self.background.spawn(async move {
+                    drop(if is_transfer {
+                        operator.transfer(node(voter)).await.map(drop)
+                    } else {
+                        operator.remove(node(voter)).await.map(drop)
+                    });
+                    drop(operator.add_voter(node(voter)).await);
+                });
+            }
+            16 => self.cluster.voter_clocks[usize::from(voter - 1)]
+                .correct(955 + u32::try_from(rng.gen_range(91)).unwrap()),
+            17 => *self.cluster.wall_start.lock() += millis(rng, 10_000),
             11..=14 => self.strike_host().await,
             _ => {
                 world.start_all(3).await.unwrap();

@@ -180,3 +180,48 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
     let lost: Vec<_> = keys.iter().filter(|key| !listed.contains(&key.as_str())).collect();
     assert!(lost.is_empty(), "{} of {} writes are lost: {lost:?}", lost.len(), keys.len());
 }
+
+#[test]
+fn entities_move_between_hosts_whose_only_voter_runs_the_earlier_release() {
+    let Ok(old) = std::env::var("MACULA_OLD") else {
+        return eprintln!(
+            "did not run: MACULA_OLD has no path to the command of an earlier release"
+        );
+    };
+    let folders = Folders::new("entities-old-voter");
+    let mut init = Command::new(&old);
+    assert!(
+        init.args(["init", &folders.at("a"), "--listen", "127.0.0.1:0"])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let mut command = Command::new(&old);
+    command.args(["run", "--config", &folders.configuration("a"), "--set", "admin.listen=none"]);
+    let voter = Running::run(command, String::new());
+    let [b, c] = ["b", "c"].map(|name| {
+        let (id, seeds) = (folders.init(name, Some("a")), format!("mesh.seeds={}", voter.address));
+        Running::run(
+            macula(&[
+                "run",
+                "--host-bench-entities",
+                "--config",
+                &folders.configuration(name),
+                "--set",
+                &seeds,
+            ]),
+            id,
+        )
+    });
+    let write_all = |expected: &str| {
+        for id in (0..8).map(|id| id.to_string()) {
+            let write = ["entity", "call", "hot", &id, "Work", "\"Write\"", "--within", "50s"];
+            assert_eq!(text(&run(&folders, "c", &write).stdout).trim(), expected);
+        }
+    };
+    write_all("1");
+    drop(b);
+    write_all("2");
+    [c, voter].into_iter().for_each(Running::stop);
+}

@@ -124,6 +124,8 @@ pub(super) struct Activation {
     /// True while the entity counts against its tenant's share of the busy ones.
     pub(super) is_counted_busy: bool,
     pub(super) last_used: Instant,
+    /// Time to which the entity's timer was last set.
+    pub(super) timer_at: Instant,
     /// True while the entity counts against the limit of those that are being woken.
     pub(super) is_waking: bool,
 }
@@ -149,6 +151,7 @@ impl Activation {
             idle_number: None,
             is_counted_busy: false,
             last_used: now,
+            timer_at: now,
             is_waking: false,
         }
     }

@@ -75,6 +75,7 @@ impl ShardHost {
         let leaves_at = deadline_after(activation.last_used, self.options(address.kind()).idle);
         if !is_busy {
             self.release_wake(address, activation);
+            activation.calls.shrink_to_fit();
             // The back-off of work that fails is only in memory.
             let has_work = || {
                 !activation.failures.is_empty()
@@ -87,8 +88,12 @@ impl ShardHost {
         let times = self
             .due_times(now, activation)
             .chain(activation.calls.front().map(|call| call.deadline));
-        if let Some(at) = times.chain([leaves_at]).filter(|at| *at > now).min() {
-            self.set_timer_by(Timer::Entity(address.clone()), at);
+        let next = times.chain([leaves_at]).filter(|at| *at > now).min();
+        // A timer that fires too early does no harm, and is cheaper than moving it for each request.
+        if let Some(at) = next.filter(|at| *at < activation.timer_at || activation.timer_at <= now)
+        {
+            activation.timer_at = at;
+            self.timers.set(Timer::Entity(address.clone()), at);
         }
         None
     }

@@ -211,6 +211,9 @@ impl HostEffects {
 
     fn apply_placement(&mut self, output: placement::Output) {
         let kv = self.kv.clone();
+        if matches!(output, placement::Output::Grant(_) | placement::Output::Renew(_)) {
+            self.observe_node();
+        }
         match output {
             placement::Output::Grant(ttl) => self.spawn_for_placement(async move {
                 let granted = kv
@@ -220,7 +223,6 @@ impl HostEffects {
                 placement::Input::Granted(granted.ok().map(|grant| (grant.lease, grant.until)))
             }),
             placement::Output::Renew(lease) => {
-                self.observe_node();
                 // A voter that has died must not use up the lease.
                 let kv = kv.timeout(self.runtime.0.parts.config.lease_ttl / 3);
                 self.spawn_for_placement(async move {
@@ -352,7 +354,17 @@ impl HostEffects {
         {
             metrics::gauge!(name, "kind" => Arc::clone(&report.kind)).set(gauge_value(value));
         }
-        self.runtime.0.reports.lock().insert(Arc::clone(&report.kind), report);
+        let (kind, shards) = (Arc::clone(&report.kind), report.shards);
+        let before = self
+            .runtime
+            .0
+            .reports
+            .lock()
+            .insert(Arc::clone(&kind), report)
+            .map_or(0, |before| before.shards);
+        if shards != before {
+            tracing::info!(%kind, shards, before, "the number of shards on this node has changed");
+        }
     }
 }
 

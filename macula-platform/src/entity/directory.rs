@@ -83,7 +83,11 @@ pub(super) fn owner_in(view: &TableView, address: &EntityAddress) -> Result<Shar
             Some(table) if !table.hosts.is_empty() => {
                 format!("the hosts of {kind:?} are drained, or cannot use their store: see `macula status` there")
             }
-            _ => format!("no node hosts the kind {kind:?}"),
+            _ => {
+                let hosted = table.kinds.iter().filter(|(_, table)| !table.hosts.is_empty());
+                let hosted = hosted.map(|(kind, _)| &**kind).collect::<Vec<_>>().join(", ");
+                format!("no node hosts the kind {kind:?}{}{hosted}", if hosted.is_empty() { "" } else { ", only: " })
+            }
         })
     })
 }

@@ -11,6 +11,7 @@ use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
 use macula_platform::entity::{EntityAddress, EntityRuntime, Error, JobActions};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::call::EntityRef;
@@ -26,7 +27,8 @@ pub struct EntityContext<E> {
     runtime: EntityRuntime,
     address: EntityAddress,
     provided: ProvidedValues,
-    pub(super) actions: JobActions,
+    /// Behind a lock, so that `cx.tell(cx.tenant(), …)` compiles.
+    pub(super) actions: Mutex<JobActions>,
     kind: PhantomData<fn() -> E>,
 }
 
@@ -46,7 +48,7 @@ impl<E: Entity> EntityContext<E> {
         address: EntityAddress,
         provided: ProvidedValues,
     ) -> Self {
-        Self { runtime, address, provided, actions: JobActions::default(), kind: PhantomData }
+        Self { runtime, address, provided, actions: Mutex::default(), kind: PhantomData }
     }
 
     /// Returns the id of this entity.
@@ -90,12 +92,12 @@ impl<E: Entity> EntityContext<E> {
     ///
     /// [`Error::Invalid`] for an empty name, or a request that cannot be encoded or is too long.
     pub fn remind<R: Request<E>>(
-        &mut self,
+        &self,
         name: &str,
         delay: Duration,
         request: &R,
     ) -> Result<(), Error> {
-        self.actions.remind(name, from_now(delay), None, request::encode(request)?)
+        self.actions.lock().remind(name, from_now(delay), None, request::encode(request)?)
     }
 
     /// As [`remind`](Self::remind), again and again with a period. Ticks that were missed become one request.
@@ -104,28 +106,28 @@ impl<E: Entity> EntityContext<E> {
     ///
     /// As [`remind`](Self::remind), and for a period of zero.
     pub fn remind_every<R: Request<E>>(
-        &mut self,
+        &self,
         name: &str,
         period: Duration,
         request: &R,
     ) -> Result<(), Error> {
-        self.actions.remind(name, from_now(period), Some(period), request::encode(request)?)
+        self.actions.lock().remind(name, from_now(period), Some(period), request::encode(request)?)
     }
 
     /// Removes the reminder with this name, if there is one.
-    pub fn forget(&mut self, name: &str) {
-        self.actions.forget(name);
+    pub fn forget(&self, name: &str) {
+        self.actions.lock().forget(name);
     }
 
     /// Deletes the state and the reminders of this entity after a delay, in place of an earlier expiry.
-    pub fn expire(&mut self, delay: Duration) {
+    pub fn expire(&self, delay: Duration) {
         // At once means in this commit, whichever way the clock is rounded.
-        self.actions.expire(Some(if delay.is_zero() { delay } else { from_now(delay) }));
+        self.actions.lock().expire(Some(if delay.is_zero() { delay } else { from_now(delay) }));
     }
 
     /// Removes the expiry of this entity.
-    pub fn cancel_expiry(&mut self) {
-        self.actions.expire(None);
+    pub fn cancel_expiry(&self) {
+        self.actions.lock().expire(None);
     }
 
     /// Sends a message to an entity of kind `T`. Messages from one entity to another are handled once and in order.
@@ -133,10 +135,10 @@ impl<E: Entity> EntityContext<E> {
     /// # Errors
     ///
     /// [`Error::Invalid`] for an invalid id, or beyond the [limits](super::limits) of one request; [`Error::Forbidden`].
-    pub fn tell<T: Entity>(&mut self, id: &str, request: &impl Request<T>) -> Result<(), Error> {
+    pub fn tell<T: Entity>(&self, id: &str, request: &impl Request<T>) -> Result<(), Error> {
         let to = EntityAddress::new(T::KIND, id)?;
         self.runtime.check_access(&to)?;
-        self.actions.tell(to, request::encode(request)?)
+        self.actions.lock().tell(to, request::encode(request)?)
     }
 
     /// Publishes a message after the commit, at most once.
@@ -144,15 +146,11 @@ impl<E: Entity> EntityContext<E> {
     /// # Errors
     ///
     /// [`Error::Invalid`] for an invalid topic, or a payload that cannot be encoded or is too long.
-    pub fn publish<T: Serialize + ?Sized>(
-        &mut self,
-        topic: &str,
-        payload: &T,
-    ) -> Result<(), Error> {
+    pub fn publish<T: Serialize + ?Sized>(&self, topic: &str, payload: &T) -> Result<(), Error> {
         Topic::new(topic).map_err(|error| Error::Invalid(error.to_string()))?;
         let body = wire::to_body(payload, PAYLOAD_LEN_MAX)
             .map_err(|error| Error::Invalid(error.to_string()))?;
-        self.actions.publish(topic, body);
+        self.actions.lock().publish(topic, body);
         Ok(())
     }
 

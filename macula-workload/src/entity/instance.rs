@@ -125,7 +125,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
             let change = state.take_change().map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);
-            Ok(JobOutcome { reply, state: change, actions: cx.actions })
+            Ok(JobOutcome { reply, state: change, actions: cx.actions.into_inner() })
         })
     }
 }

@@ -22,14 +22,15 @@ fn entities_continue_after_crash_and_expire_in_virtual_time() -> test::Result {
         .program(async |node: Node| node.spawn_entities(carts()).await.map(drop));
     mesh.run(async |mesh| {
         mesh.node(0).entity::<Cart>("ada").call(&CartOp::Expire(Duration::from_secs(120))).await?;
-        for crashed in 0..3 {
+        for count in 1..=3 {
+            let crashed = mesh.owner_of::<Cart>("ada").await?;
             mesh.crash(crashed).await;
             let added = mesh
                 .node((crashed + 1) % 3)
                 .entity::<Cart>("ada")
                 .call(&Add("tea".to_owned()))
                 .await?;
-            assert_eq!(added, crashed + 1);
+            assert_eq!(added, count);
             mesh.restart(crashed).await?;
         }
         tokio::time::sleep(Duration::from_secs(120)).await;

@@ -9,7 +9,8 @@ use macula_core::network::BoxedFuture;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::error::{NodeDown, NotReached, StartFailed};
+use super::error::{BoxError, NodeDown, NotReached, StartFailed};
+use crate::entity::{Entity, EntityAddress};
 use crate::node::Node;
 
 /// Delay after which [`LocalMesh::until`] looks again. The delay doubles each time.
@@ -187,6 +188,32 @@ impl LocalMesh {
     #[track_caller]
     pub fn id(&self, index: usize) -> NodeId {
         self.slot(index).id
+    }
+
+    /// Returns the index of the node that owns an entity, once the hosts share the shards evenly.
+    ///
+    /// # Errors
+    ///
+    /// [`NotReached`] if no node hosts the entity in time.
+    pub async fn owner_of<E: Entity>(&self, id: &str) -> Result<usize, NotReached> {
+        self.until_ok(async || {
+            let node = self.nodes().pop().ok_or("no node runs")?;
+            let (address, placement) =
+                (EntityAddress::new(E::KIND, id)?, node.entities().placement().await?);
+            let kind = placement
+                .kinds
+                .iter()
+                .find(|kind| kind.kind == E::KIND)
+                .ok_or("no node hosts the kind")?;
+            let shares =
+                || kind.hosts.iter().filter(|host| !host.is_leaving).map(|host| host.shards);
+            let is_even = kind.free == 0 && shares().max() <= shares().min().map(|min| min + 1);
+            let owner = node.entities().owner(&address).await?.filter(|_| is_even);
+            (0..self.len())
+                .find(|index| Some(self.id(*index)) == owner)
+                .ok_or_else(|| BoxError::from("shards still move"))
+        })
+        .await
     }
 
     #[track_caller]

@@ -40,6 +40,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a failed request for an epoch is repeated.
 const ACQUIRE_DELAY: Duration = Duration::from_millis(200);
 
+/// Change of the wall clock after which the timers are set again, in milliseconds.
+const CLOCK_STEP_MS: u64 = 250;
+
 /// Maximum number of failing entities that a node names.
 const PROBLEMS_MAX: usize = 1_000;
 
@@ -150,6 +153,18 @@ impl ShardHost {
     /// Returns when to look at the wall clock again for a time of it. The clock may be set in the meantime.
     fn instant_of(&self, now: Instant, wall_ms: u64) -> Instant {
         now + Duration::from_millis(wall_ms.saturating_sub(self.wall_ms(now)).min(60_000))
+    }
+
+    fn set_clock(&mut self, now: Instant, clock: (Instant, Duration)) {
+        let expected_ms = self.wall_ms(now);
+        self.clock = clock;
+        // After a step forward, all timers are late.
+        if self.wall_ms(now).saturating_sub(expected_ms) > CLOCK_STEP_MS {
+            for shard in self.shards.keys().cloned().collect::<Vec<_>>() {
+                self.advance_shard(now, &shard);
+                self.set_timer_by(Timer::Scan(shard), now);
+            }
+        }
     }
 
     /// Sets a timer, unless it is set to an earlier time.
@@ -313,7 +328,7 @@ impl Machine for ShardHost {
                 let hosted = HostedKind { options, active: 0, is_sweeping: false };
                 self.kinds.entry(kind).or_insert(hosted).options = options;
             }
-            Input::Clock(at, since_epoch) => self.clock = (at, since_epoch),
+            Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::Shard(order) => self.order(now, order),
             Input::Call(call, responder) => self.admit(now, *call, responder),
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),

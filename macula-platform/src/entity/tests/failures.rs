@@ -10,7 +10,7 @@ use super::account::{AccountOp, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
 use crate::entity::record::EntityRecord;
 use crate::entity::store::rows;
-use crate::entity::{EntityRequest, Error, KindOptions};
+use crate::entity::{Config, EntityRequest, Error, KindOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -262,4 +262,27 @@ async fn call_whose_reply_waits_for_a_slow_commit_closes_no_cycle() {
     };
     let (forth, back) = tokio::join!(call(host, "a", forward("b", AccountOp::Append(1))), back);
     assert_eq!((forth, back), (Ok((0, None)), Ok((1, Some(1)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reminders_follow_steps_of_the_wall_clock() {
+    let cluster = AccountCluster::start(
+        1,
+        ClusterSetup {
+            config: Config { entities_max: 1, ..Config::default() },
+            ..ClusterSetup::default()
+        },
+    )
+    .await;
+    // Only the second one stays in memory.
+    for id in ["a", "b"] {
+        call(&cluster.caller, id, AccountOp::Remind { token: 1, delay_ms: 20_000 }).await.unwrap();
+    }
+    let fired = async || [cluster.stored("a").await.fired, cluster.stored("b").await.fired];
+    *cluster.wall_start.lock() -= 50 * SECOND;
+    sleep(30 * SECOND).await;
+    assert_eq!(fired().await, [0, 0]);
+    *cluster.wall_start.lock() += 50 * SECOND;
+    sleep(SECOND).await;
+    assert_eq!(fired().await, [1, 1]);
 }

@@ -56,6 +56,8 @@ pub(super) enum EntityCommand {
     #[command(after_help = "Example:\n  macula entity get match acme/7")]
     Get(EntityArgs),
     /// Call an entity, and print the reply as JSON.
+    ///
+    /// A reply such as `{"Err": …}` is a reply, too: the exit code is 0.
     #[command(
         after_help = "Examples:\n  macula entity call match acme/7 View\n  macula entity call match acme/7 Move '{\"player\": \"ada\", \"take\": 2}' --once move-1"
     )]

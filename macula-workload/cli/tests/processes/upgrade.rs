@@ -175,7 +175,8 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
         drop(end);
         writers.map(|writer| writer.join().unwrap()).concat()
     });
-    let listed = until_done(&folders, "client", &["kv", "range", "key/", "--max", "100000"]);
+    let listed =
+        until_done(&folders, "client", &["kv", "range", "key/", "--keys-only", "--max", "100000"]);
     let listed: Vec<_> = listed.lines().filter_map(|line| line.split_whitespace().next()).collect();
     let lost: Vec<_> = keys.iter().filter(|key| !listed.contains(&key.as_str())).collect();
     assert!(lost.is_empty(), "{} of {} writes are lost: {lost:?}", lost.len(), keys.len());

@@ -1,7 +1,7 @@
 //! Entities: supervised actors that are addressed by kind and id, run on at most one node, and lose nothing that they
 //! have acknowledged.
 //!
-//! This module works on bytes. The typed API is `macula_workload::entity`.
+//! States, requests and replies are bytes here. The typed API is `macula_workload::entity`.
 //!
 //! | part | files |
 //! |---|---|

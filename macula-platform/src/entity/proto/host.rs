@@ -1,7 +1,7 @@
 //! Entities of the shards that a node owns: their life cycle, their requests and their commits.
 //!
-//! This file has the inputs and the life cycle of shards. A shard gets a new epoch before any of its entities is read, and
-//! again after each commit with an unknown outcome. So memory never differs from the store by a write that is still to come.
+//! A shard gets a new epoch before any of its entities is read, and again after each commit with an unknown outcome. So no
+//! delayed write changes a row after the host has read it.
 
 mod activation;
 mod commits;

@@ -265,7 +265,7 @@ impl Faulty {
             file.seen = file.kept.clone();
         }
         disk.is_off = false;
-        disk.left = None;
+        (disk.left, disk.fails_after) = (None, None);
         disk.boot += 1;
     }
 

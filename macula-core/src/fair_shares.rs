@@ -46,6 +46,12 @@ impl<U: Ord + Copy> FairShares<U> {
         self.used.saturating_add(count).saturating_add(reserve) <= self.max
     }
 
+    /// Returns true if no user has any capacity.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.used >= self.max
+    }
+
     /// Takes capacity for a user. Returns false if there is none for it.
     pub fn take(&mut self, user: U, count: usize) -> bool {
         let has_capacity = self.has_capacity(user, count);
@@ -95,8 +101,9 @@ mod tests {
     fn small_capacity_has_no_reserve() {
         let mut shares = FairShares::new(2);
         assert!(shares.take('a', 1) && shares.take('a', 1) && !shares.take('b', 1));
+        assert!(shares.is_full());
         shares.release('a', 1);
-        assert!(shares.take('b', 1));
+        assert!(!shares.is_full() && shares.take('b', 1));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::config::KindOptions;
 use super::directory::owner_in;
 use super::error::{EntityStoreError, Error};
 use super::job::EntityBehavior;
-use super::limits::PAGE_ROWS;
+use super::limits::{HOST_INPUTS_MAX, PAGE_ROWS};
 use super::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
 use super::proto::host::{self, KindReport, ShardHost};
 use super::proto::placement::{self, LeaseRenewal, ShardPlacement};
@@ -50,7 +50,7 @@ impl EntityRuntime {
     pub fn host_worker(&self, version: String) -> Result<ChildSpec, InvalidId> {
         let runtime = self.clone();
         let worker = Worker::new(HOST_ID, move || {
-            let (parts, inbox) = (&runtime.0.parts, InputQueue::new(usize::MAX));
+            let (parts, inbox) = (&runtime.0.parts, InputQueue::new(HOST_INPUTS_MAX));
             let node = EntityNode {
                 placement: ShardPlacement::new(parts.node, version.clone(), parts.config),
                 host: ShardHost::new(parts.config, read_clocks()),

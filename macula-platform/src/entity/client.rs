@@ -21,8 +21,8 @@ use super::worker::CALLER;
 /// Shortest and longest delay between two attempts, unless the placement changes.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(250));
 
-/// Time without an outcome after which a caller doubts its copy of the placement.
-const DOUBT_DELAY: Duration = Duration::from_secs(1);
+/// Time without an outcome after which a caller refreshes its copy of the placement.
+const REFRESH_DELAY: Duration = Duration::from_secs(1);
 
 /// Time for which a response may still come from an owner that has handed its shard over.
 const MOVE_GRACE: Duration = Duration::from_millis(50);
@@ -51,14 +51,14 @@ impl EntityRuntime {
     /// [`Error`], which says whether the request may have been committed.
     #[doc(hidden)]
     pub async fn call(&self, request: EntityRequest) -> Result<Bytes, Error> {
-        let result = self.call_once(request).await;
+        let result = self.call_with_retries(request).await;
         if let Err(error) = &result {
             metrics::counter!(CALL_ERRORS, "code" => error.code().to_string()).increment(1);
         }
         result
     }
 
-    async fn call_once(&self, request: EntityRequest) -> Result<Bytes, Error> {
+    async fn call_with_retries(&self, request: EntityRequest) -> Result<Bytes, Error> {
         let EntityRequest { to, message, once, timeout } = request;
         self.check_access(&to)?;
         let (chain, outer_deadline) =
@@ -143,7 +143,7 @@ impl EntityRuntime {
                     Error::Unavailable(why)
                 });
             }
-            if now >= began + DOUBT_DELAY {
+            if now >= began + REFRESH_DELAY {
                 self.0.directory.refresh();
             }
         }
@@ -161,8 +161,8 @@ impl EntityRuntime {
         let timeout_ms = millis(left - RESPONSE_MARGIN.min(left / 10));
         let request = Request::Call(CallAttempt { timeout_ms, ..attempt.clone() });
         let silence = async {
-            while TokioClock.now() + DOUBT_DELAY < deadline {
-                tokio::time::sleep(DOUBT_DELAY).await;
+            while TokioClock.now() + REFRESH_DELAY < deadline {
+                tokio::time::sleep(REFRESH_DELAY).await;
                 self.0.directory.refresh();
             }
             sleep_until(deadline.into()).await;

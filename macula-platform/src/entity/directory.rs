@@ -26,7 +26,7 @@ pub(super) type TableView = Result<Arc<PlacementTable>, Error>;
 pub(super) struct PlacementDirectory {
     kv: Kv,
     view: watch::Sender<TableView>,
-    doubt: Arc<Notify>,
+    refresh: Arc<Notify>,
     /// Runtime of the node, which outlives the runtimes of callers.
     runtime: Option<tokio::runtime::Handle>,
     follower: OnceLock<parking_lot::Mutex<JoinSet<()>>>,
@@ -38,7 +38,7 @@ impl PlacementDirectory {
         Self {
             kv: kv.for_new_user(),
             view: watch::Sender::new(Err(unread)),
-            doubt: Arc::default(),
+            refresh: Arc::default(),
             runtime: tokio::runtime::Handle::try_current().ok(),
             follower: OnceLock::new(),
         }
@@ -47,7 +47,7 @@ impl PlacementDirectory {
     /// Returns a receiver of the table, and starts to follow it if necessary.
     pub(super) fn subscribe(&self) -> watch::Receiver<TableView> {
         self.follower.get_or_init(|| {
-            let follower = follow(self.kv.clone(), self.view.clone(), Arc::clone(&self.doubt));
+            let follower = follow(self.kv.clone(), self.view.clone(), Arc::clone(&self.refresh));
             let runtime = self.runtime.clone().unwrap_or_else(tokio::runtime::Handle::current);
             let mut tasks = JoinSet::new();
             tasks.spawn_on(follower, &runtime);
@@ -62,7 +62,7 @@ impl PlacementDirectory {
 
     /// Reads the table again soon, because the voter of the watch may be behind.
     pub(super) fn refresh(&self) {
-        self.doubt.notify_one();
+        self.refresh.notify_one();
     }
 
     /// Stops following the table.
@@ -123,7 +123,7 @@ fn apply(table: &mut PlacementTable, events: &[Event]) {
     }
 }
 
-async fn follow(kv: Kv, view: watch::Sender<TableView>, doubt: Arc<Notify>) {
+async fn follow(kv: Kv, view: watch::Sender<TableView>, refresh: Arc<Notify>) {
     loop {
         let mut pause = std::pin::pin!(sleep(READ_INTERVAL));
         match read(&kv).await {
@@ -131,14 +131,14 @@ async fn follow(kv: Kv, view: watch::Sender<TableView>, doubt: Arc<Notify>) {
                 if let Ok(before) = &*view.borrow() {
                     table.moves.clone_from(&before.moves);
                 }
-                let doubted = async {
+                let requested = async {
                     pause.as_mut().await;
-                    doubt.notified().await;
+                    refresh.notified().await;
                 };
                 tokio::select! {
                     biased;
                     () = publish_changes(table, watch, &view) => {}
-                    () = doubted => continue,
+                    () = requested => continue,
                 }
             }
             // An earlier table is still of use: owners know whether they are owners.

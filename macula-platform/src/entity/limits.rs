@@ -39,6 +39,9 @@ pub(super) const COMMIT_LEN_MAX: usize = crate::kv::limits::TXN_LEN_MAX - (64 <<
 /// Number of rows that one read of a range returns.
 pub(super) const PAGE_ROWS: usize = 256;
 
+/// Number of queued inputs from which the host takes no request. Callers then try again.
+pub(super) const HOST_INPUTS_MAX: usize = 16_384;
+
 /// Returns a duration in whole milliseconds, rounded up.
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)

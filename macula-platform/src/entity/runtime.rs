@@ -120,8 +120,10 @@ impl EntityRuntime {
         drop(std::mem::take(&mut *self.0.kinds.write()));
     }
 
-    /// Gives an input to the host. Returns false if none runs.
-    pub(super) fn send_to_host(&self, input: proto::Input) -> bool {
-        self.0.host.read().as_ref().map(|inbox| inbox.push_unbounded(input)).is_some()
+    /// Gives an input to the host, if one runs.
+    pub(super) fn send_to_host(&self, input: proto::Input) {
+        if let Some(inbox) = &*self.0.host.read() {
+            inbox.push_unbounded(input);
+        }
     }
 }

@@ -65,10 +65,16 @@ impl EntityRuntime {
         };
         let ended =
             |_| Response::Retry { why: "its host has ended".to_owned(), may_have_run: true };
-        match self.send_to_host(Input::Host(input)) {
-            false => Response::NotOwner,
-            true if has_response => response.await.unwrap_or_else(ended),
-            true => Response::Accepted,
+        let queued =
+            self.0.host.read().as_ref().map(|inbox| inbox.try_push(Input::Host(input)).is_ok());
+        match queued {
+            None => Response::NotOwner,
+            // A refusal would hit all tenants alike. The host refuses only those beyond their share.
+            Some(false) => {
+                Response::Retry { why: "its host is overloaded".to_owned(), may_have_run: false }
+            }
+            Some(true) if has_response => response.await.unwrap_or_else(ended),
+            Some(true) => Response::Accepted,
         }
     }
 }

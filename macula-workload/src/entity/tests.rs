@@ -3,6 +3,7 @@
 mod access;
 mod cart;
 mod stores;
+mod times;
 
 use std::time::Duration;
 

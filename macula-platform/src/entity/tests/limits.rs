@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::account::{AccountOp, LogEnd, call};
 use super::cluster::{AccountCluster, ClusterSetup};
-use crate::entity::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
+use crate::entity::limits::{HOST_INPUTS_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::entity::{Config, Error, KindOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -189,4 +190,15 @@ async fn takeover_reads_no_entity_without_work() {
     cluster.rates.lock().rows_read = 0;
     sleep(10 * SECOND).await;
     assert_eq!((cluster.shards().await, cluster.rates.lock().rows_read), (vec![128], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_local_calls_do_not_fill_memory_while_the_host_does_not_run() {
+    let cluster = AccountCluster::of(1).await;
+    let runtime = &cluster.hosts[&cluster.owner("a").await].runtime;
+    for _ in 0..HOST_INPUTS_MAX + 100 {
+        assert_eq!(call(runtime, "flood/a", AccountOp::Read).now_or_never(), None);
+    }
+    assert_eq!(runtime.0.host.read().as_ref().unwrap().len(), HOST_INPUTS_MAX);
+    assert_eq!(call(runtime, "other/a", AccountOp::Append(1)).await, Ok((1, Some(1))));
 }

@@ -17,6 +17,7 @@ use super::account::{Account, AccountOp, KIND, LogEnd, call, request, send};
 use super::cluster::{AccountCluster, CALLER, ClusterSetup};
 use crate::entity::bug::EntityDefect;
 use crate::entity::{Config, EntityRequest, EntityRuntime, Error, HOST_ID, KindOptions};
+use crate::raft::media::CopyDetector;
 use crate::raft::tests::harness::node;
 
 const SEEDS: u64 = 12;
@@ -153,12 +154,43 @@ impl EntityStorm {
         }
     }
 
+    /// Gives the disk of a voter a fault for a while, and then restarts the voter.
+    async fn strike_disk(&mut self, voter: u8) {
+        let (rng, world) = (&mut self.rng, &mut self.cluster.world);
+        world.start_all(3).await.unwrap();
+        let disk = &world.group.disks[&voter];
+        match rng.gen_range(3) {
+            0 => disk.fill(true),
+            1 => disk.cut_after(rng.gen_range(8)),
+            _ => disk.fail_sync_after(rng.gen_range(4)),
+        }
+        sleep(millis(rng, 1_500)).await;
+        disk.fill(false);
+        world.kill(voter).await;
+        world.start(voter).await.unwrap();
+    }
+
+    /// Replaces the files of a voter by earlier ones, if the two other voters have theirs.
+    async fn restore_voter(&mut self, voter: u8) {
+        let world = &mut self.cluster.world;
+        world.start_all(3).await.unwrap();
+        let backup = world.group.disks[&voter].backup();
+        sleep(millis(&mut self.rng, 1_500)).await;
+        let has_all_voters =
+            world.group.members.values().all(|member| member.members().voters.len() == 3);
+        if has_all_voters && !world.group.disks.values().any(CopyDetector::is_copy) {
+            world.kill(voter).await;
+            world.group.disks[&voter].restore(&backup);
+            world.start(voter).await.unwrap();
+        }
+    }
+
     async fn strike(&mut self) {
         let (rng, world) = (&mut self.rng, &mut self.cluster.world);
         let nodes = || (1..=3).chain([CALLER]).chain(self.cluster.hosts.keys().copied());
         let (victim, other, voter) = (pick(rng, nodes()), pick(rng, nodes()), pick(rng, 1..=3));
         let wires = Arc::clone(&world.group.wires);
-        match rng.gen_range(21) {
+        match rng.gen_range(23) {
             0 => world.cut(victim),
             // The victim still reaches the other hosts, and the store outside of the cluster.
             1 | 2 => (1..=3).for_each(|voter| wires.cut_pair(victim, voter, true)),
@@ -197,6 +229,8 @@ impl EntityStorm {
             16 => self.cluster.voter_clocks[usize::from(voter - 1)]
                 .correct(955 + u32::try_from(rng.gen_range(91)).unwrap()),
             17 => *self.cluster.wall_start.lock() += millis(rng, 10_000),
+            21 => self.strike_disk(voter).await,
+            22 => self.restore_voter(voter).await,
             11..=14 => self.strike_host().await,
             _ => {
                 world.start_all(3).await.unwrap();

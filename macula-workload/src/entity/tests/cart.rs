@@ -44,6 +44,12 @@ impl Request<Cart> for Items {
 #[derive(Serialize, Deserialize)]
 pub(super) enum CartOp {
     Expire(Duration),
+    CancelExpiry,
+    /// Adds an item with this period.
+    Subscribe(Duration),
+    Unsubscribe,
+    /// Adds an item, and never returns.
+    Hang,
     Announce {
         fails: bool,
     },
@@ -61,6 +67,13 @@ impl Request<Cart> for CartOp {
     async fn handle(self, cart: &mut Cart, cx: &mut EntityContext<Cart>) -> Result<()> {
         match self {
             Self::Expire(delay) => cx.expire(delay),
+            Self::CancelExpiry => cx.cancel_expiry(),
+            Self::Subscribe(period) => cx.remind_every("tea", period, &Add("tea".to_owned()))?,
+            Self::Unsubscribe => cx.forget("tea"),
+            Self::Hang => {
+                cart.items.push("sample".to_owned());
+                std::future::pending::<()>().await;
+            }
             Self::Announce { fails } => {
                 cart.items.push("sample".to_owned());
                 let announced = (

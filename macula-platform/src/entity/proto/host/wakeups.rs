@@ -63,8 +63,7 @@ impl WakeQueue {
     }
 
     fn pop(&mut self) -> Option<(EntityAddress, WakeReason)> {
-        // Key 0 stands for a tenant without entities, which has capacity unless the limit is reached.
-        if self.tenants.is_empty() || !self.waking.has_capacity(0, 1) {
+        if self.tenants.is_empty() || self.waking.is_full() {
             return None;
         }
         let after = self.last_tenant.wrapping_add(1);

@@ -62,8 +62,13 @@ impl Swim {
         let is_soon = views_differed || self.is_newcomer || is_incomplete;
         let wait = if is_soon { SYNC_SOON } else { self.config.sync_interval };
         self.set_jittered(Timer::Sync, now, wait);
-        if let Some(node) = self.probe_list.pick(1, None, &mut self.entropy).pop() {
+        let Some(node) = self.probe_list.pick(1, None, &mut self.entropy).pop() else { return };
+        if is_soon || !self.first_view.is_complete {
             self.send_digest(now, node);
+        } else {
+            // The own record with its certificate is most of a digest. A member that lacks the record asks for it.
+            self.synced_at = Some(now);
+            self.send(node, GossipBody::Digest { sums: self.checksums.all().to_vec() });
         }
     }
 

@@ -449,3 +449,19 @@ fn seed_is_not_pinged_at_address_of_another_member() {
     };
     assert_eq!((pings(9), pings(1)), (1, 0));
 }
+
+#[test]
+fn digest_of_settled_node_has_no_record_and_its_receiver_asks_for_a_missing_one() {
+    let config = Config { probe_interval: ms(600_000), ..Config::default() };
+    let (mut swim, now) = swim(1, config);
+    tell(&mut swim, now, Input::Found);
+    run_until(&mut swim, now + ms(20_000));
+    swim.broadcasts = Default::default();
+    let now = now + ms(60_000);
+    let outputs = wake(&mut swim, now);
+    let is_digest = |message: &&Message| matches!(message.body, GossipBody::Digest { .. });
+    let digest = sent(&outputs, 1).into_iter().find(is_digest).unwrap();
+    assert_eq!(digest.updates, []);
+    let outputs = tell(&mut swim, now, says(8, Vec::new(), digest.body.clone()));
+    assert_eq!(sent(&outputs, 8)[0].body, GossipBody::Ask { nodes: vec![node(Address(8))] });
+}

@@ -24,6 +24,7 @@ pub mod machine;
 pub mod metrics;
 pub mod network;
 pub mod path;
+mod ractor_features;
 pub mod random;
 pub mod rate_limit;
 pub mod replica;

@@ -16,6 +16,8 @@ mod mesh;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use test_needs::needs;
+
 use library::start;
 
 /// A project outside of this workspace, which goes with its test.
@@ -127,12 +129,9 @@ fn write_recording_program(top: &Path) {
 }
 
 /// The build script reads files of cargo that are not documented. This test notices when they change.
+#[needs(git)]
 #[test]
 fn build_records_url_and_commit_of_cargo_install_git() {
-    let is_required = std::env::var("MACULA_TOOLS").is_ok_and(|value| value == "required");
-    if !is_required && Command::new("git").arg("--version").output().is_err() {
-        return;
-    }
     let folder = Project::named("installed");
     let top = folder.0.join("sources.git");
     write_recording_program(&top);
@@ -163,11 +162,9 @@ fn build_records_url_and_commit_of_cargo_install_git() {
 
 /// The check of a generated project takes minutes, so it runs only with `MACULA_TOOLS=required`, as in `.ci/run`. The
 /// target folder and the profiles of this workspace spare most of the compilation.
+#[needs(MACULA_TOOLS)]
 #[test]
-fn generated_project_compiles_with_its_tests() {
-    if !std::env::var("MACULA_TOOLS").is_ok_and(|value| value == "required") {
-        return;
-    }
+fn generated_project_compiles_and_names_unsupported_features_of_ractor() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let (project, output) = Project::create("words", &["--path", top.to_str().unwrap()]);
     assert!(output.status.success(), "{}", text(&output.stderr));
@@ -180,4 +177,13 @@ fn generated_project_compiles_with_its_tests() {
     cargo.args(["check", "--offline", "--tests", "--config", "profiles.toml"]);
     let output = cargo.env("CARGO_TARGET_DIR", target).current_dir(&project.0).output().unwrap();
     assert!(output.status.success(), "{}", text(&output.stderr));
+    for feature in ["async-trait", "cluster"] {
+        let manifest = project.read("Cargo.toml");
+        let ractor = format!("[dependencies.ractor]\nversion = '0.16'\nfeatures = ['{feature}']");
+        std::fs::write(project.0.join("Cargo.toml"), format!("{manifest}\n{ractor}")).unwrap();
+        let errors = text(&cargo.output().unwrap().stderr);
+        let first = errors.split("\nerror").nth(1).unwrap();
+        assert!(first.contains(&format!("ractor's feature `{feature}`")), "{errors}");
+        std::fs::write(project.0.join("Cargo.toml"), manifest).unwrap();
+    }
 }

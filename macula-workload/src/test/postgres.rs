@@ -1,6 +1,6 @@
 //! PostgreSQL server of one test, on a free port of the loopback interface.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
@@ -24,12 +24,10 @@ pub struct PostgresServer {
 impl PostgresServer {
     /// Starts a server, with TLS if it gets a certificate and its key in PEM.
     ///
-    /// Without PostgreSQL it says on standard error that the test has not run, and returns `None`.
-    ///
     /// # Errors
     ///
-    /// If the server does not start, or is not installed while `MACULA_TOOLS` is `required`.
-    pub fn start(tls: Option<(&str, &str)>) -> io::Result<Option<Self>> {
+    /// If the server does not start, or is not installed.
+    pub fn start(tls: Option<(&str, &str)>) -> io::Result<Self> {
         let versions = std::fs::read_dir(VERSIONS)
             .into_iter()
             .flatten()
@@ -38,13 +36,7 @@ impl PostgresServer {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let mut folders = std::env::split_paths(&path).chain(versions);
         let Some(programs) = folders.find(|folder| folder.join("initdb").exists()) else {
-            if std::env::var("MACULA_TOOLS").is_ok_and(|tools| tools == "required") {
-                return Err(io::Error::other("PostgreSQL is not installed"));
-            }
-            // The test harness captures `eprintln!`, and not this.
-            let test = std::thread::current().name().unwrap_or("a test").to_owned();
-            writeln!(io::stderr(), "NOT RUN: {test} needs PostgreSQL (the program `initdb`)")?;
-            return Ok(None);
+            return Err(io::Error::other("PostgreSQL is not installed"));
         };
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let folder =
@@ -64,7 +56,7 @@ impl PostgresServer {
         }
         server.write("postgresql.auto.conf", &settings)?;
         server.resume()?;
-        Ok(Some(server))
+        Ok(server)
     }
 
     /// Returns the URL of the server's database, without an `sslmode`.

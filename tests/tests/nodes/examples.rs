@@ -23,7 +23,7 @@ static EXAMPLES: LazyLock<PathBuf> = LazyLock::new(|| {
         .args(["build", "--quiet", "--locked", "--workspace", "--examples", "--bins"])
         .arg("--target-dir")
         .arg(profile.parent().unwrap())
-        .args(profile.ends_with("release").then_some("--release"))
+        .args(["--profile", if profile.ends_with("release") { "release" } else { "test" }])
         .status();
     assert!(status.unwrap().success(), "the examples were not built");
     profile.join("examples")

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use super::browser::Browser;
-use super::{Folders, HANGS, Running, SILENT, http, macula, text, told};
+use super::{Folders, HANGS, Running, SILENT, http, macula, text};
 
 const TENANTS: usize = 8;
 const MATCHES: usize = 2_000;
@@ -30,7 +31,9 @@ static ARENA: LazyLock<PathBuf> = LazyLock::new(|| {
         "--bins",
         "--target-dir",
     ]);
-    cargo.arg(profile.parent().unwrap()).args(profile.ends_with("release").then_some("--release"));
+    cargo
+        .arg(profile.parent().unwrap())
+        .args(["--profile", if profile.ends_with("release") { "release" } else { "test" }]);
     assert!(cargo.status().unwrap().success(), "the examples were not built");
     profile.join("examples/arena")
 });
@@ -136,24 +139,14 @@ struct ArenaServers<'a> {
 impl ArenaServers<'_> {
     /// Starts the server of a folder, which is made if necessary.
     fn start(&mut self, name: &str, version: &str, voters: usize) {
-        let (folder, realm) = (self.folders.at(name), self.folders.at("realm"));
-        if !std::fs::exists(&folder).unwrap() {
-            told(&[
-                "init",
-                &folder,
-                "--json",
-                "--listen",
-                "127.0.0.1:0",
-                "--join",
-                &realm,
-                "--role",
-                "voter",
-            ]);
-        }
+        self.folders.init_voter(name);
         let seeds: Vec<_> =
             self.running.values().map(|server| server.address.to_string()).collect();
         let mut command = Command::new(&*ARENA);
-        command.args([&folder, "127.0.0.1:0"]).stdout(Stdio::piped()).env("MACULA_LOG", "info");
+        command
+            .args([&self.folders.at(name), "127.0.0.1:0"])
+            .stdout(Stdio::piped())
+            .env("MACULA_LOG", "info");
         command
             .env("MACULA_MESH__SEEDS", format!("{seeds:?}"))
             .env("MACULA_ENTITIES__VERSION", version);
@@ -285,11 +278,12 @@ fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
     assert!(played.into_inner() >= MATCHES);
 }
 
+#[needs(chromedriver)]
 #[test]
 fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     LazyLock::force(&ARENA);
     let (folders, doors) = (Folders::new("arena-browser"), LoadBalancer::default());
-    let Some(browser) = Browser::start(&folders.path) else { return };
+    let browser = Browser::start(&folders.path);
     folders.init("realm", None);
     let mut servers = ArenaServers { folders: &folders, doors: &doors, running: BTreeMap::new() };
     servers.start("realm", "1", 0);

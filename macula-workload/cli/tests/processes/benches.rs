@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use serde_json::Value;
+use test_needs::needs;
 
 use super::cli::run;
 use super::{Folders, text, told};
@@ -130,16 +131,13 @@ fn bench_crdt_reports_all_figures() {
     );
 }
 
+#[needs(disk)]
 #[test]
 fn bench_kv_reports_all_figures_and_disk() {
     let folder = Folders::new("bench");
     let place = folder.path.to_str().unwrap();
     let output = run(&["bench", "kv", "--json", "--scale", "1000", "--dir", place]);
     let said = text(&output.stderr);
-    if said.contains("is not stored on a disk") {
-        eprintln!("skipped: the tests run where nothing is brought to a disk");
-        return;
-    }
     assert_eq!(output.status.code(), Some(0), "{said}");
     let suite: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(suite["suite"], "kv");
@@ -166,6 +164,7 @@ fn bench_kv_reports_all_figures_and_disk() {
     }
 }
 
+#[needs(disk)]
 #[test]
 fn bench_entities_reports_all_figures() {
     let folders = Folders::new("bench-entities");

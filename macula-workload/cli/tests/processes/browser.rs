@@ -1,7 +1,6 @@
 //! A headless browser, from the programs `chromium` and `chromedriver`.
 //!
-//! Without them a test passes, unless `MACULA_TOOLS` is `required`, as in `.ci/run`. With `MACULA_PICTURES=DIR` tests leave
-//! pictures there.
+//! With `MACULA_PICTURES=DIR` tests leave pictures there.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -29,8 +28,7 @@ impl Drop for Browser {
 }
 
 impl Browser {
-    /// Starts the browser, if it is installed.
-    pub(super) fn start(folder: &Path) -> Option<Self> {
+    pub(super) fn start(folder: &Path) -> Self {
         // Another process could take the free port before the driver does.
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let mut command = Command::new("chromedriver");
@@ -39,10 +37,8 @@ impl Browser {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        let are_required = std::env::var("MACULA_TOOLS").is_ok_and(|said| said == "required");
-        assert!(driver.is_ok() || !are_required, "chromedriver is not installed");
         let mut browser = Self {
-            driver: driver.ok()?,
+            driver: driver.expect("chromedriver is not installed"),
             address: format!("127.0.0.1:{port}"),
             session: String::new(),
         };
@@ -74,7 +70,7 @@ impl Browser {
             if answer.status == 200 {
                 browser.session =
                     format!("/session/{}", answer.json()["value"]["sessionId"].as_str().unwrap());
-                return Some(browser);
+                return browser;
             }
             assert!(TokioClock.now() < until, "the browser does not start: {}", answer.body);
             std::thread::sleep(Duration::from_millis(100));

@@ -8,6 +8,7 @@ use macula_workload::prelude::*;
 use macula_workload::{Config, path::ChildId};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde_json::json;
+use test_needs::needs;
 
 use super::browser::Browser;
 use super::{Folders, http};
@@ -44,11 +45,12 @@ async fn start(folders: &Folders, listen: &str) -> (Node, Handle<String>) {
     (node, handle)
 }
 
+#[needs(chromedriver)]
 #[test]
 fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
     let folders = Folders::new("console");
     folders.init("a", None);
-    let Some(browser) = Browser::start(&folders.path) else { return };
+    let browser = Browser::start(&folders.path);
     drop(macula_workload::telemetry::install());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let listen = format!(

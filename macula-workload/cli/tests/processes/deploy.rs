@@ -7,17 +7,14 @@ mod program;
 mod versions;
 
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 
-use super::{Folders, HANGS, Running, macula, text, told};
+use super::{Folders, HANGS, Running, macula, text, this_test, told};
 use journal::{Record, Switch};
 use versions::{A, B, Version};
-
-/// Name of the test, which runs again as each program.
-const TEST: &str = "deploy::deploys_lose_no_call_job_or_increment";
 
 /// Time limit for a state of the deployment.
 const WITHIN: Duration = Duration::from_mins(2);
@@ -63,26 +60,12 @@ impl Deployment {
     /// Starts a process in a folder, or with a new identity.
     fn start<V: Version>(&mut self, folder: Option<String>) {
         self.started += 1;
-        let name = folder.unwrap_or_else(|| {
-            let name = format!("node{}", self.started);
-            let (folder, realm) = (self.folders.at(&name), self.folders.at("realm"));
-            told(&[
-                "init",
-                &folder,
-                "--json",
-                "--listen",
-                "127.0.0.1:0",
-                "--join",
-                &realm,
-                "--role",
-                "voter",
-            ]);
-            name
-        });
+        let name = folder.unwrap_or_else(|| format!("node{}", self.started));
+        self.folders.init_voter(&name);
         let seeds: Vec<_> =
             self.instances.iter().map(|it| it.process.address.to_string()).collect();
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", TEST, "--nocapture"]).stdout(Stdio::null());
+        let mut command = this_test();
+        command.stdout(Stdio::null());
         command.env(program::FOLDER, self.folders.at(&name)).env(program::VERSION, V::NAME);
         command.env(program::NUMBER, self.started.to_string());
         command.env("MACULA_CONSENSUS__EXPECTED_VOTERS", "3").env("MACULA_ADMIN__LISTEN", "none");

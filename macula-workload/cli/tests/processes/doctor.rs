@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use super::consensus::{run, start, until_done};
 use super::endpoint::Endpoint;
-use super::seed_names::{in_namespaces, run as run_tool};
+use super::namespaces::{in_namespaces, run as run_tool};
 use super::{Folders, Running, SILENT, macula, text};
 
 /// The checks that find something, by the command as it is.
@@ -108,9 +109,10 @@ fn lost_voter_is_reported_while_majority_responds() {
     b.stop();
 }
 
+#[needs(namespaces)]
 #[test]
 fn doctor_finds_disks_that_are_full_or_cannot_be_written() {
-    in_namespaces("doctor::doctor_finds_disks_that_are_full_or_cannot_be_written", || {
+    in_namespaces(|| {
         let folders = Folders::new("doctor-disks");
         folders.init("a", None);
         let (own, small) = (folders.at("a"), folders.at("small"));

@@ -10,6 +10,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::topic::Topic;
 use macula_workload::{Config, Node};
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use super::health::until_found;
 use super::http::{self, Answer};
@@ -339,13 +340,12 @@ fn drained_raft_leader_transfers_leadership_to_another_voter() {
 }
 
 /// Sends a request over TLS with curl, and accepts any certificate.
-fn curl(arguments: &[&str]) -> Option<String> {
+fn curl(arguments: &[&str]) -> String {
     let output = Command::new("curl").args(["--silent", "--insecure"]).args(arguments).output();
-    let are_required = std::env::var("MACULA_TOOLS").is_ok_and(|said| said == "required");
-    assert!(output.is_ok() || !are_required, "curl is not installed");
-    Some(text(&output.ok()?.stdout))
+    text(&output.expect("curl is not installed").stdout)
 }
 
+#[needs(curl)]
 #[test]
 fn remote_endpoint_uses_tls_and_requires_token_except_for_probes() {
     let folders = Folders::new("endpoint-tls");
@@ -375,10 +375,9 @@ fn remote_endpoint_uses_tls_and_requires_token_except_for_probes() {
     let port = address.rsplit(':').next().unwrap();
     let url = |path: &str| format!("https://localhost:{port}{path}");
     consensus::until_done(&folders, "a", &["status"]);
-    let Some(probe) = curl(&[&url("/readyz")]) else { return };
-    assert_eq!(probe, r#"{"ready":true}"#);
-    assert!(curl(&[&url("/api/v1/peers")]).unwrap().contains("needs the token"));
+    assert_eq!(curl(&[&url("/readyz")]), r#"{"ready":true}"#);
+    assert!(curl(&[&url("/api/v1/peers")]).contains("needs the token"));
     let token = format!("Authorization: Bearer {token}");
-    assert!(curl(&["-H", &token, &url("/api/v1/peers")]).unwrap().contains("\"peers\":[]"));
+    assert!(curl(&["-H", &token, &url("/api/v1/peers")]).contains("\"peers\":[]"));
     node.stop();
 }

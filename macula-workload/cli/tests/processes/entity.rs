@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use macula_workload::test::PostgresServer;
 use serde_json::json;
+use test_needs::needs;
 
 use super::{Folders, Running, http, macula, text};
 
@@ -106,15 +107,13 @@ fn entities_are_listed_found_read_and_called_by_command_and_over_http() {
     node.stop();
 }
 
+#[needs(postgres)]
 #[test]
 fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
     let certified = |_| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let [own, foreign] = [0, 1].map(certified);
-    let Some(server) =
-        PostgresServer::start(Some((&own.cert.pem(), &own.signing_key.serialize_pem()))).unwrap()
-    else {
-        return;
-    };
+    let server =
+        PostgresServer::start(Some((&own.cert.pem(), &own.signing_key.serialize_pem()))).unwrap();
     let folders = Folders::new("entity-postgres");
     folders.init("a", None);
     for (name, content) in [

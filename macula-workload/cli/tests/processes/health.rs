@@ -9,11 +9,12 @@ use macula_core::identity::file::write_key;
 use macula_core::identity::{Authority, Keypair, Validity};
 use macula_core::settings::DAY;
 use serde_json::Value;
+use test_needs::needs;
 
 use super::consensus::{run, start, until_done};
 use super::endpoint::Endpoint;
+use super::namespaces::{in_namespaces, run as run_tool};
 use super::nat::lab::until;
-use super::seed_names::{in_namespaces, run as run_tool};
 use super::service::Systemd;
 use super::{Folders, Running, SILENT, macula, text};
 
@@ -123,6 +124,7 @@ fn node_with_expired_certificate_is_not_ready_until_its_secret_is_renewed() {
     node.stop();
 }
 
+#[needs(curl)]
 #[test]
 fn admin_endpoint_takes_renewed_certificate_on_sighup_and_by_itself() {
     let folders = Folders::new("health-admin");
@@ -135,25 +137,26 @@ fn admin_endpoint_takes_renewed_certificate_on_sighup_and_by_itself() {
     node.says("admin endpoint is listening");
     let url = format!("{}/healthz", Endpoint::of(&folders, "a").address);
     let presented = || {
-        let shown = Command::new("curl").args(["--insecure", "--verbose", &url]).output().ok()?;
+        let shown = Command::new("curl").args(["--insecure", "--verbose", &url]).output().unwrap();
         let shown = text(&shown.stderr);
-        Some(shown.lines().find(|line| line.contains("expire date")).unwrap().to_owned())
+        shown.lines().find(|line| line.contains("expire date")).unwrap().to_owned()
     };
-    let Some(first) = presented() else { return };
+    let first = presented();
     secret.issue(200);
     node.signal("HUP");
     node.says("reloaded identity and access rules");
-    let second = presented().unwrap();
+    let second = presented();
     assert_ne!(first, second);
     secret.issue(300);
     node.says("loaded the files of the admin endpoint's certificate");
-    assert_ne!(second, presented().unwrap());
+    assert_ne!(second, presented());
     node.stop();
 }
 
+#[needs(namespaces)]
 #[test]
 fn node_is_not_ready_while_its_disk_is_full() {
-    in_namespaces("health::node_is_not_ready_while_its_disk_is_full", || {
+    in_namespaces(|| {
         let folders = Folders::new("health-disk");
         let volume = folders.at("a");
         std::fs::create_dir(&volume).unwrap();
@@ -172,9 +175,10 @@ fn node_is_not_ready_while_its_disk_is_full() {
     });
 }
 
+#[needs(namespaces)]
 #[test]
 fn keys_are_deleted_on_full_disk_after_removal_of_ballast() {
-    in_namespaces("health::keys_are_deleted_on_full_disk_after_removal_of_ballast", || {
+    in_namespaces(|| {
         let folders = Folders::new("health-ballast");
         let (volume, ballast) = (folders.at("a"), folders.path.join("a/consensus/ballast"));
         std::fs::create_dir(&volume).unwrap();

@@ -2,12 +2,14 @@
 
 use std::collections::VecDeque;
 use std::fs::{File, Permissions};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use super::seed_names::{self, in_namespaces};
+use test_needs::needs;
+
+use super::namespaces::{self, in_namespaces};
 use super::{Folders, Running, heard, macula, text};
 
 /// A user that owns nothing.
@@ -115,15 +117,15 @@ fn node_loads_identity_with_mode_0440_and_extra_blanks_from_deep_folder() {
     node.stop();
 }
 
+#[needs(namespaces)]
 #[test]
 fn node_runs_in_a_read_only_folder_and_names_the_keys_that_move_its_files() {
-    let test = "host::node_runs_in_a_read_only_folder_and_names_the_keys_that_move_its_files";
-    in_namespaces(test, || {
+    in_namespaces(|| {
         let folders = Folders::new("host-read-only");
         let a = folders.init("a", None);
         let folder = folders.at("a");
-        seed_names::run("mount", &["--bind", &folder, &folder]);
-        seed_names::run("mount", &["-o", "remount,bind,ro", &folder]);
+        namespaces::run("mount", &["--bind", &folder, &folder]);
+        namespaces::run("mount", &["-o", "remount,bind,ro", &folder]);
         let mut as_it_is = macula(&["run", "--config", &folders.configuration("a")]);
         let refused = as_it_is.output().unwrap();
         assert_eq!(refused.status.code(), Some(1));
@@ -134,7 +136,7 @@ fn node_runs_in_a_read_only_folder_and_names_the_keys_that_move_its_files() {
             node.says(key);
         }
         node.stop();
-        seed_names::run("umount", &[&folder]);
+        namespaces::run("umount", &[&folder]);
     });
 }
 
@@ -157,14 +159,10 @@ fn both_nodes_warn_when_folder_was_copied() {
 }
 
 /// Only root can run commands as another user.
+#[needs(root)]
 #[test]
 fn admin_socket_accepts_root_and_refuses_other_users() {
-    let folders = Folders::new("host-users");
-    let own = std::fs::metadata(&folders.path).unwrap().uid();
-    if own != 0 {
-        eprintln!("admin_socket_accepts_root_and_refuses_other_users was not run: it needs root");
-        return;
-    }
+    let _watchdog = Folders::new("host-users");
     // The other user needs access to all of these files.
     let folder = std::env::temp_dir().join(format!("macula-users-{}", std::process::id()));
     let program = folder.join("macula");

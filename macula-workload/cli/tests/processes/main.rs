@@ -29,6 +29,7 @@ mod http;
 mod kubernetes;
 mod log;
 mod manual;
+mod namespaces;
 mod nat;
 mod otlp;
 mod pause;
@@ -39,6 +40,7 @@ mod relay;
 mod restore;
 mod seed_names;
 mod service;
+mod soak;
 mod tokens;
 mod topics;
 mod upgrade;
@@ -63,6 +65,18 @@ fn macula(arguments: &[&str]) -> Command {
         .env_remove("RUST_LOG")
         .env_remove("MACULA_SET");
     command.env_remove("MACULA_POWER_ROUNDS");
+    command
+}
+
+/// Returns the command that runs the current test in another process. The test harness names its thread after the test.
+fn this_test() -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args([
+        "--exact",
+        std::thread::current().name().unwrap(),
+        "--include-ignored",
+        "--nocapture",
+    ]);
     command
 }
 
@@ -133,6 +147,22 @@ impl Folders {
             arguments.extend(["--join", other]);
         }
         told(&arguments).get("node").unwrap().as_str().unwrap().to_owned()
+    }
+
+    /// Makes the folder of a node that may vote in the realm of the folder `realm`, unless the folder exists.
+    fn init_voter(&self, name: &str) {
+        let (folder, realm) = (self.at(name), self.at("realm"));
+        if !std::fs::exists(&folder).unwrap() {
+            told(&[
+                "init",
+                &folder,
+                "--json",
+                "--listen=127.0.0.1:0",
+                "--join",
+                &realm,
+                "--role=voter",
+            ]);
+        }
     }
 
     /// Calls the `node/ping` of a node, with the identity in a folder.

@@ -1,4 +1,4 @@
-//! Nodes behind NAT routers and firewalls. The tests need `nft`, and two need `miniupnpd`.
+//! Nodes behind NAT routers and firewalls.
 //!
 //! `MACULA_NAT_PAIRS=all` tries all pairs of networks.
 
@@ -7,9 +7,9 @@ pub(super) mod lab;
 use std::process::Stdio;
 use std::time::Duration;
 
-use lab::{
-    LabNode, Network, firewall, inside, join_lan, public_ip, shell, site, until, with_programs,
-};
+use test_needs::needs;
+
+use lab::{LabNode, Network, firewall, in_lab, inside, join_lan, public_ip, shell, site, until};
 
 use super::Folders;
 use super::child::KillOnDrop;
@@ -62,10 +62,11 @@ fn check_pair(networks: [Network; 2], listen: &str) {
     lab::remove_sites();
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn pairs_of_networks_get_best_path_without_failed_call() {
     use Network::{Cone, NoUdp, Public, Symmetric, Unfiltered};
-    with_programs("pairs_of_networks_get_best_path_without_failed_call", &[], || {
+    in_lab(|| {
         if std::env::var("MACULA_NAT_PAIRS").is_ok_and(|pairs| pairs == "all") {
             let all = [Public, Cone, Unfiltered, Symmetric, NoUdp];
             for pair in all.into_iter().flat_map(|one| all.map(|other| [one, other])) {
@@ -79,9 +80,10 @@ fn pairs_of_networks_get_best_path_without_failed_call() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn nodes_use_lan_that_is_not_their_default_route() {
-    with_programs("nodes_use_lan_that_is_not_their_default_route", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-lan");
         two_sites([Network::Symmetric; 2]);
         join_lan(2, "a", 3);
@@ -90,9 +92,10 @@ fn nodes_use_lan_that_is_not_their_default_route() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn node_that_reaches_relay_over_ipv6_punches_to_peer_with_only_ipv4() {
-    with_programs("node_that_reaches_relay_over_ipv6_punches_to_peer_with_only_ipv4", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-dual-stack");
         two_sites([Network::Cone; 2]);
         shell(
@@ -108,9 +111,10 @@ fn node_that_reaches_relay_over_ipv6_punches_to_peer_with_only_ipv4() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
-    with_programs("node_without_udp_joins_over_port_443_and_returns_to_udp", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-tcp");
         two_sites([Network::NoUdp, Network::Cone]);
         firewall("r1", "add rule inet lab through iifname lan tcp dport != 443 drop");
@@ -124,9 +128,10 @@ fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn calls_continue_while_addresses_of_router_and_host_change() {
-    with_programs("calls_continue_while_addresses_of_router_and_host_change", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-changes");
         two_sites([Network::Cone; 2]);
         let [seed, a, b] = start(&folders, &["transport.listen=[]"]);
@@ -154,9 +159,10 @@ fn calls_continue_while_addresses_of_router_and_host_change() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn direct_path_that_carries_no_data_is_left_for_relay() {
-    with_programs("direct_path_that_carries_no_data_is_left_for_relay", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-stall");
         two_sites([Network::Cone; 2]);
         // No connection ends by its timeout while the test waits.
@@ -168,16 +174,16 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
     });
 }
 
-/// The relay is in a container that publishes only its TCP port.
+/// Firewall of a relay in a container that publishes only its TCP port.
+const RELAY_WITHOUT_UDP: &str = "table inet lab { chain own { type filter hook input priority filter; meta l4proto udp drop; }; }";
+
+#[needs(namespaces, nft)]
 #[test]
 fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
-    with_programs("relay_without_udp_is_reached_over_tcp_and_coordinates_punching", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-tcp-relay");
         two_sites([Network::Cone; 2]);
-        firewall(
-            "",
-            "table inet lab { chain own { type filter hook input priority filter; meta l4proto udp drop; }; }",
-        );
+        firewall("", RELAY_WITHOUT_UDP);
         let [seed, a, b] = start(&folders, &[]);
         // The relay sees no UDP port, but these routers keep the ports that the nodes listen on.
         a.until_path(&b, "punched");
@@ -185,9 +191,23 @@ fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
     });
 }
 
+#[needs(namespaces, nft)]
+#[test]
+fn relay_without_udp_carries_calls_of_nodes_that_cannot_punch() {
+    in_lab(|| {
+        let folders = Folders::new("nat-tcp-relayed");
+        two_sites([Network::Symmetric; 2]);
+        firewall("", RELAY_WITHOUT_UDP);
+        let [_seed, a, b] = start(&folders, &[]);
+        a.until_path(&b, "relayed_tcp");
+        until("the reason", || a.calls(&b) && a.sees(&b, "path_reason") == "udp_blocked");
+    });
+}
+
+#[needs(namespaces, nft)]
 #[test]
 fn busy_direct_path_stays_while_it_loses_packets_and_all_probes() {
-    with_programs("busy_direct_path_stays_while_it_loses_packets_and_all_probes", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-loss");
         two_sites([Network::Cone; 2]);
         let [seed, a, b] = start(&folders, &["transport.listen=[]"]);
@@ -210,9 +230,10 @@ fn busy_direct_path_stays_while_it_loses_packets_and_all_probes() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn nodes_punch_again_after_restart_of_their_actors() {
-    with_programs("nodes_punch_again_after_restart_of_their_actors", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-restart");
         two_sites([Network::Cone; 2]);
         firewall("r1", &format!("add rule inet lab through ip daddr {} drop", public_ip(2, 2)));
@@ -227,9 +248,10 @@ fn nodes_punch_again_after_restart_of_their_actors() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn member_behind_firewall_is_reported_and_then_reached_through_relay() {
-    with_programs("member_behind_firewall_is_reported_and_then_reached_through_relay", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-firewall");
         two_sites([Network::Public; 2]);
         // Both pass the check of the seed, and cannot reach each other.
@@ -276,9 +298,10 @@ fn miniupnpd(folders: &Folders, has_upnp: bool, lifetime_s: u32) -> KillOnDrop {
     daemon
 }
 
+#[needs(namespaces, nft, miniupnpd)]
 #[test]
 fn port_mapping_connects_two_symmetric_nats_directly() {
-    with_programs("port_mapping_connects_two_symmetric_nats_directly", &["miniupnpd"], || {
+    in_lab(|| {
         for has_upnp in [false, true] {
             let folders = Folders::new("nat-mapping");
             two_sites([Network::Symmetric; 2]);
@@ -301,9 +324,10 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
     });
 }
 
+#[needs(namespaces, nft, miniupnpd)]
 #[test]
 fn renewed_port_mapping_still_leads_to_the_node() {
-    with_programs("renewed_port_mapping_still_leads_to_the_node", &["miniupnpd"], || {
+    in_lab(|| {
         const LIFETIME_S: u32 = 4;
         let folders = Folders::new("nat-renewal");
         two_sites([Network::Symmetric; 2]);
@@ -318,9 +342,10 @@ fn renewed_port_mapping_still_leads_to_the_node() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn nodes_without_seeds_find_each_other_by_mdns() {
-    with_programs("nodes_without_seeds_find_each_other_by_mdns", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-mdns");
         site(1, Network::Cone, &["a", "b"]);
         folders.init("seed", None);
@@ -330,9 +355,10 @@ fn nodes_without_seeds_find_each_other_by_mdns() {
     });
 }
 
+#[needs(namespaces, nft)]
 #[test]
 fn nodes_with_loopback_seed_send_nothing_to_other_addresses() {
-    with_programs("nodes_with_loopback_seed_send_nothing_to_other_addresses", &[], || {
+    in_lab(|| {
         let folders = Folders::new("nat-loopback");
         site(1, Network::Public, &["unused"]);
         firewall(

@@ -1,7 +1,4 @@
 //! A real Prometheus reads a mesh under load: every panel of the dashboards and every rule has data.
-//!
-//! The test needs the programs `prometheus` and `promtool`. Without them it passes, unless `MACULA_TOOLS` is
-//! `required`, as in `.ci/run`.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -12,26 +9,11 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use super::child::KillOnDrop;
 use super::endpoint::Endpoint;
 use super::{Folders, Running, SILENT, http, text, told};
-
-/// Returns true if the programs are installed.
-fn has_tools() -> bool {
-    let is_there = |name| {
-        Command::new(name)
-            .arg("--version")
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status()
-            .is_ok()
-    };
-    let are_there = is_there("prometheus") && is_there("promtool");
-    let are_required = std::env::var("MACULA_TOOLS").is_ok_and(|said| said == "required");
-    assert!(are_there || !are_required, "prometheus and promtool are not installed");
-    are_there
-}
 
 fn examples() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/observability")
@@ -142,11 +124,9 @@ fn load(endpoint: &Endpoint, round: usize) {
     assert_eq!(endpoint.get("/api/v1/dht/closest/any/load").status, 200);
 }
 
+#[needs(prometheus, promtool)]
 #[test]
 fn prometheus_has_data_for_every_panel_and_rule() {
-    if !has_tools() {
-        return;
-    }
     promtool(&["test", "rules", "alerts.test.yml"], "");
     let folders = Folders::new("prometheus");
     let ids = ["a", "b", "c"].map(|name| folders.init(name, (name != "a").then_some("a")));

@@ -1,12 +1,14 @@
 //! Calls over relays to nodes that cannot be dialled. The relays see no plaintext.
 
 use std::os::unix::fs::FileExt as _;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
+use test_needs::needs;
 
+use super::nat::lab::{in_lab, inside, shell};
 use super::{Folders, Running, answered, macula, text, told};
 
 /// Number of bytes of a process that are searched at a time.
@@ -17,12 +19,6 @@ const WITHIN: Duration = Duration::from_secs(60);
 
 /// Interval of polling for a state.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-
-/// Writes to stderr why a test was skipped. The print macros are captured in a test that passes.
-fn skipped(why: &str) {
-    use std::io::Write as _;
-    std::io::stderr().write_all(format!("skipped: {why}\n").as_bytes()).ok();
-}
 
 /// Counts the occurrences of some bytes in the writable memory of a process.
 fn found(process: u32, needle: &[u8]) -> std::io::Result<usize> {
@@ -118,11 +114,9 @@ fn repeated_call_reaches_relayed_node_before_a_dial_times_out() {
     relay.stop();
 }
 
+#[needs(procfs)]
 #[test]
 fn relay_memory_contains_no_plaintext_of_calls() {
-    if !cfg!(target_os = "linux") {
-        return skipped("the memory of a process is looked at on Linux only");
-    }
     let folders = Folders::new("relayed");
     let (relay, b) = (folders.init("relay", None), folders.init("b", Some("relay")));
     folders.init("guest", Some("relay"));
@@ -140,115 +134,76 @@ fn relay_memory_contains_no_plaintext_of_calls() {
         answered(&output, &b, &question);
     }
     assert!(circuits(&folders, "relay") >= 1, "the relay has carried it");
-    let sought =
-        (found(relay.process.id(), needle.as_bytes()), found(b.process.id(), needle.as_bytes()));
-    match sought {
-        (Ok(at_the_relay), Ok(at_the_end)) => {
-            assert!(at_the_end > 0, "what is sought can be found where it is");
-            assert_eq!(at_the_relay, 0, "and it is not at the relay");
-        }
-        (relay, end) => skipped(&format!("no process may be looked into: {relay:?}, {end:?}")),
-    }
+    let copies = |node: &Running| found(node.process.id(), needle.as_bytes()).unwrap();
+    assert!(copies(&b) > 0, "the search misses the plaintext at its receiver");
+    assert_eq!(copies(&relay), 0, "the relay has the plaintext");
     b.stop();
     relay.stop();
 }
 
-/// Three networks, of which the outer two reach only the one in between. They go with their test.
-struct Networks(String);
-
-impl Networks {
-    /// Creates the networks. Fails if the system does not allow that.
-    fn new() -> Result<Self, String> {
-        let networks = Self(format!("macula{}", std::process::id()));
-        for name in ["relay", "a", "b"] {
-            ip(&["netns", "add", &networks.name(name)])?;
-            networks.ip(name, &["link", "set", "lo", "up"])?;
-        }
-        for (name, net) in [("a", 1), ("b", 2)] {
-            let (here, there) = (networks.name("relay"), networks.name(name));
-            let end = format!("to-{name}");
-            ip(&[
-                "link", "add", &end, "netns", &here, "type", "veth", "peer", "name", "out",
-                "netns", &there,
-            ])?;
-            let address = |last: u8| format!("10.77.{net}.{last}/24");
-            networks.ip("relay", &["address", "add", &address(1), "dev", &end])?;
-            networks.ip("relay", &["link", "set", &end, "up"])?;
-            networks.ip(name, &["address", "add", &address(2), "dev", "out"])?;
-            networks.ip(name, &["link", "set", "out", "up"])?;
-            // The nodes send packets to each other, and no router forwards them.
-            networks.ip(name, &["route", "add", "default", "via", &format!("10.77.{net}.1")])?;
-        }
-        Ok(networks)
+/// Creates the networks `a` and `b`. Both reach the test's own network, which forwards nothing between them.
+fn separate_networks() {
+    for (name, net) in [("a", 1), ("b", 2)] {
+        shell(
+            "",
+            &format!(
+                "ip netns add {name}; ip link add to-{name} type veth peer name out netns {name}
+            ip address add 10.77.{net}.1/24 dev to-{name}; ip link set to-{name} up"
+            ),
+        );
+        shell(
+            name,
+            &format!(
+                "ip link set lo up; ip address add 10.77.{net}.2/24 dev out; ip link set out up
+            ip route add default via 10.77.{net}.1"
+            ),
+        );
     }
-
-    fn name(&self, name: &str) -> String {
-        format!("{}{name}", self.0)
-    }
-
-    fn ip(&self, name: &str, arguments: &[&str]) -> Result<(), String> {
-        ip(&[&["-n", &self.name(name)], arguments].concat())
-    }
-
-    /// The command `macula` in one of the networks.
-    fn macula(&self, name: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.name(name), env!("CARGO_BIN_EXE_macula")]);
-        command
-            .args(arguments)
-            .env_remove("MACULA_LOG")
-            .env_remove("RUST_LOG")
-            .env_remove("MACULA_SET");
-        command
-    }
+    shell("", "echo 0 > /proc/sys/net/ipv4/ip_forward");
 }
 
-impl Drop for Networks {
-    fn drop(&mut self) {
-        for name in ["relay", "a", "b"] {
-            drop(ip(&["netns", "delete", &self.name(name)]));
-        }
-    }
+/// Returns the command `macula` in a network.
+fn macula_in(network: &str, arguments: &[&str]) -> Command {
+    let mut command = inside(network, env!("CARGO_BIN_EXE_macula"));
+    command
+        .args(arguments)
+        .env_remove("MACULA_LOG")
+        .env_remove("RUST_LOG")
+        .env_remove("MACULA_SET");
+    command
 }
 
-fn ip(arguments: &[&str]) -> Result<(), String> {
-    let output: Output =
-        Command::new("ip").args(arguments).output().map_err(|error| error.to_string())?;
-    let said = || format!("ip {}: {}", arguments.join(" "), text(&output.stderr));
-    if output.status.success() { Ok(()) } else { Err(said()) }
-}
-
+#[needs(namespaces)]
 #[test]
 fn nodes_in_separate_networks_call_each_other_through_relay() {
-    let networks = match Networks::new() {
-        Ok(networks) => networks,
-        Err(why) => return skipped(&format!("there are no network namespaces here: {why}")),
-    };
-    let folders = Folders::new("networks");
-    let (relay, b) = (folders.init("relay", None), folders.init("b", Some("relay")));
-    folders.init("guest", Some("relay"));
-    let start = |name: &str, node: String, sets: &[&str]| {
-        let config = folders.configuration(name);
-        let mut command = networks.macula(name, &["run", "--config", &config]);
-        command.args(sets.iter().flat_map(|set| ["--set", set]));
-        Running::run(command, node)
-    };
-    let reached = "mesh.advertise=[\"10.77.1.1:7400\", \"10.77.2.1:7400\"]";
-    let listens = ["transport.listen=0.0.0.0:7400", "relay.serve=true", reached];
-    let relay = start("relay", relay, &listens);
-    let listens = "transport.listen=10.77.2.2:7400";
-    let b = start("b", b, &[listens, "relay.use=always", "mesh.seeds=10.77.2.1:7400"]);
-    let call = |uses: &str, within: &str| {
-        let config = folders.configuration("guest");
-        let arguments = ["call", &b.node, "node/ping", "7", "--config", &config];
-        let mut command = networks.macula("a", &arguments);
-        command.args(["--set", "mesh.seeds=10.77.1.1:7400", "--set", uses]);
-        command.args(["--within", within]).output().unwrap()
-    };
-    let alone = call("relay.use=never", "3s");
-    assert_eq!(alone.status.code(), Some(1), "nothing gets through: {}", text(&alone.stdout));
-    answered(&call("relay.use=auto", "60s"), &b, &json!(7));
-    assert!(circuits(&folders, "relay") >= 1);
-    b.stop();
-    relay.stop();
+    in_lab(|| {
+        separate_networks();
+        let folders = Folders::new("networks");
+        let (relay, b) = (folders.init("relay", None), folders.init("b", Some("relay")));
+        folders.init("guest", Some("relay"));
+        let start = |network: &str, name: &str, node: String, sets: &[&str]| {
+            let config = folders.configuration(name);
+            let mut command = macula_in(network, &["run", "--config", &config]);
+            command.args(sets.iter().flat_map(|set| ["--set", set]));
+            Running::run(command, node)
+        };
+        let reached = "mesh.advertise=[\"10.77.1.1:7400\", \"10.77.2.1:7400\"]";
+        let listens = ["transport.listen=0.0.0.0:7400", "relay.serve=true", reached];
+        let relay = start("", "relay", relay, &listens);
+        let listens = "transport.listen=10.77.2.2:7400";
+        let b = start("b", "b", b, &[listens, "relay.use=always", "mesh.seeds=10.77.2.1:7400"]);
+        let call = |uses: &str, within: &str| {
+            let config = folders.configuration("guest");
+            let arguments = ["call", &b.node, "node/ping", "7", "--config", &config];
+            let mut command = macula_in("a", &arguments);
+            command.args(["--set", "mesh.seeds=10.77.1.1:7400", "--set", uses]);
+            command.args(["--within", within]).output().unwrap()
+        };
+        let alone = call("relay.use=never", "3s");
+        assert_eq!(alone.status.code(), Some(1), "nothing gets through: {}", text(&alone.stdout));
+        answered(&call("relay.use=auto", "60s"), &b, &json!(7));
+        assert!(circuits(&folders, "relay") >= 1);
+        b.stop();
+        relay.stop();
+    });
 }

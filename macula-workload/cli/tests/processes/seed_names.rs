@@ -1,41 +1,12 @@
 //! Seeds by name, where name servers are dead. The test has a network and an /etc/resolv.conf of its own.
 
 use std::net::UdpSocket;
-use std::process::Command;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use test_needs::needs;
 
+use super::namespaces::{in_namespaces, run};
 use super::{Folders, Running};
-
-/// Set where the namespaces are the test's own.
-const INSIDE: &str = "MACULA_TEST_NAMESPACES";
-
-/// Runs this test once more, in namespaces of its own.
-#[expect(clippy::print_stderr, reason = "a test that did not run has to say so")]
-pub(super) fn in_namespaces(test: &str, inside: impl FnOnce()) {
-    if std::env::var_os(INSIDE).is_some() {
-        run("ip", &["link", "set", "lo", "up"]);
-        return inside();
-    }
-    let isolated = |command: &str| {
-        let mut isolated = Command::new("unshare");
-        isolated.args(["--map-root-user", "--net", "--mount", command]);
-        isolated
-    };
-    let possible = isolated("ip").args(["link", "set", "lo", "up"]).output();
-    if !possible.is_ok_and(|output| output.status.success()) {
-        eprintln!("{test} was not run: it needs unshare(1), ip(8) and namespaces of users");
-        return;
-    }
-    let own = std::env::current_exe().unwrap();
-    let mut again = isolated(own.to_str().unwrap());
-    let status = again.args(["--exact", test, "--nocapture"]).env(INSIDE, "1").status().unwrap();
-    assert!(status.success(), "{status}");
-}
-
-pub(super) fn run(program: &str, arguments: &[&str]) {
-    assert!(Command::new(program).args(arguments).status().unwrap().success(), "{program}");
-}
 
 /// A name server that knows one address for all names, and is silent about those that begin with
 /// `silent` (RFC 1035, section 4.1).
@@ -62,11 +33,10 @@ fn name_server(address: &str) {
     });
 }
 
+#[needs(namespaces)]
 #[test]
 fn node_joins_by_the_second_name_server_and_stops_while_names_are_looked_up() {
-    let test =
-        "seed_names::node_joins_by_the_second_name_server_and_stops_while_names_are_looked_up";
-    in_namespaces(test, || {
+    in_namespaces(|| {
         let folders = Folders::new("names");
         let resolv = folders.at("resolv.conf");
         std::fs::write(&resolv, "nameserver 127.0.0.2\nnameserver 127.0.0.3\n").unwrap();

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use super::consensus::{run, until_done};
 use super::nat::lab::until;
@@ -22,7 +23,7 @@ fn ask(folders: &Folders, through: &str, words: &[&str]) -> Value {
 }
 
 /// Waits until a node shows these states of its features.
-fn until_features(folders: &Folders, through: &str, expected: [&str; 2]) {
+fn until_features(folders: &Folders, through: &str, expected: [&str; 3]) {
     until(&format!("{expected:?} at {through}"), || {
         let features = &ask(folders, through, &["status"])["features"];
         [&features[0]["state"], &features[1]["state"]] == expected
@@ -36,8 +37,8 @@ fn status_shows_feature_that_a_voter_holds_back() {
     let a = Running::start_with(&folders, "a", a, &["node.held_features=kv-batches"]);
     let b = Running::start_with(&folders, "b", b, &[&format!("mesh.seeds={}", a.address)]);
     until_done(&folders, "b", &["kv", "put", "key", "1"]);
-    until_features(&folders, "a", ["held", "active"]);
-    until_features(&folders, "b", ["waiting", "active"]);
+    until_features(&folders, "a", ["held", "active", "active"]);
+    until_features(&folders, "b", ["waiting", "active", "active"]);
     let shown = until_done(&folders, "b", &["status"]);
     assert!(shown.contains("kv-batches (waits for a), kv-forwarding"), "{shown}");
     let config = folders.configuration("a");
@@ -106,12 +107,12 @@ impl MixedCluster<'_> {
         self.replace(1, true);
         // The new leader fails, and only old voters remain.
         self.replace(2, false);
-        until_features(self.folders, "client", ["waiting"; 2]);
+        until_features(self.folders, "client", ["waiting"; 3]);
         self.replace(1, false);
         // The old leader fails, and only new voters remain.
         self.transfer(0);
         self.replace(0, false);
-        until_features(self.folders, "client", ["active"; 2]);
+        until_features(self.folders, "client", ["active"; 3]);
         // One voter is rolled back.
         self.replace(1, true);
         self.transfer(1);
@@ -127,15 +128,12 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
+#[needs(MACULA_OLD)]
 #[test]
 fn voters_are_upgraded_one_after_the_other_under_load() {
     let (folders, written, is_over) =
         (Folders::new("upgrade"), AtomicU64::new(0), AtomicBool::new(false));
-    let Ok(old) = std::env::var("MACULA_OLD") else {
-        return eprintln!(
-            "did not run: MACULA_OLD has no path to the command of an earlier release"
-        );
-    };
+    let old = std::env::var("MACULA_OLD").expect("MACULA_OLD is not set");
     let ids = VOTERS.map(|name| {
         let (folder, first) = (folders.at(name), folders.at("a"));
         let mut init = Command::new(&old);
@@ -182,13 +180,10 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
     assert!(lost.is_empty(), "{} of {} writes are lost: {lost:?}", lost.len(), keys.len());
 }
 
+#[needs(MACULA_OLD)]
 #[test]
 fn entities_move_between_hosts_whose_only_voter_runs_the_earlier_release() {
-    let Ok(old) = std::env::var("MACULA_OLD") else {
-        return eprintln!(
-            "did not run: MACULA_OLD has no path to the command of an earlier release"
-        );
-    };
+    let old = std::env::var("MACULA_OLD").expect("MACULA_OLD is not set");
     let folders = Folders::new("entities-old-voter");
     let mut init = Command::new(&old);
     assert!(

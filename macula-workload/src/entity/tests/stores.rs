@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_platform::entity::{EmbeddedStore, EntityStore, EntityStoreError, StoreCommit};
+use test_needs::needs;
 
 use super::cart::{Add, Cart, CartOp, Items, carts};
 use crate::entity::Error;
@@ -117,9 +118,10 @@ async fn embedded_store_passes_the_tests_of_stores() {
     node.shutdown().await.unwrap();
 }
 
+#[needs(postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_passes_the_tests_of_stores_and_loses_nothing_in_a_crash() {
-    let Some(server) = PostgresServer::start(None).unwrap() else { return };
+    let server = PostgresServer::start(None).unwrap();
     let (mut config, url_file) = (Config::default(), server.url_file().unwrap());
     let stores = [(); 4].map(|()| PostgresStore::open(&url_file, None).unwrap());
     // All of them create the schema at once.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::Value;
 
-use super::super::seed_names::{in_namespaces, run};
+use super::super::namespaces::{in_namespaces, run};
 use super::super::{Folders, Running, macula, text, told};
 
 /// Address of the relay, in the block that amateur radio has set aside for tests. The QUIC library follows no peer to
@@ -36,16 +36,9 @@ pub(super) enum Network {
     NoUdp,
 }
 
-/// Runs a test in namespaces of its own, if the machine has these programs.
-#[expect(clippy::print_stderr, reason = "a test that did not run has to say so")]
-pub(super) fn with_programs(test: &str, programs: &[&str], inside: impl FnOnce()) {
-    let is_missing = |program: &&&str| Command::new(program).arg("--version").output().is_err();
-    if let Some(missing) = programs.iter().chain(&["nft"]).find(is_missing) {
-        let is_required = std::env::var("MACULA_TOOLS").is_ok_and(|value| value == "required");
-        assert!(!is_required, "{missing} is not installed");
-        return eprintln!("{test} was not run: it needs {missing}");
-    }
-    in_namespaces(&format!("nat::{test}"), || {
+/// Runs a test in namespaces of its own, in which it can create sites.
+pub(crate) fn in_lab(inside: impl FnOnce()) {
+    in_namespaces(|| {
         run("mount", &["-t", "tmpfs", "tmpfs", "/run"]);
         shell("", "ip address add 44.128.0.1/32 dev lo; echo 1 > /proc/sys/net/ipv4/ip_forward");
         inside();
@@ -53,7 +46,7 @@ pub(super) fn with_programs(test: &str, programs: &[&str], inside: impl FnOnce()
 }
 
 /// Returns a command in a namespace. The empty name is that of the internet.
-pub(super) fn inside(namespace: &str, program: &str) -> Command {
+pub(crate) fn inside(namespace: &str, program: &str) -> Command {
     if namespace.is_empty() {
         return Command::new(program);
     }
@@ -63,7 +56,7 @@ pub(super) fn inside(namespace: &str, program: &str) -> Command {
 }
 
 /// Runs a script in a namespace, and returns its output.
-pub(super) fn shell(namespace: &str, script: &str) -> String {
+pub(crate) fn shell(namespace: &str, script: &str) -> String {
     let output = inside(namespace, "sh").args(["-ec", script]).output().unwrap();
     assert!(output.status.success(), "{script}: {}", text(&output.stderr));
     text(&output.stdout)

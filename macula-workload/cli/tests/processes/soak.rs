@@ -1,0 +1,156 @@
+//! Soak test: five processes under load on all subsystems. Two of them run to the end, and must not grow. The others are
+//! restarted, killed and replaced in turn.
+//!
+//! `MACULA_SOAK_MINUTES=60 cargo test -p macula --test processes soak -- --nocapture` prints the figures.
+
+mod program;
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use test_needs::needs;
+
+use super::endpoint::Endpoint;
+use super::{Folders, HANGS, Running, this_test};
+
+/// Folders of the voters. The first voter and the first client are measured.
+const VOTERS: [&str; 3] = ["voter1", "voter2", "voter3"];
+const CLIENTS: [&str; 2] = ["client1", "client2"];
+const MEASURED: [&str; 2] = [VOTERS[0], CLIENTS[0]];
+
+/// Number of parts of a run. Caches and logs fill during the first part, and the second one is the baseline.
+const PARTS: u32 = 6;
+
+/// Time from the readiness of a new process to the next sample, which the next fault follows.
+const ROUND: Duration = Duration::from_secs(20);
+
+/// Figures of a process, each with the factor by which its median may grow. Snapshots make the disk use vary.
+const FIGURES: [(&str, f64); 5] = [
+    ("memory, MB", 1.15),
+    ("descriptors", 1.15),
+    ("tasks", 1.15),
+    ("disk, MB", 1.5),
+    ("cycle, ms", 1.5),
+];
+
+type Sample = [f64; FIGURES.len()];
+
+struct SoakMesh {
+    running: Vec<(String, Running)>,
+    folders: Folders,
+    faults: usize,
+}
+
+impl SoakMesh {
+    fn start(&mut self, name: &str) {
+        let mut command = this_test();
+        command.env(program::FOLDER, self.folders.at(name)).stdout(Stdio::null());
+        let seeds: Vec<_> = self.running.iter().map(|(_, node)| node.address.to_string()).collect();
+        command.env("MACULA_MESH__SEEDS", format!("{seeds:?}")).env("MACULA_LOG", "info");
+        command.env("MACULA_ADMIN__LISTEN", "127.0.0.1:0");
+        if VOTERS.contains(&name) {
+            self.folders.init_voter(name);
+            command.env("MACULA_CONSENSUS__EXPECTED_VOTERS", "3");
+        } else {
+            self.folders.init(name, Some("realm"));
+        }
+        let node = Running::run(command, String::new());
+        node.says("admin endpoint is listening");
+        self.running.push((name.to_owned(), node));
+    }
+
+    /// Stops or kills the oldest process that is not measured. A voter returns, and a new identity replaces a client.
+    fn replace_one(&mut self) {
+        self.faults += 1;
+        let oldest = self.running.iter().position(|(name, _)| !MEASURED.contains(&name.as_str()));
+        let (mut name, node) = self.running.remove(oldest.unwrap());
+        if self.faults.is_multiple_of(2) {
+            node.stop();
+        } else {
+            drop(node);
+        }
+        if !VOTERS.contains(&name.as_str()) {
+            name = format!("client{}", CLIENTS.len() + self.faults);
+        }
+        self.start(&name);
+        Endpoint::of(&self.folders, &name).until_ready();
+    }
+
+    fn sample(&self, name: &str) -> Sample {
+        let metrics = Endpoint::of(&self.folders, name).get("/metrics").body;
+        let metric = |name: &str| -> f64 {
+            let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            value.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
+        };
+        let (_, node) = self.running.iter().find(|(folder, _)| folder == name).unwrap();
+        let log: Vec<_> = node.log.try_iter().collect();
+        let reports: Vec<_> =
+            log.iter().filter_map(|line| program::CycleReport::parse(line)).collect();
+        assert!(!reports.is_empty(), "{name} has not recovered: {log:#?}");
+        [
+            metric("process_resident_memory_bytes") / 1e6,
+            metric("process_open_fds"),
+            metric("macula_runtime_alive_tasks")
+                + median(reports.iter().map(|report| report.program_tasks)),
+            folder_len(&self.folders.path.join(name)) as f64 / 1e6,
+            median(reports.iter().map(|report| report.took_ms)),
+        ]
+    }
+
+    /// Runs one part, and returns the medians of the measured processes.
+    fn run(&mut self, duration: Duration) -> [Sample; 2] {
+        let (end, mut samples) = (TokioClock.now() + duration, Vec::new());
+        while TokioClock.now() < end {
+            std::thread::sleep(ROUND);
+            samples.push(MEASURED.map(|name| self.sample(name)));
+            self.replace_one();
+        }
+        [0, 1].map(|node| {
+            std::array::from_fn(|figure| median(samples.iter().map(|both| both[node][figure])))
+        })
+    }
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<_> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+/// Returns the size of the files below a folder, whose node may delete some meanwhile.
+fn folder_len(folder: &Path) -> u64 {
+    let len = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(file) if file.is_file() => file.len(),
+        _ => folder_len(&entry.path()),
+    };
+    std::fs::read_dir(folder).into_iter().flatten().flatten().map(len).sum()
+}
+
+#[needs(MACULA_SOAK_MINUTES, procfs)]
+#[test]
+fn nodes_stay_flat_under_load_deploys_and_kills() {
+    if let Ok(folder) = std::env::var(program::FOLDER) {
+        return program::run(&folder).unwrap();
+    }
+    let duration =
+        Duration::from_mins(std::env::var("MACULA_SOAK_MINUTES").unwrap().parse().unwrap());
+    let folders = Folders::lasting("soak", duration + HANGS * 2);
+    folders.init("realm", None);
+    let mut mesh = SoakMesh { running: Vec::new(), folders, faults: 0 };
+    VOTERS.iter().chain(&CLIENTS).for_each(|name| mesh.start(name));
+    println!("{:?} of {MEASURED:?}", FIGURES.map(|(name, _)| name));
+    let parts = (0..PARTS).map(|_| mesh.run(duration / PARTS));
+    let parts: Vec<_> = parts.inspect(|part| println!("{part:.2?}")).collect();
+    println!("{} processes were replaced", mesh.faults);
+    for (node, name) in MEASURED.iter().enumerate() {
+        for (at, (figure, growth_max)) in FIGURES.iter().enumerate() {
+            let (first, last) = (parts[1][node][at], parts[parts.len() - 1][node][at]);
+            assert!(
+                last <= first * growth_max,
+                "{name}: {figure} has grown from {first} to {last}"
+            );
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The program of the soak test. Each node provides all services, and uses them in cycles.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::entity::{Entities, Entity, EntityContext, Request};
+use macula_workload::prelude::*;
+use macula_workload::{Error, Result, telemetry};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+/// Variable with the folder of the node.
+pub(super) const FOLDER: &str = "SOAKED_FOLDER";
+
+/// Pause between two cycles.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Lifetime of the keys and entities of a cycle, and its time limit.
+const LIFETIME: Duration = Duration::from_secs(10);
+
+/// Length of a stored value, in bytes: enough to fill the history of the store within some minutes.
+const VALUE_LEN: usize = 32 * 1024;
+
+/// Log message that precedes a [`CycleReport`].
+const REPORT: &str = "completed a cycle: ";
+
+/// Figures of a cycle without an error.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CycleReport {
+    pub(super) took_ms: f64,
+    /// Number of tasks on the runtime of the program. The metrics count those of the node.
+    pub(super) program_tasks: f64,
+}
+
+impl CycleReport {
+    pub(super) fn parse(log_line: &str) -> Option<Self> {
+        Some(serde_json::from_str(log_line.split_once(REPORT)?.1).unwrap())
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Session {
+    visits: u64,
+}
+
+impl Entity for Session {
+    const KIND: &str = "session";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Visit;
+
+impl Request<Session> for Visit {
+    type Reply = u64;
+
+    async fn handle(self, session: &mut Session, cx: &mut EntityContext<Session>) -> Result<u64> {
+        cx.expire(LIFETIME);
+        session.visits += 1;
+        Ok(session.visits)
+    }
+}
+
+/// Runs the program until SIGTERM.
+#[tokio::main]
+pub(super) async fn run(folder: &str) -> Result<()> {
+    let _log = telemetry::start_log("info")?;
+    let node = Node::open(folder).await?;
+    node.spawn_entities(Entities::<Session>::new().on::<Visit>().idle(PAUSE)).await?;
+    node.rpc().serve("echo", async |name: String| Ok::<_, Error>(name)).idempotent().await?;
+    node.pubsub()
+        .receive("jobs")
+        .group("workers")
+        .handle(async |_: String| Ok::<_, Error>(()))
+        .await?;
+    node.spawn_presence("workers").await?;
+    node.spawn_singleton_task("leader", |_| std::future::pending::<Result<()>>()).await?;
+    tokio::spawn(load(node.clone()));
+    Ok(node.run_until_signal().await?)
+}
+
+async fn load(node: Node) {
+    for number in 0..u64::MAX {
+        sleep(PAUSE).await;
+        let (name, began) = (format!("{}-{number}", std::process::id()), TokioClock.now());
+        match timeout(LIFETIME, cycle(&node, &name)).await {
+            Ok(Ok(())) => {
+                let took_ms = (TokioClock.now() - began).as_secs_f64() * 1e3;
+                let program_tasks =
+                    tokio::runtime::Handle::current().metrics().num_alive_tasks() as f64;
+                let report =
+                    serde_json::to_string(&CycleReport { took_ms, program_tasks }).unwrap();
+                tracing::info!("{REPORT}{report}");
+            }
+            failure => tracing::info!(?failure, "a cycle has failed"),
+        }
+    }
+}
+
+/// Uses each subsystem under a new name, which leaves nothing behind.
+async fn cycle(node: &Node, name: &str) -> anyhow::Result<()> {
+    let echo: String = node.rpc().request("echo", name).await?;
+    ensure!(echo == name, "a call has returned the response of another one");
+    node.pubsub().send("jobs", name).at_least_once().await?;
+
+    let key = format!("sessions/{name}");
+    node.kv().put_with_ttl(key.clone(), vec![7; VALUE_LEN], LIFETIME).await?;
+    ensure!(node.kv().get(key).await?.is_some(), "a key is lost");
+    ensure!(node.entity::<Session>(name).call(&Visit).await? == 1, "a request was handled twice");
+
+    node.crdt().counter("soak/cycles").increment(1).await?;
+    let (online, name) = (node.crdt().or_set::<String>("soak/online"), name.to_owned());
+    online.insert(&name).await?;
+    online.remove_element(&name).await?;
+    Ok(())
+}

@@ -238,3 +238,20 @@ async fn transfer_of_leadership_waits_for_half_a_lease_only_beside_earlier_relea
         assert!(took > half_lease, "{count} voters took {took:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn writes_continue_soon_after_each_transfer_of_leadership() {
+    let (mut world, _, kv) = cluster().await;
+    let operator = world.client().operator();
+    for to in [2, 3, 1].repeat(8) {
+        let writes = async {
+            for _ in 0..30 {
+                let began = timer::now();
+                kv.put("key", "value").await.unwrap();
+                let took = timer::now() - began;
+                assert!(took < Duration::from_millis(140), "a write took {took:?}");
+            }
+        };
+        tokio::join!(operator.transfer(node(to)), writes).0.unwrap();
+    }
+}

@@ -26,7 +26,7 @@ fn ask(folders: &Folders, through: &str, words: &[&str]) -> Value {
 fn until_features(folders: &Folders, through: &str, expected: [&str; 3]) {
     until(&format!("{expected:?} at {through}"), || {
         let features = &ask(folders, through, &["status"])["features"];
-        [&features[0]["state"], &features[1]["state"]] == expected
+        [0, 1, 2].map(|at| &features[at]["state"]) == expected
     });
 }
 

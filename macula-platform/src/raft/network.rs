@@ -75,6 +75,8 @@ pub(super) struct RaftPeerClientFactory {
     pub(super) acks: Arc<Mutex<LeaderLease>>,
     /// Leader that requested the current election of this member, if one did.
     pub(super) offered: Arc<Mutex<Option<Vote>>>,
+    /// Latest leader whose message has arrived. openraft reports it only once its vote is on disk.
+    latest_leader: Arc<Mutex<Option<Vote>>>,
     pub(super) lease: Duration,
     traffic: Arc<Mutex<BTreeMap<MemberId, Traffic>>>,
 }
@@ -131,8 +133,32 @@ impl RaftPeerClientFactory {
         timer: Arc<dyn Timer>,
         lease: Duration,
     ) -> Self {
-        let (acks, offered, traffic) = Default::default();
-        Self { own: log.member(), log, generations, call, timer, acks, offered, lease, traffic }
+        let (acks, offered, latest_leader, traffic) = Default::default();
+        Self {
+            own: log.member(),
+            log,
+            generations,
+            call,
+            timer,
+            acks,
+            offered,
+            latest_leader,
+            lease,
+            traffic,
+        }
+    }
+
+    /// Records the sender of a leader's message.
+    pub(super) fn record_leader(&self, vote: Vote) {
+        let mut latest = self.latest_leader.lock();
+        if Some(vote) > *latest {
+            *latest = Some(vote);
+        }
+    }
+
+    /// Returns true if a message of a later leader than this one has arrived.
+    pub(super) fn is_superseded(&self, leader: Vote) -> bool {
+        *self.latest_leader.lock() > Some(leader)
     }
 
     /// Returns true if the node of a member announces a feature.

@@ -234,6 +234,7 @@ impl RaftServer {
         // the entries are on disk, too: the response is a promise from now on.
         if request.vote >= self.raft.server_metrics().borrow().vote {
             self.record_committed(request.leader_commit);
+            self.network.record_leader(request.vote);
             self.driver.tell(election_timer::Input::Heard);
         }
         let last = wire::last_entry(&request).map(|last| last.index);
@@ -255,7 +256,7 @@ impl RaftServer {
     /// the next one.
     fn is_free_of(&self, offered: Vote) -> bool {
         let vote = self.raft.server_metrics().borrow().vote;
-        vote == offered || !vote.is_committed()
+        (vote == offered || !vote.is_committed()) && !self.network.is_superseded(offered)
     }
 
     /// Votes, but not during contact with a leader, unless that leader requested the election.
@@ -267,9 +268,9 @@ impl RaftServer {
         offered: Option<Vote>,
     ) -> Result<RaftResponse, String> {
         let own = self.network.log.last();
-        let is_hurried = offered.is_some_and(|offered| self.is_free_of(offered));
         let last = request.last_log_id;
         let would = |elector: &ElectionTimer, now| {
+            let is_hurried = offered.is_some_and(|offered| self.is_free_of(offered));
             self.restored.may_vote_for(last)
                 && (is_hurried || elector.would_grant_pre_vote(now, last, own))
         };
@@ -299,6 +300,7 @@ impl RaftServer {
         // A sender with an older vote than this member's is a deposed leader.
         if chunk.vote >= self.raft.metrics().borrow().vote {
             self.record_committed(chunk.meta.last_log_id);
+            self.network.record_leader(chunk.vote);
             self.driver.tell(election_timer::Input::Heard);
         }
         let (snapshots, incoming) = (self.snapshots.clone(), Arc::clone(&self.incoming));

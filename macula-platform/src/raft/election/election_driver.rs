@@ -79,11 +79,14 @@ impl ElectionDriver {
     }
 }
 
-/// Starts an election in openraft. Returns false if openraft has ended. Otherwise it has received
-/// the command, though nothing was awaited.
+/// Starts an election in openraft. Returns false if openraft has ended. openraft receives
+/// the command at once, though nothing is awaited.
 fn elect(raft: &Raft<Types>, network: &RaftPeerClientFactory, is_hurried: bool) -> bool {
     if !is_hurried {
         *network.offered.lock() = None;
+    } else if network.offered.lock().is_some_and(|leader| network.is_superseded(leader)) {
+        // Another voter has won since the request, and has the promise of this member.
+        return true;
     }
     matches!(raft.trigger().elect().now_or_never(), Some(Ok(())))
 }

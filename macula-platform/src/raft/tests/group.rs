@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
-use openraft::raft::VoteRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::Sum;
 use super::harness::{Group, SETTLED, node};
@@ -175,6 +175,30 @@ async fn voter_denies_votes_during_lease_unless_leader_transfers_leadership() {
     let earlier = Vote::new_committed(offered.leader_id().term - 1, candidate.id());
     assert!(!vote(Some(earlier)).await);
     assert!(vote(Some(offered)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_refuses_late_transfer_while_it_stores_the_vote_of_the_next_leader() {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    assert_eq!(group.leader().await, 1);
+    let [old, next, voter] = [1, 2, 3].map(|number| &group.members[&number]);
+    let send = async |from: MemberId, ask| {
+        let request = RaftRequest { generations: None, from, to: voter.id(), group: None, ask };
+        let response = voter.serve().serve(from.node().unwrap(), wire::write(&request).unwrap());
+        wire::read::<RaftResponse>(&response.await.unwrap()).unwrap()
+    };
+    let heartbeat = AppendEntriesRequest {
+        vote: Vote::new_committed(100, next.id()),
+        prev_log_id: None,
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    let (_, response) = tokio::join!(
+        biased;
+        send(next.id(), RaftRequestBody::Append(heartbeat)),
+        send(old.id(), RaftRequestBody::Stand(old.vote())),
+    );
+    assert!(matches!(response, RaftResponse::Stands(false)), "{response:?}");
 }
 
 #[tokio::test(start_paused = true)]

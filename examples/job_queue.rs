@@ -5,7 +5,7 @@
 //! macula init queue/a
 //! macula init queue/b --join queue/a --voter
 //! macula init queue/c --join queue/a --voter
-//! cargo run --example job_queue queue/a     # also queue/b and queue/c, each in a terminal of its own
+//! cargo run -p macula-examples --example job_queue queue/a     # also queue/b and queue/c, each in a terminal of its own
 //! macula rpc call jobs.submit '["1", "hello"]' --config queue/a
 //! ```
 

@@ -62,6 +62,7 @@ fn check_pair(networks: [Network; 2], listen: &str) {
     lab::remove_sites();
 }
 
+/// go-libp2p#2913: probes and dials have to leave from the socket that peers observe.
 #[needs(namespaces, nft)]
 #[test]
 fn pairs_of_networks_get_best_path_without_failed_call() {
@@ -80,6 +81,7 @@ fn pairs_of_networks_get_best_path_without_failed_call() {
     });
 }
 
+/// iroh#2856: a machine with two interfaces.
 #[needs(namespaces, nft)]
 #[test]
 fn nodes_use_lan_that_is_not_their_default_route() {
@@ -87,6 +89,28 @@ fn nodes_use_lan_that_is_not_their_default_route() {
         let folders = Folders::new("nat-lan");
         two_sites([Network::Symmetric; 2]);
         join_lan(2, "a", 3);
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        a.until_path(&b, "lan");
+    });
+}
+
+/// tailscale#4404: a probe into the LAN must not have the source address of the VPN.
+#[needs(namespaces, nft)]
+#[test]
+fn node_uses_its_lan_while_a_vpn_takes_all_other_traffic() {
+    in_lab(|| {
+        let folders = Folders::new("nat-vpn");
+        site(1, Network::Symmetric, &["a", "b"]);
+        site(2, Network::Symmetric, &[]);
+        join_lan(2, "a", 3);
+        shell(
+            "a",
+            "ip route add 0.0.0.0/1 via 192.168.2.1; ip route add 128.0.0.0/1 via 192.168.2.1",
+        );
+        firewall(
+            "b",
+            "table ip lab { chain own { type filter hook input priority filter; ip saddr 192.168.2.0/24 drop; }; }",
+        );
         let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
         a.until_path(&b, "lan");
     });
@@ -111,6 +135,7 @@ fn node_that_reaches_relay_over_ipv6_punches_to_peer_with_only_ipv4() {
     });
 }
 
+/// nebula#760.
 #[needs(namespaces, nft)]
 #[test]
 fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
@@ -128,6 +153,7 @@ fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
     });
 }
 
+/// iroh#3461.
 #[needs(namespaces, nft)]
 #[test]
 fn calls_continue_while_addresses_of_router_and_host_change() {
@@ -159,6 +185,7 @@ fn calls_continue_while_addresses_of_router_and_host_change() {
     });
 }
 
+/// tailscale#19457.
 #[needs(namespaces, nft)]
 #[test]
 fn direct_path_that_carries_no_data_is_left_for_relay() {
@@ -177,6 +204,7 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
 /// Firewall of a relay in a container that publishes only its TCP port.
 const RELAY_WITHOUT_UDP: &str = "table inet lab { chain own { type filter hook input priority filter; meta l4proto udp drop; }; }";
 
+/// netbird#6034.
 #[needs(namespaces, nft)]
 #[test]
 fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
@@ -204,6 +232,7 @@ fn relay_without_udp_carries_calls_of_nodes_that_cannot_punch() {
     });
 }
 
+/// iroh#2169.
 #[needs(namespaces, nft)]
 #[test]
 fn busy_direct_path_stays_while_it_loses_packets_and_all_probes() {
@@ -324,6 +353,7 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
     });
 }
 
+/// tailscale#18348, with PCP. The library renews a mapping of `UPnP` only after an hour.
 #[needs(namespaces, nft, miniupnpd)]
 #[test]
 fn renewed_port_mapping_still_leads_to_the_node() {

@@ -173,6 +173,7 @@ fn simulation_finds_planted_bugs() {
     }
 }
 
+/// go-libp2p#3021.
 #[test]
 fn one_peer_shows_kind_of_nat_and_whether_relays_are_needed() {
     let expected = [
@@ -220,6 +221,7 @@ fn node_uses_relays_for_an_hour_after_a_member_has_failed_to_dial_it() {
     assert!(world.hosts[0].reachability.needs_relay);
 }
 
+/// tailscale#14344; go-libp2p#3024: an address that a node learns after an attempt starts another one.
 #[test]
 fn mapped_address_is_offered_at_once_and_announced_only_after_dial_back() {
     let mut world = world(1, [Kind::Symmetric; 2], None);
@@ -255,6 +257,7 @@ fn relayed_pair_has_its_reason_and_sends_few_probes() {
     }
 }
 
+/// hyperdht#281.
 #[test]
 fn pong_without_handshake_is_no_success() {
     let mut world = world(1, [Kind::Port; 2], None);

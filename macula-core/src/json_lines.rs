@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs::{File, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
@@ -16,9 +15,7 @@ use serde::Serialize;
 
 use crate::escape;
 use crate::identity::file::create_private_folder;
-
-/// Mode of the files: only the owner may read them.
-const FILE_MODE: u32 = 0o600;
+use crate::os::{self, PRIVATE_MODE};
 
 /// Maximum number of lines that wait for the disk. Further ones are lost.
 const WAITING_LINES_MAX: usize = 4_096;
@@ -87,13 +84,14 @@ struct OpenFile {
 impl OpenFile {
     fn open(path: &Path) -> io::Result<Self> {
         let mut options = File::options();
-        let options = options.read(true).append(true).create(true).mode(FILE_MODE);
-        let mut file = options.open(path)?;
-        file.set_permissions(Permissions::from_mode(FILE_MODE))?;
+        let options = options.read(true).append(true).create(true);
+        let mut file = os::create_file(options, path, PRIVATE_MODE)?;
+        os::set_mode(&file, path, PRIVATE_MODE)?;
         let mut len = file.metadata()?.len();
         let mut last = *b"\n";
         if let Some(at) = len.checked_sub(1) {
-            file.read_exact_at(&mut last, at)?;
+            file.seek(SeekFrom::Start(at))?;
+            file.read_exact(&mut last)?;
         }
         // A full disk or the end of the process may have cut off the last line.
         if last != *b"\n" {
@@ -143,7 +141,6 @@ impl Writer {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::os::unix::fs::PermissionsExt as _;
     use std::path::PathBuf;
 
     use super::{Line, Writer};
@@ -189,7 +186,8 @@ mod tests {
             ("3333\n4444\n".into(), "5555\n".into())
         );
         let mode = |name: &str| {
-            std::fs::metadata(folder.0.join(name)).unwrap().permissions().mode() & 0o777
+            let path = folder.0.join(name);
+            crate::os::mode(&path, &path.metadata().unwrap()).unwrap() & 0o777
         };
         assert_eq!((mode(""), mode("a"), mode("a.1")), (0o700, 0o600, 0o600));
     }

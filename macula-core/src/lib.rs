@@ -23,6 +23,8 @@ pub mod json_lines;
 pub mod machine;
 pub mod metrics;
 pub mod network;
+#[doc(hidden)]
+pub mod os;
 pub mod path;
 mod ractor_features;
 pub mod random;

@@ -1,7 +1,6 @@
 //! Counters over restarts, corrected clocks and files that cannot be used.
 
-use std::fs::{Permissions, create_dir, read_to_string, remove_dir_all, set_permissions, write};
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs::{create_dir, read_to_string, remove_dir_all, write};
 use std::path::PathBuf;
 
 use super::{Counters, OBSERVED_MAX};
@@ -28,7 +27,6 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        drop(set_permissions(&self.0, Permissions::from_mode(0o700)));
         drop(remove_dir_all(&self.0));
     }
 }

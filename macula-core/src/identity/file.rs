@@ -1,16 +1,14 @@
 //! Keys and certificates on disk.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
-};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use zeroize::Zeroizing;
 
 use super::keypair::{InvalidKey, Keypair};
+use crate::os::{self, FolderHandle};
 
 /// The longest file of a key, in bytes.
 const KEY_LEN_MAX: u64 = 16 * 1024;
@@ -20,9 +18,6 @@ const PUBLIC_LEN_MAX: u64 = 8 * 1024 * 1024;
 
 /// File mode of keys: only the owner may read them.
 const KEY_MODE: u32 = 0o600;
-
-/// Mode of a node's folder: only the owner may list it.
-const FOLDER_MODE: u32 = 0o700;
 
 /// Mode bits that a key must not have. A group may read it: systemd's credentials and volumes of Kubernetes with an
 /// `fsGroup` have the mode 0440.
@@ -64,8 +59,8 @@ pub enum FileError {
     },
     /// Others than the owner may read a secret.
     #[error(
-        "{}: other users may read this secret (mode {mode:04o}); run: chmod 600 {}",
-        path.display(), path.display()
+        "{}: other users may read this secret (mode {mode:04o}); run: {}",
+        path.display(), os::restrict_command(path)
     )]
     Mode {
         /// Path of the file.
@@ -150,7 +145,7 @@ fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
 /// Writes a new file in place. A crash can leave an incomplete file, so this is for file systems
 /// without links.
 fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
-    let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    let opened = create_new(path, mode);
     let mut file = opened.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => FileError::Exists { path: path.to_owned() },
         _ => unwritten(path, "create the file")(error),
@@ -161,6 +156,10 @@ fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     }
     written.map_err(unwritten(path, "write the file"))?;
     sync_parent_dir(path)
+}
+
+fn create_new(path: &Path, mode: u32) -> std::io::Result<File> {
+    os::create_file(OpenOptions::new().write(true).create_new(true), path, mode)
 }
 
 /// Replaces a key atomically.
@@ -190,7 +189,8 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     // The mode of a link's target says nothing about this file.
     let existing = std::fs::symlink_metadata(path).ok().filter(std::fs::Metadata::is_file);
-    replace(path, bytes, existing.map_or(KEY_MODE, |metadata| metadata.mode() & 0o777))
+    let mode = existing.and_then(|metadata| os::mode(path, &metadata).ok());
+    replace(path, bytes, mode.map_or(KEY_MODE, |mode| mode & 0o777))
 }
 
 /// Creates a folder that only its owner may list. Missing parents get the usual mode. Returns false
@@ -204,9 +204,7 @@ pub fn create_private_folder(path: &Path) -> Result<bool, FileError> {
         return Ok(false);
     }
     let parent = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-    parent
-        .and_then(|()| DirBuilder::new().mode(FOLDER_MODE).create(path))
-        .map_err(io(path, "create the folder"))?;
+    parent.and_then(|()| os::create_private_dir(path)).map_err(io(path, "create the folder"))?;
     Ok(true)
 }
 
@@ -235,19 +233,17 @@ fn written(path: &Path, bytes: &[u8], mode: u32) -> Result<Temporary, FileError>
     let number = WRITTEN.fetch_add(1, Ordering::Relaxed);
     name.push(format!(".{}.{number}.new", std::process::id()));
     let beside = path.with_file_name(name);
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(mode);
-    let opened = options.open(&beside).or_else(|error| match error.kind() {
+    let opened = create_new(&beside, mode).or_else(|error| match error.kind() {
         // The file was left by a killed process with the same id.
         ErrorKind::AlreadyExists => {
-            std::fs::remove_file(&beside).and_then(|()| options.open(&beside))
+            std::fs::remove_file(&beside).and_then(|()| create_new(&beside, mode))
         }
         _ => Err(error),
     });
     let mut file = opened.map_err(unwritten(path, "write a temporary file"))?;
     let temporary = Temporary(beside);
     // The process may mask modes; these are meant as they are.
-    file.set_permissions(std::fs::Permissions::from_mode(mode))
+    os::set_mode(&file, &temporary.0, mode)
         .and_then(|()| file.write_all(bytes))
         .and_then(|()| file.sync_all())
         .map_err(unwritten(path, "write a temporary file"))?;
@@ -281,8 +277,9 @@ fn parent_dir(path: &Path) -> &Path {
 
 /// Makes the name of a file as durable as its bytes.
 fn sync_parent_dir(path: &Path) -> Result<(), FileError> {
-    let folder = File::open(parent_dir(path)).map_err(io(path, "open the parent directory"))?;
-    folder.sync_all().map_err(io(path, "sync the parent directory"))
+    let folder =
+        FolderHandle::open(parent_dir(path)).map_err(io(path, "open the parent directory"))?;
+    folder.sync().map_err(io(path, "sync the parent directory"))
 }
 
 /// Reads a key, from a file that others must not be able to read.
@@ -301,7 +298,8 @@ pub fn read_key(path: &Path) -> Result<Keypair, FileError> {
 ///
 /// [`FileError`].
 pub fn read_secret(path: &Path) -> Result<Zeroizing<String>, FileError> {
-    let (file, mode) = opened(path, KEY_LEN_MAX)?;
+    let (file, metadata) = opened(path, KEY_LEN_MAX)?;
+    let mode = os::mode(path, &metadata).map_err(io(path, "read the file's permissions"))?;
     if mode & SECRET_MASK != 0 {
         return Err(FileError::Mode { path: path.to_owned(), mode });
     }
@@ -314,11 +312,11 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<String>, FileError> {
 ///
 /// [`FileError`].
 pub fn read_public(path: &Path) -> Result<String, FileError> {
-    let (file, _mode) = opened(path, PUBLIC_LEN_MAX)?;
+    let (file, _metadata) = opened(path, PUBLIC_LEN_MAX)?;
     text(path, file, PUBLIC_LEN_MAX)
 }
 
-fn opened(path: &Path, max: u64) -> Result<(File, u32), FileError> {
+fn opened(path: &Path, max: u64) -> Result<(File, std::fs::Metadata), FileError> {
     let file = File::open(path).map_err(io(path, "open it"))?;
     let metadata = file.metadata().map_err(io(path, "read the file's metadata"))?;
     if !metadata.is_file() {
@@ -327,7 +325,7 @@ fn opened(path: &Path, max: u64) -> Result<(File, u32), FileError> {
     if metadata.len() > max {
         return Err(FileError::TooLong { path: path.to_owned(), len: metadata.len(), max });
     }
-    Ok((file, metadata.mode() & 0o7777))
+    Ok((file, metadata))
 }
 
 fn text(path: &Path, file: File, max: u64) -> Result<String, FileError> {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::file::{
-    FileError, create_private_folder, read_key, read_public, replace_key, write_key, write_private,
-    write_public, write_secret,
+    FileError, create_private_folder, read_key, read_public, write_public, write_secret,
 };
+#[cfg(unix)]
+use super::file::{replace_key, write_key, write_private};
 use super::*;
 use crate::wire::{Limits, from_body, to_body};
 
@@ -234,6 +235,7 @@ fn spki_pin_depends_on_key_only() {
     assert!("sha256/short".parse::<SpkiPin>().is_err());
 }
 
+#[cfg(unix)]
 #[test]
 fn key_file_is_private_and_never_overwritten() {
     use std::os::unix::fs::PermissionsExt as _;
@@ -256,8 +258,7 @@ fn key_file_is_private_and_never_overwritten() {
 }
 
 fn mode(path: &std::path::Path) -> u32 {
-    use std::os::unix::fs::PermissionsExt as _;
-    std::fs::metadata(path).unwrap().permissions().mode() & 0o777
+    crate::os::mode(path, &path.metadata().unwrap()).unwrap() & 0o777
 }
 
 #[test]
@@ -272,6 +273,7 @@ fn encrypted_key_file_is_private_and_needs_passphrase() {
     assert!(matches!(write_secret(&path, "other"), Err(FileError::Exists { .. })));
 }
 
+#[cfg(unix)]
 #[test]
 fn write_private_creates_private_file_and_keeps_mode_of_existing_file() {
     use std::os::unix::fs::PermissionsExt as _;
@@ -311,6 +313,7 @@ fn write_public_replaces_temporary_files_of_killed_process() {
     assert_eq!(read_public(&path).unwrap(), "whole");
 }
 
+#[cfg(unix)]
 #[test]
 fn writers_replace_link_and_leave_its_target() {
     type Writer = fn(&std::path::Path) -> Result<(), FileError>;
@@ -337,6 +340,8 @@ fn file_readers_refuse_missing_binary_and_oversized_files() {
     let folder = Folder::new();
     let path = folder.0.join("file");
     assert!(matches!(read_key(&path), Err(FileError::Io { .. })));
+    // Windows refuses to open a folder as a file.
+    #[cfg(unix)]
     assert!(matches!(read_public(&folder.0), Err(FileError::NotAFile { .. })));
     write_public(&path, &[0xff]).unwrap();
     assert!(matches!(read_public(&path), Err(FileError::NotText { .. })));

@@ -1,10 +1,11 @@
 //! Files in a folder of the file system.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{Error, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use macula_core::os::{self, FolderHandle, PRIVATE_MODE};
 use redb::StorageBackend;
 use redb::backends::FileBackend;
 
@@ -24,11 +25,8 @@ pub struct Folder(pub PathBuf);
 impl FileStorage for Folder {
     fn file(&self, name: &str) -> std::io::Result<Box<dyn StorageBackend>> {
         // No other user of the machine may read the files.
-        let mut folder = std::fs::DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut folder, 0o700);
-        folder.recursive(true).create(&self.0)?;
-        let file = options().truncate(false).open(self.0.join(name))?;
+        os::create_private_dir_all(&self.0)?;
+        let file = os::create_file(options().truncate(false), &self.0.join(name), PRIVATE_MODE)?;
         Ok(Box::new(FileBackend::new(file).map_err(Error::other)?))
     }
 
@@ -42,7 +40,7 @@ impl FileStorage for Folder {
             Some(to) => rename_to_free(&from, &self.0.join(to))?,
             None => std::fs::remove_file(from)?,
         }
-        File::open(&self.0)?.sync_all()
+        FolderHandle::open(&self.0)?.sync()
     }
 
     fn names(&self) -> std::io::Result<Vec<String>> {
@@ -50,7 +48,7 @@ impl FileStorage for Folder {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
-        File::open(&self.0)?.sync_all()?;
+        FolderHandle::open(&self.0)?.sync()?;
         let names = entries.map(|entry| Ok(entry?.file_name().into_string().ok()));
         names.filter_map(std::io::Result::transpose).collect()
     }
@@ -65,7 +63,8 @@ impl FileStorage for Folder {
 
     fn probe(&self, len: usize) -> std::io::Result<()> {
         let path = self.0.join(PROBE);
-        let written = options().truncate(true).open(&path).and_then(|mut file| {
+        let file = os::create_file(options().truncate(true), &path, PRIVATE_MODE);
+        let written = file.and_then(|mut file| {
             file.write_all(&vec![0; len.min(PROBE_LEN_MAX)])?;
             file.sync_data()
         });
@@ -77,8 +76,6 @@ impl FileStorage for Folder {
 
 fn options() -> OpenOptions {
     let mut options = OpenOptions::new();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     options.read(true).write(true).create(true);
     options
 }

@@ -7,7 +7,9 @@ use std::fmt::Debug;
 use std::fs::File;
 use std::io::{ErrorKind, Result, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use macula_core::os::{self, FolderHandle};
 
 /// Detects that the files of a storage are a copy.
 pub trait CopyDetector: Debug + Send + Sync + 'static {
@@ -27,26 +29,30 @@ const NEW_FILE: &str = "origin.tmp";
 #[derive(Debug, Clone)]
 pub(super) struct FolderMark(pub(super) PathBuf);
 
-/// Returns the time at which a file was created, as text.
-fn created(path: &Path) -> Result<String> {
-    let created = std::fs::metadata(path)?.created()?;
-    Ok(created.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string())
+/// Returns the time at which a file was created.
+fn created(path: &Path) -> Result<SystemTime> {
+    std::fs::metadata(path)?.created()
+}
+
+fn text(time: SystemTime) -> String {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string()
 }
 
 impl FolderMark {
     fn is_marked(&self) -> Result<bool> {
         let path = self.0.join(FILE);
         let mark = std::fs::read_to_string(&path)?;
-        Ok(created(&path).is_ok_and(|created| created == mark))
+        Ok(created(&path).is_ok_and(|created| text(created) == mark))
     }
 
     fn mark(&self) -> Result<()> {
         let new = self.0.join(NEW_FILE);
         let mut file = File::create(&new)?;
-        file.write_all(created(&new)?.as_bytes())?;
+        let created = created(&new)?;
+        file.write_all(text(created).as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(new, self.0.join(FILE))?;
-        File::open(&self.0)?.sync_all()
+        os::rename_keeping_creation_time(&file, &new, &self.0.join(FILE), created)?;
+        FolderHandle::open(&self.0)?.sync()
     }
 }
 

@@ -40,6 +40,7 @@ pub mod mesh;
 pub mod metrics;
 pub mod names;
 pub mod nat;
+mod os;
 mod outbound;
 mod pacing;
 pub mod pool;

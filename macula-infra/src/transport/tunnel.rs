@@ -24,16 +24,13 @@ use tokio_util::sync::CancellationToken;
 use super::datagram_queue::DatagramQueue;
 use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 use super::tls::{Credentials, client_config, server_config};
+use crate::os::{allow_rebind, minimise_delay};
 
 /// Maximum number of packets that wait for one TCP connection. Further ones are lost.
 const UNSENT_MAX: usize = 128;
 
 /// Time after which a packet that waits is dropped. The loss slows QUIC down to the rate of the link.
 const UNSENT_FOR: Duration = Duration::from_millis(250);
-
-/// Maximum number of bytes that wait in the system without having been sent.
-#[cfg(any(target_os = "linux", target_os = "android"))]
-const SYSTEM_UNSENT_MAX: u32 = 16 * 1024;
 
 /// Maximum number of TCP connections that wait to be accepted.
 const BACKLOG: i32 = 1_024;
@@ -181,19 +178,11 @@ pub(super) fn listen(address: SocketAddr, is_dual_stack: bool) -> io::Result<Tcp
     if address.is_ipv6() {
         socket.set_only_v6(!is_dual_stack)?;
     }
-    // A restarted node need not wait until its last connections have expired.
-    socket.set_reuse_address(true)?;
+    allow_rebind(&socket)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
-}
-
-/// Makes a stream send at once, and keep little unsent data.
-fn minimise_delay(stream: &TcpStream) -> io::Result<()> {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket2::SockRef::from(stream).set_tcp_notsent_lowat(SYSTEM_UNSENT_MAX)?;
-    stream.set_nodelay(true)
 }
 
 /// Connects to an address, and verifies that the node there is the one in the server name.

@@ -7,13 +7,14 @@ use std::net::{IpAddr, SocketAddr};
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use quinn_udp::{EcnCodepoint, RecvMeta, Transmit, UdpSocketState};
+use quinn_udp::{EcnCodepoint, RecvMeta, Transmit};
 use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use super::datagrams::{DATAGRAM_LEN_MAX, DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 use super::sockets::canonical;
+use crate::os::UdpSocketState;
 
 /// UDP socket that is registered with the current runtime.
 pub(super) struct SystemSocket {
@@ -80,6 +81,7 @@ impl DatagramSocket for SystemSocket {
                 &mut received,
             )
         });
+        // Windows reports the closed port of an earlier receiver here. The socket stays readable after such an error.
         let ([meta], Ok(1..)) = (received, result) else { return false };
         let envelope = DatagramAddresses {
             remote: canonical(meta.addr),

@@ -12,6 +12,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
+use crate::os::{self, RESOLVER_SOURCE};
+
 /// Maximum number of name servers in resolv.conf(5). All are queried concurrently, so a dead one
 /// costs no time.
 const NAME_SERVERS_MAX: usize = 3;
@@ -28,13 +30,10 @@ const DATAGRAM_LEN_MAX: usize = 4_096;
 /// Maximum of the option `ndots` in resolv.conf(5).
 const NDOTS_MAX: u32 = 15;
 
-/// Path of resolv.conf(5).
-const SYSTEM: &str = "/etc/resolv.conf";
-
 /// Reason why a query has no result.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DnsError {
-    #[error("cannot read the name servers of {SYSTEM}: {0}")]
+    #[error("cannot read the name servers of {RESOLVER_SOURCE}: {0}")]
     Configuration(String),
     #[error("cannot reach the name server: {0}")]
     Io(#[from] std::io::Error),
@@ -68,10 +67,8 @@ impl StubResolver {
     pub(super) fn new(nameserver: Option<SocketAddr>) -> Result<Self, DnsError> {
         let mut config = resolv_conf::Config::new();
         if nameserver.is_none() {
-            let text = std::fs::read(SYSTEM);
-            let text = text.map_err(|error| DnsError::Configuration(error.to_string()))?;
-            // Lines that are malformed are ignored, as by the system's resolver.
-            config = resolv_conf::Config::parse_with_errors(&text).0;
+            config = os::resolver_config()
+                .map_err(|error| DnsError::Configuration(error.to_string()))?;
         }
         Self::with_config(nameserver, &config)
     }

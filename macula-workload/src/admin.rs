@@ -22,7 +22,6 @@ pub mod nodes;
 pub mod op;
 mod operation;
 mod scope;
-mod short;
 mod stream;
 mod table;
 mod token_leases;
@@ -49,7 +48,6 @@ pub use operation::{Operation, WITHIN_MAX};
     reason = "the configuration uses the name by itself"
 )]
 pub use scope::{AdminScope, AdminToken};
-pub(crate) use short::LEN_MAX as SOCKET_PATH_LEN_MAX;
 
 // Names of release 0.1.0.
 #[doc(hidden)]

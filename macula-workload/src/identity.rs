@@ -16,6 +16,8 @@ use macula_infra::transport::tls::{
     RealmAuthorities, Trust,
 };
 
+use crate::os::disk::HAS_ADVISORY_LOCKS;
+
 pub use macula_core::identity::{Keypair, SpkiPin};
 
 // Names of release 546fc10.
@@ -275,7 +277,9 @@ impl Tls {
         let Some(folder) = &self.directory else { return Ok(None) };
         let mut locked = Lock { files: Vec::new() };
         let mut refused = None;
-        for (name, is_ours) in [(NODE_LOCK, true), (NODE_KEY, false)] {
+        // A mandatory lock would keep even this node from reading its key.
+        let key = HAS_ADVISORY_LOCKS.then_some((NODE_KEY, false));
+        for (name, is_ours) in [(NODE_LOCK, true)].into_iter().chain(key) {
             let path = folder.join(name);
             let mut options = File::options();
             options.read(true).write(is_ours).create(is_ours).truncate(false);

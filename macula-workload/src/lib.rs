@@ -111,6 +111,7 @@ pub mod identity;
 #[cfg(doctest)]
 mod manual;
 pub mod node;
+mod os;
 #[cfg(feature = "postgres")]
 mod postgres;
 pub mod prelude;

@@ -1,14 +1,12 @@
 //! The supervised actor that listens at the socket.
 
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
-use macula_core::identity::file::remove_temporary_files;
 use macula_core::path::InvalidId;
 use macula_core::supervision::Worker;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -16,8 +14,6 @@ use serde_json::{Map, Value};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
-use tokio::net::unix::OwnedWriteHalf;
-use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
@@ -27,8 +23,8 @@ use super::exact_value::ExactValue;
 use super::failure::{RequestFailure, SocketResponse, shortened};
 use super::operation::OperationEntry;
 use super::scope::Grant;
-use super::short::Short;
 use super::stream::{EventStream, LAST_EVENT_ID, NOTICES, Resumption};
+use crate::os::socket::{Listener, Stream, WriteHalf, requester, split};
 
 /// Maximum length of a request, in bytes: a line with the longest message, of which JSON may make more.
 const LINE_LEN_MAX: u64 = 8 << 20;
@@ -51,9 +47,6 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
 
 /// Minimum time between two log lines about failed accepts.
 const LOG_EVERY: Duration = Duration::from_secs(60);
-
-/// The user that may do everything.
-const ROOT: u32 = 0;
 
 /// Time limit for a client to send its request.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
@@ -114,10 +107,10 @@ impl Actor for AdminSocket {
         AdminSocketParts { path, context }: AdminSocketParts,
     ) -> Result<State, ActorProcessingErr> {
         let mut listening = JoinSet::new();
-        match bound(&path) {
-            Ok((listener, owner)) => {
+        match Listener::bind(&path) {
+            Ok(listener) => {
                 listening.spawn(async move {
-                    let why = listen(&listener, owner, &context).await;
+                    let why = listen(&listener, &context).await;
                     drop(myself.cast(AdminSocketClosed(why.to_owned())));
                 });
             }
@@ -143,48 +136,8 @@ impl Actor for AdminSocket {
     }
 }
 
-/// Binds a socket that only its owner may open, and returns it with the owner's user id. A socket
-/// that an ended process has left behind is replaced. The socket gets its name only after its mode
-/// is set.
-///
-/// # Errors
-///
-/// If another file has that name, or a process listens there. Neither is changed.
-fn bound(path: &Path) -> std::io::Result<(UnixListener, u32)> {
-    let short = Short::of(path)?;
-    let path = short.path();
-    match std::fs::symlink_metadata(path) {
-        Ok(existing) if !existing.file_type().is_socket() => {
-            return Err(std::io::Error::other("the path exists and is not a socket"));
-        }
-        Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
-            return Err(std::io::Error::other("another process listens on this socket"));
-        }
-        Ok(_) => {}
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    // The process id may be that of the killed process: in a container it is always 1.
-    remove_temporary_files(path);
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(format!(".{}.new", std::process::id()));
-    let beside = PathBuf::from(beside);
-    let listener = UnixListener::bind(&beside)?;
-    let named = std::fs::set_permissions(&beside, std::fs::Permissions::from_mode(0o600))
-        .and_then(|()| std::fs::rename(&beside, path))
-        .and_then(|()| std::fs::metadata(path));
-    if named.is_err() {
-        drop(std::fs::remove_file(&beside));
-    }
-    named.map(|metadata| (listener, metadata.uid()))
-}
-
 /// Serves clients until the semaphore of the connections is closed, and returns the reason.
-async fn listen(
-    listener: &UnixListener,
-    owner: u32,
-    context: &Arc<OnceLock<NodeContext>>,
-) -> &'static str {
+async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) -> &'static str {
     let connections = Arc::new(Semaphore::new(CLIENTS_MAX));
     let queue = Arc::new(RequestQueue::new());
     let mut clients = JoinSet::new();
@@ -194,7 +147,7 @@ async fn listen(
             return "the connection semaphore is closed";
         };
         let client = match listener.accept().await {
-            Ok((client, _address)) => client,
+            Ok(client) => client,
             // The process has too many files open, for instance. That passes.
             Err(error) => {
                 let now = TokioClock.now();
@@ -207,12 +160,7 @@ async fn listen(
             }
         };
         while clients.try_join_next().is_some() {}
-        // A client of another user may have connected before the mode was set.
-        let user = client.peer_cred().ok().map(|peer| peer.uid());
-        if ![Some(owner), Some(ROOT)].contains(&user) {
-            tracing::warn!(?user, "refused a client of another user at the admin socket");
-            let why =
-                format!("only the node's own user (uid {owner}) and root may use this socket");
+        if let Err(why) = listener.admit(&client) {
             if let Some(context) = context.get() {
                 deny(&context.mesh, "admin", &requester(&client), &why);
             }
@@ -229,15 +177,6 @@ async fn listen(
             }
         });
     }
-}
-
-/// Describes a client for the audit.
-fn requester(client: &UnixStream) -> String {
-    let user = client.peer_cred().map(|user| (user.uid(), user.pid().unwrap_or_default()));
-    user.map_or_else(
-        |_unknown| "a user at the admin socket".to_owned(),
-        |(uid, pid)| format!("uid {uid}, process {pid}, at the admin socket"),
-    )
 }
 
 /// Queue of the requests without a reserve.
@@ -276,13 +215,13 @@ fn parse(line: &[u8]) -> Result<(&'static OperationEntry, ParsedRequest, Resumpt
 
 /// Reads one request, and responds to it.
 async fn serve(
-    stream: UnixStream,
+    stream: Stream,
     context: &OnceLock<NodeContext>,
     connection_permit: impl Send,
     queue: &RequestQueue,
 ) -> std::io::Result<()> {
     let client = requester(&stream);
-    let (read, mut write) = stream.into_split();
+    let (read, mut write) = split(stream);
     let (mut read, mut line) = (BufReader::new(read.take(LINE_LEN_MAX)), Vec::new());
     let received = tokio::time::timeout(ASK_WITHIN, read.read_until(b'\n', &mut line)).await;
     received.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
@@ -343,7 +282,7 @@ async fn serve(
 /// stream only.
 async fn follow(
     mut read: impl AsyncRead + Unpin,
-    mut write: OwnedWriteHalf,
+    mut write: WriteHalf,
     first: Value,
     mut events: EventStream,
 ) -> std::io::Result<()> {
@@ -363,7 +302,7 @@ async fn follow(
 }
 
 async fn respond(
-    write: &mut OwnedWriteHalf,
+    write: &mut WriteHalf,
     result: Result<Value, RequestFailure>,
 ) -> std::io::Result<()> {
     write
@@ -373,7 +312,7 @@ async fn respond(
         .await
 }
 
-async fn fail(write: &mut OwnedWriteHalf, failure: RequestFailure) -> std::io::Result<()> {
+async fn fail(write: &mut WriteHalf, failure: RequestFailure) -> std::io::Result<()> {
     respond(write, Err(failure)).await
 }
 

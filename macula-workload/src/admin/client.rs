@@ -1,7 +1,6 @@
 //! Client of the admin socket.
 
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Take, Write as _};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,8 +11,8 @@ use super::dispatch::fields_of;
 use super::failure::SocketResponse;
 use super::op::{EntityCopy, KvBackup, KvDeletePrefix, KvRestore, Status};
 use super::operation::Operation;
-use super::short::Short;
 use super::stream::{LAST_EVENT_ID, NOTICES};
+use crate::os::socket::{BlockingStream, connect};
 
 /// Maximum length of a response, in bytes: all that a transaction found, in hexadecimal.
 const ANSWER_LEN_MAX: u64 = 16 << 20;
@@ -205,7 +204,7 @@ impl AdminRequest {
 /// Connection to a node, for one request.
 struct SocketClient<'a> {
     path: &'a Path,
-    read: BufReader<Take<UnixStream>>,
+    read: BufReader<Take<BlockingStream>>,
     /// Time limit for the response.
     within: Duration,
 }
@@ -219,8 +218,7 @@ impl<'a> SocketClient<'a> {
     ) -> Result<(Value, Self), Error> {
         let within = request.timeout();
         let not_there = |source| Error::NotThere { path: path.to_owned(), source };
-        let stream = Short::of(path).and_then(|short| UnixStream::connect(short.path()));
-        let stream = stream.map_err(|source| match source.kind() {
+        let stream = connect(path).map_err(|source| match source.kind() {
             ErrorKind::PermissionDenied => Error::NotYours { path: path.to_owned() },
             _ => not_there(source),
         })?;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use macula_core::error_code::ErrorCode;
-use rustix::process::{Resource, getrlimit};
 
 use super::failure::RequestFailure;
+use crate::os;
 use crate::telemetry::admin as metrics;
 
 /// Minimum of the limit of HTTP connections.
@@ -54,7 +54,7 @@ pub(super) struct StreamPermit {
 impl AdminLimits {
     pub(crate) fn new(connections_max: usize, streams_max: usize) -> Self {
         let files_max = || {
-            let limit = getrlimit(Resource::Nofile).current;
+            let limit = os::process::open_files_max();
             limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
         };
         Self {

@@ -9,7 +9,8 @@ use macula_platform::consensus::{ClusterRole, InvalidClusterConfig};
 use super::error::{Diagnostic, Error, Problem};
 use super::sections::{AdminSection, Config, DataPath, Listen};
 use super::table::join;
-use crate::admin::{SOCKET_LEN_MAX, SOCKET_PATH_LEN_MAX};
+use crate::admin::SOCKET_LEN_MAX;
+use crate::os::SOCKET_PATH_LEN_MAX;
 
 /// Table, result of its check, and kind of the problem.
 type TableCheck = (&'static str, Result<(), InvalidValue>, fn(InvalidValue) -> Problem);

@@ -1,14 +1,13 @@
 //! Findings about the disks of a node: a small write shows whether each one still works.
 
-use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::finding::{NodeFinding, ReportedFindings};
 use super::kind::FindingKind;
 use super::metrics;
+use crate::os;
 
 /// Interval of the test writes.
 const WRITE_EVERY: Duration = Duration::from_secs(2);
@@ -42,11 +41,8 @@ impl DiskSpace {
     /// Returns the space of the file system with a folder, or `None` if the system does not report it.
     #[must_use]
     pub fn of(folder: &Path) -> Option<Self> {
-        let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
-        // Root may use the reserved blocks.
-        let free = if rustix::process::geteuid().is_root() { disk.f_bfree } else { disk.f_bavail };
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        Some(Self { free_bytes: bytes(free), total_bytes: bytes(disk.f_blocks) })
+        let (free_bytes, total_bytes) = os::disk::space(folder)?;
+        Some(Self { free_bytes, total_bytes })
     }
 
     /// Returns true if less than 64 MiB are free, or less than both 1 GiB and a tenth of the disk.
@@ -110,9 +106,9 @@ fn examine(
     tested: &[u64],
     write: fn(&Path) -> io::Result<()>,
 ) -> Option<(u64, Option<NodeFinding>)> {
-    let device = match std::fs::metadata(&folder.path) {
+    let device = match macula_core::os::device(&folder.path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return None,
-        metadata => metadata.map_or(0, |metadata| metadata.dev()),
+        device => device.unwrap_or(0),
     };
     let space = DiskSpace::of(&folder.path);
     if let Some(space) = space {
@@ -140,9 +136,7 @@ fn finding(
     if let Err(error) = written {
         let kind = match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => FindingKind::DiskFull,
-            _ if rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::MFILE) => {
-                FindingKind::OpenFilesLimit
-            }
+            _ if os::disk::is_out_of_files(error) => FindingKind::OpenFilesLimit,
             _ => FindingKind::DiskFailing,
         };
         return Some(NodeFinding::new(kind, format!("cannot write to {folder}: {error}")));
@@ -155,25 +149,9 @@ fn finding(
 
 /// Writes and syncs a page in a new file without a name, which no backup of the folder sees.
 pub(super) fn write_page(folder: &Path) -> io::Result<()> {
-    let mut file = unnamed_file(folder)?;
+    let mut file = os::disk::temporary_file(folder, TEST_FILE)?;
     file.write_all(&[0; 4_096])?;
     file.sync_data()
-}
-
-fn unnamed_file(folder: &Path) -> io::Result<File> {
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::fs::{Mode, OFlags, open};
-        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-        if let Ok(file) = open(folder, flags, Mode::RUSR | Mode::WUSR) {
-            return Ok(file.into());
-        }
-    }
-    let path = folder.join(TEST_FILE);
-    let file = File::create(&path)?;
-    // A file that stays is used again.
-    drop(std::fs::remove_file(path));
-    Ok(file)
 }
 
 #[cfg(test)]

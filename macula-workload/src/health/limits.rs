@@ -10,12 +10,12 @@ use macula_core::identity::NodeId;
 use macula_infra::pubsub::DropReason;
 use macula_infra::relay;
 use macula_platform::crdt::Crdts;
-use rustix::process::{Resource, getrlimit};
 
 use super::check::HealthCheck;
 use super::finding::NodeFinding;
 use super::kind::FindingKind as Kind;
 use super::store;
+use crate::os;
 
 /// Interval of the samples.
 const SAMPLE_EVERY: Duration = Duration::from_secs(2);
@@ -214,11 +214,10 @@ fn refusals(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, u
     ]
 }
 
-/// Returns true if the process uses nine tenths of its open files. Only Linux reports their number.
+/// Returns true if the process uses nine tenths of its open files.
 fn has_few_files_left() -> bool {
-    let Some(limit) = getrlimit(Resource::Nofile).current else { return false };
-    let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    u64::try_from(open).unwrap_or(u64::MAX) >= limit - limit / 10
+    let Some(limit) = os::process::open_files_max() else { return false };
+    os::open_files().unwrap_or(0) >= limit - limit / 10
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::health::DiskSpace;
+use crate::os::disk::allocate;
 
 /// Name of the file.
 const FILE: &str = "ballast";
@@ -47,13 +48,4 @@ fn reserve(folder: &Path, len: u64) -> io::Result<()> {
         return Err(ErrorKind::StorageFull.into());
     }
     allocate(File::create(path)?, len)
-}
-
-/// Gives an empty file its blocks. A sparse file would reserve nothing.
-fn allocate(mut file: File, len: u64) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    if rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len).is_ok() {
-        return Ok(());
-    }
-    io::copy(&mut io::Read::take(io::repeat(1), len), &mut file).map(drop)
 }

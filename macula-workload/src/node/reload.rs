@@ -1,11 +1,11 @@
 //! Reload of certificates and access rules: on request, and when a certificate file has changed.
 
 use std::fmt::{self, Debug, Display};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::os::FileVersion;
 use macula_infra::mesh::Mesh;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -30,8 +30,8 @@ impl Debug for ConfigReader {
     }
 }
 
-/// Versions of some files, each `None` if the file is missing: inode, length, and time of the last change.
-type FileVersions = Vec<Option<(u64, u64, i64, i64)>>;
+/// Versions of some files, each `None` if the file is missing.
+type FileVersions = Vec<Option<FileVersion>>;
 
 /// Files that are loaded together.
 #[derive(Debug)]
@@ -49,11 +49,8 @@ struct WatchedFiles {
 
 impl WatchedFiles {
     fn new(name: &'static str, paths: Vec<PathBuf>) -> Self {
-        // The metadata is that of a link's target: Kubernetes renews a Secret by replacing a link.
-        let version = |path: &PathBuf| {
-            let file = std::fs::metadata(path).ok()?;
-            Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
-        };
+        // The version is that of a link's target: Kubernetes renews a Secret by replacing a link.
+        let version = |path: &PathBuf| FileVersion::of(path).ok();
         let loaded: FileVersions = paths.iter().map(version).collect();
         Self { name, paths, seen: loaded.clone(), loaded, error: None }
     }

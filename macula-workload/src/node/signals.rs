@@ -10,9 +10,11 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+
+use crate::os::ProcessSignal;
+use crate::os::process::Signals;
 
 /// Time before the thread ends the process, in which the program can report why and the log is written.
 const EXIT_AFTER: Duration = Duration::from_millis(300);
@@ -93,7 +95,7 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let Err(error) = runtime.and_then(|runtime| {
             runtime.block_on(async {
-                let receivers = SignalReceivers::new()?;
+                let receivers = SignalReceivers(Signals::new()?);
                 drop(started.send(Ok(())));
                 Ok(receivers.run().await)
             })
@@ -181,28 +183,16 @@ impl Drop for UnattendedStop {
     }
 }
 
-struct SignalReceivers {
-    terminate: Signal,
-    interrupt: Signal,
-    hangup: Signal,
-}
+struct SignalReceivers(Signals);
 
 impl SignalReceivers {
-    fn new() -> io::Result<Self> {
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            hangup: signal(SignalKind::hangup())?,
-        })
-    }
-
     /// Waits for a stop signal, and counts SIGHUPs meanwhile.
     async fn next_stop(&mut self) -> StopSignal {
         loop {
-            tokio::select! {
-                _ = self.terminate.recv() => return StopSignal::Terminate,
-                _ = self.interrupt.recv() => return StopSignal::Interrupt,
-                _ = self.hangup.recv() => STATE.send_modify(|state| state.hangups += 1),
+            match self.0.next().await {
+                ProcessSignal::Terminate => return StopSignal::Terminate,
+                ProcessSignal::Interrupt => return StopSignal::Interrupt,
+                ProcessSignal::Hangup => STATE.send_modify(|state| state.hangups += 1),
             }
         }
     }

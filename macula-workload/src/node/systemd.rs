@@ -1,9 +1,6 @@
 //! Notifications to systemd by the protocol of `sd_notify`: readiness, status, watchdog and stop.
 
-use std::ffi::OsStr;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
@@ -11,6 +8,7 @@ use macula_core::escape;
 use tokio::time::{sleep, timeout};
 
 use crate::health::{Health, HealthCheck};
+use crate::os::process::NotifySocket;
 
 /// Time for which the start waits for other nodes. Their units may be waiting for this one.
 const PEERS_WITHIN: Duration = Duration::from_secs(30);
@@ -24,8 +22,7 @@ const EXTEND_START: &str = "EXTEND_TIMEOUT_USEC=60000000";
 /// Service manager that has started this process.
 #[derive(Debug)]
 pub(super) struct ServiceManager {
-    socket: UnixDatagram,
-    address: SocketAddr,
+    socket: NotifySocket,
 }
 
 impl ServiceManager {
@@ -35,25 +32,12 @@ impl ServiceManager {
         let warn = |error: &io::Error| {
             tracing::warn!(socket = %name.display(), %error, "cannot notify systemd: check NOTIFY_SOCKET");
         };
-        Self::at(&name).inspect_err(warn).ok()
-    }
-
-    fn at(name: &OsStr) -> io::Result<Self> {
-        let address = match name.as_bytes() {
-            #[cfg(target_os = "linux")]
-            [b'@', name @ ..] => {
-                <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?
-            }
-            _ => SocketAddr::from_pathname(name)?,
-        };
-        let socket = UnixDatagram::unbound()?;
-        socket.set_nonblocking(true)?;
-        Ok(Self { socket, address })
+        Some(Self { socket: NotifySocket::at(&name).inspect_err(warn).ok()? })
     }
 
     /// Sends a notification, and returns false if it is lost.
     fn notify(&self, lines: &str) -> bool {
-        let sent = self.socket.send_to_addr(format!("{lines}\n").as_bytes(), &self.address);
+        let sent = self.socket.send(format!("{lines}\n").as_bytes());
         sent.inspect_err(|error| tracing::debug!(%error, "failed to notify systemd")).is_ok()
     }
 

@@ -2,16 +2,15 @@
 
 use std::io;
 use std::net::TcpListener;
-use std::os::unix::fs::{PermissionsExt as _, chown};
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
+
+use macula_core::os::{PRIVATE_MODE, set_mode};
+
+use crate::os::process::unprivileged::{self, give_away};
 
 /// Folder of Debian's versions of PostgreSQL, whose programs are not in the `PATH`.
 const VERSIONS: &str = "/usr/lib/postgresql";
-
-/// User `nobody`: the server refuses to run as root.
-const UNPRIVILEGED: u32 = 65_534;
 
 /// Server, which ends with this value.
 #[derive(Debug)]
@@ -35,7 +34,8 @@ impl PostgresServer {
             .map(|version| version.path().join("bin"));
         let path = std::env::var_os("PATH").unwrap_or_default();
         let mut folders = std::env::split_paths(&path).chain(versions);
-        let Some(programs) = folders.find(|folder| folder.join("initdb").exists()) else {
+        let initdb = format!("initdb{}", std::env::consts::EXE_SUFFIX);
+        let Some(programs) = folders.find(|folder| folder.join(&initdb).exists()) else {
             return Err(io::Error::other("PostgreSQL is not installed"));
         };
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
@@ -96,16 +96,13 @@ impl PostgresServer {
     fn write(&self, name: &str, text: &str) -> io::Result<()> {
         let path = self.folder.join("data").join(name);
         std::fs::write(&path, text)?;
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+        set_mode(&std::fs::File::open(&path)?, &path, PRIVATE_MODE)?;
         give_away(&path)
     }
 
     fn run(&self, program: &str, arguments: &[&str]) -> io::Result<()> {
-        let mut command = Command::new(self.programs.join(program));
+        let mut command = unprivileged::command(&self.programs.join(program));
         command.args(arguments).current_dir(&self.folder).env("LC_ALL", "C").stdin(Stdio::null());
-        if rustix::process::geteuid().is_root() {
-            command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
-        }
         let output = command.output()?;
         let log = || std::fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let failed = || {
@@ -117,12 +114,6 @@ impl PostgresServer {
         };
         output.status.success().then_some(()).ok_or_else(failed)
     }
-}
-
-/// Gives a file to the user of the server.
-fn give_away(path: &Path) -> io::Result<()> {
-    let user = rustix::process::geteuid().is_root().then_some(UNPRIVILEGED);
-    chown(path, user, user)
 }
 
 impl Drop for PostgresServer {

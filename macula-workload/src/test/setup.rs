@@ -170,10 +170,7 @@ impl DataFolder {
     pub(super) fn new() -> std::io::Result<Self> {
         let name = format!("macula-test-{:016x}", SeededRng::from_process().next_u64());
         let path = std::env::temp_dir().join(name);
-        let mut folder = std::fs::DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut folder, 0o700);
-        folder.create(&path)?;
+        macula_core::os::create_private_dir(&path)?;
         Ok(Self(path))
     }
 

@@ -1,5 +1,7 @@
 //! Tests of the responses to clients, and of the access to the socket.
 
+#![cfg(unix)]
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -7,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::{CLIENTS_MAX, LINE_LEN_MAX, QUEUED_MAX, RequestQueue, State, bound, listen, serve};
+use super::{CLIENTS_MAX, LINE_LEN_MAX, Listener, QUEUED_MAX, RequestQueue, State, listen, serve};
 
 /// A folder that goes with its test.
 struct Folder(PathBuf);
@@ -109,7 +111,7 @@ async fn admin_socket_is_private_and_replaces_stale_socket() {
         let beside = folder.0.join(format!("admin.sock.{id}.new"));
         drop(std::os::unix::net::UnixListener::bind(beside).unwrap());
     }
-    let (_listener, _owner) = bound(&path).unwrap();
+    let _listener = Listener::bind(&path).unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(UnixStream::connect(&path).await.is_ok());
     let files = std::fs::read_dir(&folder.0).unwrap().count();
@@ -135,7 +137,8 @@ async fn admin_socket_answers_operators_while_other_requests_hang() {
 fn admin_socket_reports_missing_folder() {
     let folder = Folder::new("admin-gone");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let error = runtime.block_on(async { bound(&folder.0.join("no/admin.sock")).unwrap_err() });
+    let error =
+        runtime.block_on(async { Listener::bind(&folder.0.join("no/admin.sock")).unwrap_err() });
     assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
 }
 
@@ -143,9 +146,9 @@ fn admin_socket_reports_missing_folder() {
 async fn admin_socket_serves_new_clients_beside_disconnected_and_slow_ones() {
     let folder = Folder::new("admin-clients");
     let path = folder.socket();
-    let (listener, owner) = bound(&path).unwrap();
+    let listener = Listener::bind(&path).unwrap();
     let listening =
-        tokio::spawn(async move { listen(&listener, owner, &Arc::new(OnceLock::new())).await });
+        tokio::spawn(async move { listen(&listener, &Arc::new(OnceLock::new())).await });
     // More clients than the maximum disconnect at once, in the middle of a request or before they
     // read the response.
     for number in 0..2 * CLIENTS_MAX {
@@ -173,14 +176,17 @@ async fn admin_socket_keeps_existing_file_and_active_socket() {
     let folder = Folder::new("admin-else");
     let path = folder.socket();
     std::fs::write(&path, "precious").unwrap();
-    let error = bound(&path).unwrap_err().to_string();
+    let error = Listener::bind(&path).unwrap_err().to_string();
     assert_eq!(error, "the path exists and is not a socket");
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     std::fs::remove_file(&path).unwrap();
-    let (listener, _owner) = bound(&path).unwrap();
-    assert_eq!(bound(&path).unwrap_err().to_string(), "another process listens on this socket");
+    let listener = Listener::bind(&path).unwrap();
+    assert_eq!(
+        Listener::bind(&path).unwrap_err().to_string(),
+        "another process listens on this socket"
+    );
     assert!(UnixStream::connect(&path).await.is_ok(), "it still listens");
     // The file of the socket is left, and no process listens there.
     drop(listener);
-    assert!(bound(&path).is_ok());
+    assert!(Listener::bind(&path).is_ok());
 }

@@ -100,7 +100,6 @@ fn read_or_make(path: &Path) -> std::io::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
 
     use super::load;
 
@@ -111,7 +110,7 @@ mod tests {
         let path = folder.join("admin.token");
         let token = load(&path).unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(macula_core::os::mode(&path, &path.metadata().unwrap()).unwrap(), 0o600);
         assert!(
             token.is(text.trim()) && token.is(&text) && !token.is("") && !token.is(&text.repeat(2))
         );

@@ -1,0 +1,50 @@
+//! Disk space, temporary files and locks on Unix.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use rustix::io::Errno;
+
+/// True if a locked file can still be read.
+pub(crate) const HAS_ADVISORY_LOCKS: bool = true;
+
+/// Returns the space that this process may still use at a folder, and the size of the file system, in bytes.
+pub(crate) fn space(folder: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
+    // Root may use the reserved blocks.
+    let free = if rustix::process::geteuid().is_root() { disk.f_bfree } else { disk.f_bavail };
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+    Some((bytes(free), bytes(disk.f_blocks)))
+}
+
+/// Returns true if the process has too many open files.
+pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::MFILE)
+}
+
+/// Creates a file that ends with its handle. Only file systems without unnamed files use `name`.
+pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{Mode, OFlags, open};
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        if let Ok(file) = open(folder, flags, Mode::RUSR | Mode::WUSR) {
+            return Ok(file.into());
+        }
+    }
+    let path = folder.join(name);
+    let file = File::create(&path)?;
+    // A file that stays is used again.
+    drop(std::fs::remove_file(path));
+    Ok(file)
+}
+
+/// Gives an empty file its blocks. A sparse file would reserve nothing.
+pub(crate) fn allocate(mut file: File, len: u64) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    if rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len).is_ok() {
+        return Ok(());
+    }
+    io::copy(&mut io::Read::take(io::repeat(1), len), &mut file).map(drop)
+}

@@ -1,0 +1,100 @@
+//! Signals, limits, users and the service manager on Unix.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use rustix::process::{Resource, getrlimit};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+pub(crate) use self::UnixSignals as Signals;
+use crate::os::ProcessSignal;
+
+/// Returns the limit of open files, if there is one.
+pub(crate) fn open_files_max() -> Option<u64> {
+    getrlimit(Resource::Nofile).current
+}
+
+/// Returns the limit of virtual memory, if there is one.
+pub(crate) fn virtual_bytes_max() -> Option<u64> {
+    getrlimit(Resource::As).current
+}
+
+/// Receiver of the signals of the process.
+pub(crate) struct UnixSignals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+impl UnixSignals {
+    pub(crate) fn new() -> io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: signal(SignalKind::hangup())?,
+        })
+    }
+
+    pub(crate) async fn next(&mut self) -> ProcessSignal {
+        tokio::select! {
+            _ = self.terminate.recv() => ProcessSignal::Terminate,
+            _ = self.interrupt.recv() => ProcessSignal::Interrupt,
+            _ = self.hangup.recv() => ProcessSignal::Hangup,
+        }
+    }
+}
+
+/// Socket for notifications to systemd.
+#[derive(Debug)]
+pub(crate) struct NotifySocket {
+    socket: UnixDatagram,
+    address: SocketAddr,
+}
+
+impl NotifySocket {
+    pub(crate) fn at(name: &OsStr) -> io::Result<Self> {
+        let address = match name.as_bytes() {
+            #[cfg(target_os = "linux")]
+            [b'@', name @ ..] => {
+                <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?
+            }
+            _ => SocketAddr::from_pathname(name)?,
+        };
+        let socket = UnixDatagram::unbound()?;
+        socket.set_nonblocking(true)?;
+        Ok(Self { socket, address })
+    }
+
+    pub(crate) fn send(&self, bytes: &[u8]) -> io::Result<usize> {
+        self.socket.send_to_addr(bytes, &self.address)
+    }
+}
+
+/// User of a test's PostgreSQL server, which refuses to run as root.
+#[cfg(feature = "test-util")]
+pub(crate) mod unprivileged {
+    use std::os::unix::process::CommandExt as _;
+
+    /// User `nobody`.
+    const NOBODY: u32 = 65_534;
+
+    /// Makes a command run as that user.
+    pub(crate) fn command(program: &std::path::Path) -> std::process::Command {
+        let mut command = std::process::Command::new(program);
+        if let Some(user) = user() {
+            command.uid(user).gid(user);
+        }
+        command
+    }
+
+    /// Gives a file to that user.
+    pub(crate) fn give_away(path: &std::path::Path) -> std::io::Result<()> {
+        std::os::unix::fs::chown(path, user(), user())
+    }
+
+    fn user() -> Option<u32> {
+        rustix::process::geteuid().is_root().then_some(NOBODY)
+    }
+}

@@ -48,7 +48,7 @@ use macula_workload::{Config, config, node};
 use crate::demo::DemoArgs;
 use crate::log::log;
 use crate::output::{StdoutClosed, escaped, print, print_bytes, print_json, print_styled, say};
-use crate::process::{CommandFailure, disable_core_dumps, input, input_bytes, runtime};
+use crate::process::{CommandFailure, input, input_bytes, runtime};
 use crate::term::{AnsiStyle, Color};
 use crate::{bench, demo};
 
@@ -278,7 +278,6 @@ struct BenchArgs {
 
 /// Parses the command line, runs the command, and returns the exit code.
 pub(crate) fn main() -> ExitCode {
-    disable_core_dumps();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(mut error) => {

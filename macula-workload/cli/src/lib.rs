@@ -6,6 +6,7 @@ mod bench;
 mod commands;
 mod demo;
 mod log;
+mod os;
 mod output;
 mod process;
 mod term;
@@ -15,5 +16,5 @@ use std::process::ExitCode;
 /// Runs the command that the arguments of this process name.
 #[must_use]
 pub fn main() -> ExitCode {
-    commands::main()
+    os::process::run(commands::main)
 }

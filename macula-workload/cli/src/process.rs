@@ -2,8 +2,6 @@
 
 use std::io::Read as _;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 /// Failure of a command, by its exit code.
 #[derive(Debug)]
 pub(crate) enum CommandFailure {
@@ -50,25 +48,4 @@ pub(crate) fn input(max: usize) -> Result<String, CommandFailure> {
 /// The runtime that a command runs its node on.
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
-}
-
-/// Switches core dumps off, because they would contain keys. An administrator can allow them again with
-/// `prlimit --core=unlimited --pid PID`.
-pub(crate) fn disable_core_dumps() {
-    let limit = getrlimit(Resource::Core);
-    // A lower limit is always allowed.
-    setrlimit(Resource::Core, Rlimit { current: Some(0), ..limit }).ok();
-}
-
-#[cfg(test)]
-mod tests {
-    use rustix::process::{Resource, getrlimit};
-
-    #[test]
-    fn core_dumps_are_disabled_and_can_be_allowed_again() {
-        let before = getrlimit(Resource::Core);
-        super::disable_core_dumps();
-        let after = getrlimit(Resource::Core);
-        assert_eq!((after.current, after.maximum), (Some(0), before.maximum));
-    }
 }

@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 
-use anyhow::Context as _;
 use serde::Serialize;
 
 /// Results of a benchmark suite.
@@ -75,16 +74,7 @@ pub(super) fn quantile(samples: &mut [f64], part: f64) -> f64 {
 
 /// The resident memory of this process.
 pub(super) fn resident_bytes() -> anyhow::Result<u64> {
-    resident_bytes_of(std::process::id())
-}
-
-pub(super) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {
-    const PAGE_LEN: u64 = 4096;
-    let path = format!("/proc/{process}/statm");
-    let statm = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    let pages =
-        statm.split_whitespace().nth(1).with_context(|| format!("unexpected format of {path}"))?;
-    Ok(pages.parse::<u64>()? * PAGE_LEN)
+    crate::os::resident_bytes_of(std::process::id())
 }
 
 impl Suite {

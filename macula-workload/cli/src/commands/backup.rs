@@ -1,12 +1,12 @@
 //! `macula backup`: a file with the keys of the key-value store, and its restore.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, anyhow};
+use macula_core::os::{FolderHandle, PRIVATE_MODE, create_file};
 use macula_workload::admin::op;
 use macula_workload::kv::Backup;
 use serde_json::{Value, json};
@@ -103,14 +103,18 @@ fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     beside.push(format!(".{}.part", std::process::id()));
     // An earlier process with the same id may have left the file.
     drop(std::fs::remove_file(&beside));
-    let mut part = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let mut part = create_file(
+        OpenOptions::new().write(true).create_new(true),
+        beside.as_ref(),
+        PRIVATE_MODE,
+    )?;
     let written = part.write_all(bytes).and_then(|()| part.sync_all());
     if let Err(error) = written.and_then(|()| std::fs::rename(&beside, &file)) {
         drop(std::fs::remove_file(&beside));
         return Err(error);
     }
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or_else(|| Path::new(".")))?.sync_all()
+    FolderHandle::open(folder.unwrap_or_else(|| Path::new(".")))?.sync()
 }
 
 /// Reads a backup, and verifies it.

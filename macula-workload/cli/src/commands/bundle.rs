@@ -66,11 +66,10 @@ pub(super) fn run(args: &BundleArgs) -> Result<(), CommandFailure> {
 }
 
 fn system() -> Value {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     json!({
         "os": std::env::consts::OS,
         "architecture": std::env::consts::ARCH,
-        "kernel": read("/proc/sys/kernel/osrelease"),
+        "kernel": crate::os::kernel().unwrap_or_default(),
         "threads": std::thread::available_parallelism().map_or(0, std::num::NonZero::get),
     })
 }

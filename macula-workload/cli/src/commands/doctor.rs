@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use macula_core::escape;
+use macula_core::os;
 use macula_workload::Config;
 use macula_workload::admin::{AdminRequest, op};
 use macula_workload::identity::{NODE_CERTIFICATE, REALM_CERTIFICATES};
@@ -212,10 +213,9 @@ fn certificates(facts: &CheckContext) -> Vec<Finding> {
 
 /// Checks that no other user can read the node's key.
 fn key(facts: &CheckContext) -> Vec<Finding> {
-    use std::os::unix::fs::PermissionsExt as _;
     let Some(path) = facts.file("node.key") else { return Vec::new() };
-    let mode = match std::fs::metadata(&path) {
-        Ok(metadata) => metadata.permissions().mode(),
+    let mode = match path.metadata().and_then(|metadata| os::mode(&path, &metadata)) {
+        Ok(mode) => mode,
         Err(error) => {
             let advice =
                 "run this command as the user of the node, or create the folder with `macula init`";
@@ -230,8 +230,8 @@ fn key(facts: &CheckContext) -> Vec<Finding> {
                 "key",
                 found,
                 format!(
-                    "run `chmod 600 {}`; if others used the machine, replace the key with `macula identity rotate --new-key`",
-                    path.display()
+                    "run `{}`; if others used the machine, replace the key with `macula identity rotate --new-key`",
+                    os::restrict_command(&path)
                 ),
             )]
         }

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 
 use super::realm::CONFIGURATION;
 use super::{CommandFailure, init};
+use crate::os::process::state_folder;
 
 /// Variable with the path of the folder.
 const HOME: &str = "MACULA_HOME";
@@ -15,12 +16,7 @@ const HOME: &str = "MACULA_HOME";
 /// `None` if neither is set.
 fn folder(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
     let at = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let state = || {
-        // As the XDG Base Directory Specification has it: a relative path is passed over.
-        let said = at("XDG_STATE_HOME").filter(|path| path.is_absolute());
-        said.or_else(|| at("HOME").map(|home| home.join(".local/state")))
-    };
-    at(HOME).or_else(|| state().map(|state| state.join("macula")))
+    at(HOME).or_else(|| state_folder(at).map(|state| state.join("macula")))
 }
 
 /// The configuration that is there.
@@ -59,6 +55,8 @@ fn found(folder: &Path) -> Result<(), CommandFailure> {
 
 #[cfg(test)]
 mod tests {
+    #![cfg(unix)]
+
     use super::folder;
     use std::collections::BTreeMap;
     use std::path::PathBuf;

@@ -3,6 +3,8 @@
 //! A test double answers at an admin socket with hostile text in every string. Each command needs a case in
 //! [`CASES`].
 
+#![cfg(unix)]
+
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixListener;

@@ -9,10 +9,9 @@ use anyhow::{Context as _, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::kv::{ClusterMemberStatus, Kv};
 use macula_workload::{Config, Node, NodeId};
-use rustix::process::{Pid, Signal, kill_process};
 
 use super::disk::ScratchDir;
-use crate::bench::report::resident_bytes_of;
+use crate::os::{self, resident_bytes_of};
 
 /// Number of voters.
 const VOTERS: usize = 3;
@@ -217,8 +216,10 @@ impl KvTestbed {
 
     /// Stops a voter in order, and waits for its end.
     pub(in crate::bench) async fn terminate(&mut self, node: NodeId) -> anyhow::Result<()> {
-        let mut process = self.voter(node)?.process.take().context("the voter is not running")?;
-        kill_process(Pid::from_child(&process), Signal::TERM)?;
+        let running = &mut self.voter(node)?.process;
+        // After an error the voter keeps its process, and kills it on drop.
+        running.iter().try_for_each(os::process::terminate)?;
+        let mut process = running.take().context("the voter is not running")?;
         let status = tokio::task::spawn_blocking(move || process.wait()).await??;
         ensure!(status.success(), "the voter has ended with {status}");
         Ok(())

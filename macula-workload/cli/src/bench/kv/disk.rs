@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
 
+use crate::os;
+
 /// Length of a value, in bytes.
 pub(super) const VALUE_LEN: usize = 256;
 
@@ -25,10 +27,7 @@ impl ScratchDir {
     pub(in crate::bench) fn new(within: &Path) -> anyhow::Result<Self> {
         let within = within.canonicalize();
         let within = within.context("cannot open the folder for temporary files (--dir)")?;
-        let mounts = std::fs::read_to_string("/proc/self/mountinfo");
-        let mounts = mounts.context("cannot read /proc/self/mountinfo")?;
-        let (kind, device) =
-            file_system(&mounts, &within).context("unexpected format of /proc/self/mountinfo")?;
+        let (kind, device) = os::file_system_of(&within)?;
         let shown = within.display();
         ensure!(
             !NO_DISKS.contains(&kind.as_str()),
@@ -55,21 +54,6 @@ impl Drop for ScratchDir {
     }
 }
 
-/// Returns the type and the device of the file system of a directory: that of the longest mount
-/// point. The format is that of proc(5), with an octal escape for a space.
-fn file_system(mounts: &str, folder: &Path) -> Option<(String, String)> {
-    let mounts = mounts.lines().filter_map(|line| {
-        let (before, after) = line.split_once(" - ")?;
-        let point = before.split(' ').nth(4)?.replace("\\040", " ");
-        let mut after = after.split(' ');
-        Some((PathBuf::from(point), after.next()?.to_owned(), after.next()?.to_owned()))
-    });
-    let mounts = mounts.filter(|(point, ..)| folder.starts_with(point));
-    // Of two file systems at the same mount point, the later one is visible.
-    let (_, kind, device) = mounts.max_by_key(|(point, ..)| point.as_os_str().len())?;
-    Some((kind, device))
-}
-
 /// A plain file.
 pub(super) struct PlainFile(File);
 
@@ -90,25 +74,5 @@ impl PlainFile {
             Ok(TokioClock.now() - began)
         };
         (0..count).map(timed).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::file_system;
-    use std::path::Path;
-
-    #[test]
-    fn file_system_of_folder_is_found_by_longest_mount_point() {
-        let mounts = "22 1 254:0 / / rw - ext4 /dev/vda rw\n\
-                      23 22 0:20 / /tmp rw,nosuid shared:3 - tmpfs none rw\n\
-                      24 22 0:21 / /tmp/a\\040b rw - xfs /dev/vdb rw\n";
-        let of = |folder: &str| file_system(mounts, Path::new(folder)).unwrap();
-        let pair = |kind: &str, device: &str| (kind.to_owned(), device.to_owned());
-        assert_eq!(of("/home/tmp"), pair("ext4", "/dev/vda"));
-        assert_eq!(of("/tmp/x"), pair("tmpfs", "none"));
-        assert_eq!(of("/tmpx"), pair("ext4", "/dev/vda"));
-        assert_eq!(of("/tmp/a b/c"), pair("xfs", "/dev/vdb"));
-        assert_eq!(file_system("", Path::new("/")), None);
     }
 }

@@ -70,7 +70,7 @@ pub(super) struct RpcTestbed {
 impl RpcTestbed {
     /// Two that are connected directly.
     pub(super) async fn direct(realm: &EphemeralRealm) -> anyhow::Result<Self> {
-        Self::direct_with(realm, Config::default()).await
+        Box::pin(Self::direct_with(realm, Config::default())).await
     }
 
     /// Starts two nodes with a configuration, and connects them directly.

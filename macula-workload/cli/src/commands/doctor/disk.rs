@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::os::device;
 use macula_workload::health::DiskSpace;
 
 use super::{CheckContext, Finding, existing};
@@ -26,7 +26,7 @@ fn folders(facts: &CheckContext) -> Vec<PathBuf> {
     let folders = [config.data_folder(), config.consensus().folder, config.crdt().folder];
     let mut devices = BTreeSet::new();
     let folders = folders.iter().flatten().filter_map(|folder| existing(folder));
-    let is_new = |folder: &&Path| devices.insert(folder.metadata().map_or(0, |of| of.dev()));
+    let is_new = |folder: &&Path| devices.insert(device(folder).unwrap_or(0));
     folders.filter(is_new).map(Path::to_owned).collect()
 }
 

@@ -1,8 +1,7 @@
 //! Limits of the operating system.
 
-use rustix::process::{Resource, getrlimit};
-
 use super::{CheckContext, Finding};
+use crate::os;
 
 /// The least number of open files: each connection and each client of the admin endpoint needs some.
 const FILES_MIN: u64 = 1_024;
@@ -10,12 +9,9 @@ const FILES_MIN: u64 = 1_024;
 /// The least size of a socket's receive buffer that the system allows, in bytes. With less, bursts lose packets.
 const BUFFER_MIN: u64 = 1 << 20;
 
-/// The file with that size.
-const BUFFER_MAX: &str = "/proc/sys/net/core/rmem_max";
-
 /// The process may open enough files.
 pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
-    match getrlimit(Resource::Nofile).current {
+    match os::process::open_files_max() {
         Some(limit) if limit < FILES_MIN => {
             let advice =
                 "raise the limit: `ulimit -n 65536`, or LimitNOFILE=65536 in the systemd unit";
@@ -31,9 +27,7 @@ pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
 
 /// The system allows receive buffers that hold a burst.
 pub(super) fn udp_buffers(_facts: &CheckContext) -> Vec<Finding> {
-    let size =
-        std::fs::read_to_string(BUFFER_MAX).ok().and_then(|text| text.trim().parse::<u64>().ok());
-    match size {
+    match os::receive_buffer_len_max() {
         Some(size) if size < BUFFER_MIN => {
             let found = format!("the receive buffer of a socket is limited to {} KiB", size >> 10);
             let advice = "raise the limit, or fast links lose packets: `sysctl -w net.core.rmem_max=7500000`";

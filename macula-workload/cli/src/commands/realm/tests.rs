@@ -1,5 +1,7 @@
 //! The realm's key apart from the nodes, with and without a passphrase.
 
+#![cfg(unix)]
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -1,20 +1,15 @@
 //! Panels of text on a whole terminal. All text is escaped, because it may be that of other nodes.
 
-use std::io::{Read as _, Write as _};
-use std::time::{Duration, Instant};
+use std::io::Write as _;
+use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::escape;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
+
+use crate::os::terminal::{self, RawMode};
 
 /// Size of a terminal that does not know its size, in columns and rows.
 const SIZE: (usize, usize) = (80, 24);
-
-/// Longest input that one key makes, in bytes.
-const KEY_LEN_MAX: usize = 16;
 
 /// Enters the alternate screen without a cursor, and leaves it.
 const ENTER: &str = "\u{1b}[?1049h\u{1b}[?25l";
@@ -167,15 +162,11 @@ pub(super) fn plain(rows: &[StyledRow]) -> String {
 }
 
 /// The whole terminal, until this is dropped.
-pub(super) struct Terminal(Termios);
+pub(super) struct Terminal(RawMode);
 
 impl Terminal {
     pub(super) fn take() -> std::io::Result<Self> {
-        let before = tcgetattr(std::io::stdin())?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        tcsetattr(std::io::stdin(), OptionalActions::Now, &raw)?;
-        let terminal = Self(before);
+        let terminal = Self(RawMode::enter()?);
         write(ENTER)?;
         // The message of a panic would vanish with the alternate screen.
         let report = std::panic::take_hook();
@@ -188,10 +179,8 @@ impl Terminal {
 
     /// Returns the width and the height.
     pub(super) fn size(&self) -> (usize, usize) {
-        match tcgetwinsize(std::io::stdout()) {
-            Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
-                (size.ws_col.into(), size.ws_row.into())
-            }
+        match terminal::size(&std::io::stdout()) {
+            Ok((columns @ 1.., rows @ 1..)) => (columns.into(), rows.into()),
             _ => SIZE,
         }
     }
@@ -212,23 +201,7 @@ impl Terminal {
 
     /// Waits for `q`, Escape or Ctrl-C, and returns true if one was pressed in time.
     pub(super) fn is_quit(&self, within: Duration) -> std::io::Result<bool> {
-        let until: Instant = TokioClock.now() + within;
-        loop {
-            let left = until.saturating_duration_since(TokioClock.now());
-            let timeout = Timespec::try_from(left).map_err(std::io::Error::other)?;
-            let stdin = std::io::stdin();
-            match poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&timeout)) {
-                Ok(0) => return Ok(false),
-                Err(Errno::INTR) => continue,
-                ready => ready?,
-            };
-            let mut key = [0; KEY_LEN_MAX];
-            let len = stdin.lock().read(&mut key)?;
-            // Other keys begin with Escape, too.
-            if matches!(key.get(..len), Some([] | [b'q' | 3 | 27])) {
-                return Ok(true);
-            }
-        }
+        self.0.is_quit(within)
     }
 }
 
@@ -236,7 +209,6 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         // A terminal that is gone needs nothing.
         write(LEAVE).ok();
-        tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0).ok();
     }
 }
 

@@ -1,0 +1,35 @@
+//! Facts about a machine without proc(5).
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use sysinfo::{Disks, Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+
+/// Returns the release of the kernel.
+pub(crate) fn kernel() -> Option<String> {
+    System::kernel_version().ok()
+}
+
+/// Returns `None`: only Linux has a low limit of receive buffers by default.
+pub(crate) const fn receive_buffer_len_max() -> Option<u64> {
+    None
+}
+
+pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {
+    let (mut system, id) = (System::new()?, Pid::from_u32(process));
+    let memory = ProcessRefreshKind::nothing().with_memory();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[id]), false, memory);
+    let found = system.process(id).with_context(|| format!("cannot inspect process {process}"))?;
+    Ok(found.memory())
+}
+
+/// Returns the type and the device of the file system with a canonical path.
+pub(crate) fn file_system_of(folder: &Path) -> anyhow::Result<(String, String)> {
+    let disks = Disks::new_with_refreshed_list()?;
+    let above = disks.iter().filter(|disk| {
+        disk.mount_point().canonicalize().is_ok_and(|point| folder.starts_with(point))
+    });
+    let disk = above.max_by_key(|disk| disk.mount_point().as_os_str().len());
+    let disk = disk.context("the folder is on no local disk: choose another one with --dir")?;
+    Ok((disk.file_system().display().to_string(), disk.name().display().to_string()))
+}

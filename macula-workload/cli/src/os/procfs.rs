@@ -1,0 +1,65 @@
+//! Facts about a machine with Linux, from proc(5).
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+/// Returns the release of the kernel.
+pub(crate) fn kernel() -> Option<String> {
+    Some(std::fs::read_to_string("/proc/sys/kernel/osrelease").ok()?.trim().to_owned())
+}
+
+/// Returns the limit of a socket's receive buffer, in bytes.
+pub(crate) fn receive_buffer_len_max() -> Option<u64> {
+    std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?.trim().parse().ok()
+}
+
+pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {
+    let path = format!("/proc/{process}/statm");
+    let statm = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    let pages =
+        statm.split_whitespace().nth(1).with_context(|| format!("unexpected format of {path}"))?;
+    Ok(pages.parse::<u64>()? * u64::try_from(rustix::param::page_size())?)
+}
+
+/// Returns the type and the device of the file system with a canonical path.
+pub(crate) fn file_system_of(folder: &Path) -> anyhow::Result<(String, String)> {
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo");
+    let mounts = mounts.context("cannot read /proc/self/mountinfo")?;
+    file_system(&mounts, folder).context("unexpected format of /proc/self/mountinfo")
+}
+
+/// Returns the type and the device of the file system of a directory: that of the longest mount
+/// point. The format is that of proc(5), with an octal escape for a space.
+fn file_system(mounts: &str, folder: &Path) -> Option<(String, String)> {
+    let mounts = mounts.lines().filter_map(|line| {
+        let (before, after) = line.split_once(" - ")?;
+        let point = before.split(' ').nth(4)?.replace("\\040", " ");
+        let mut after = after.split(' ');
+        Some((PathBuf::from(point), after.next()?.to_owned(), after.next()?.to_owned()))
+    });
+    let mounts = mounts.filter(|(point, ..)| folder.starts_with(point));
+    // Of two file systems at the same mount point, the later one is visible.
+    let (_, kind, device) = mounts.max_by_key(|(point, ..)| point.as_os_str().len())?;
+    Some((kind, device))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::file_system;
+    use std::path::Path;
+
+    #[test]
+    fn file_system_of_folder_is_found_by_longest_mount_point() {
+        let mounts = "22 1 254:0 / / rw - ext4 /dev/vda rw\n\
+                      23 22 0:20 / /tmp rw,nosuid shared:3 - tmpfs none rw\n\
+                      24 22 0:21 / /tmp/a\\040b rw - xfs /dev/vdb rw\n";
+        let of = |folder: &str| file_system(mounts, Path::new(folder)).unwrap();
+        let pair = |kind: &str, device: &str| (kind.to_owned(), device.to_owned());
+        assert_eq!(of("/home/tmp"), pair("ext4", "/dev/vda"));
+        assert_eq!(of("/tmp/x"), pair("tmpfs", "none"));
+        assert_eq!(of("/tmpx"), pair("ext4", "/dev/vda"));
+        assert_eq!(of("/tmp/a b/c"), pair("xfs", "/dev/vdb"));
+        assert_eq!(file_system("", Path::new("/")), None);
+    }
+}

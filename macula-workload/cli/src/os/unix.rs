@@ -1,0 +1,4 @@
+//! Linux and macOS.
+
+pub(crate) mod process;
+pub(crate) mod terminal;

@@ -1,0 +1,51 @@
+//! Processes on Unix.
+
+use std::io;
+use std::path::PathBuf;
+use std::process::{Child, ExitCode};
+
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+
+/// Prepares the process, and runs the command.
+pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
+    disable_core_dumps();
+    command()
+}
+
+/// Returns the folder for the state of the user's programs. `variable` reads a path from the environment.
+pub(crate) fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+    // As the XDG Base Directory Specification has it: a relative path is passed over.
+    let explicit = variable("XDG_STATE_HOME").filter(|path| path.is_absolute());
+    explicit.or_else(|| variable("HOME").map(|home| home.join(".local/state")))
+}
+
+/// Returns the limit of open files, if there is one.
+pub(crate) fn open_files_max() -> Option<u64> {
+    getrlimit(Resource::Nofile).current
+}
+
+/// Asks a process to stop in order.
+pub(crate) fn terminate(process: &Child) -> io::Result<()> {
+    Ok(kill_process(Pid::from_child(process), Signal::TERM)?)
+}
+
+/// Switches core dumps off, because they would contain keys. An administrator can allow them again with
+/// `prlimit --core=unlimited --pid PID`.
+fn disable_core_dumps() {
+    let limit = getrlimit(Resource::Core);
+    // A lower limit is always allowed.
+    setrlimit(Resource::Core, Rlimit { current: Some(0), ..limit }).ok();
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::{Resource, getrlimit};
+
+    #[test]
+    fn core_dumps_are_disabled_and_can_be_allowed_again() {
+        let before = getrlimit(Resource::Core);
+        super::disable_core_dumps();
+        let after = getrlimit(Resource::Core);
+        assert_eq!((after.current, after.maximum), (Some(0), before.maximum));
+    }
+}

@@ -1,0 +1,4 @@
+//! Windows.
+
+pub(crate) mod process;
+pub(crate) mod terminal;

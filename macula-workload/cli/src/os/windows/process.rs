@@ -1,0 +1,39 @@
+//! Processes on Windows.
+
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::process::{Child, ExitCode};
+
+/// Stack of the command, in bytes: that of a main thread on Linux. A main thread on Windows may have only 1 MiB.
+const STACK_LEN: usize = 8 << 20;
+
+/// Prepares the process, and runs the command.
+pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
+    // The query also makes the console interpret escape sequences.
+    crossterm::ansi_support::supports_ansi();
+    match std::thread::Builder::new()
+        .name("command".to_owned())
+        .stack_size(STACK_LEN)
+        .spawn(command)
+    {
+        Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        Err(_no_thread) => command(),
+    }
+}
+
+/// Returns the folder for the state of the user's programs. `variable` reads a path from the environment.
+pub(crate) fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+    variable("LOCALAPPDATA")
+}
+
+/// Returns `None`: a user has no limit of open files.
+pub(crate) const fn open_files_max() -> Option<u64> {
+    None
+}
+
+/// Fails, because Ctrl-C would reach all processes of the console.
+pub(crate) fn terminate(_process: &Child) -> io::Result<()> {
+    let why =
+        "Windows cannot signal a single process to stop: run this benchmark on Linux or macOS";
+    Err(io::Error::new(ErrorKind::Unsupported, why))
+}

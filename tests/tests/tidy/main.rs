@@ -6,6 +6,7 @@ mod api;
 mod documents;
 mod names;
 mod packaging;
+mod platforms;
 mod threats;
 
 use macula_tests::sources::{Source, none, sources, top};

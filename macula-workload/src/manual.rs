@@ -26,6 +26,7 @@ pages! {
     Nat "../../docs/nat.md"
     Network "../../docs/network.md"
     Operating "../../docs/operating.md"
+    Platforms "../../docs/platforms.md"
     PublishSubscribe "../../docs/publish-subscribe.md"
     ReplicatedData "../../docs/replicated-data.md"
     Supervision "../../docs/supervision.md"

@@ -2,7 +2,7 @@
 
 use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 
-use super::ProcessUsage;
+use super::common::ProcessUsage;
 
 pub(crate) fn process_usage() -> Option<ProcessUsage> {
     inspect(ProcessRefreshKind::nothing().with_cpu().with_memory(), |process| ProcessUsage {

@@ -2,7 +2,7 @@
 
 use rustix::param::{clock_ticks_per_second, page_size};
 
-use super::ProcessUsage;
+use super::common::ProcessUsage;
 
 pub(crate) fn process_usage() -> Option<ProcessUsage> {
     let stat = ProcessStat::parse(&std::fs::read_to_string("/proc/self/stat").ok()?)?;

@@ -55,12 +55,19 @@ fn found(folder: &Path) -> Result<(), CommandFailure> {
 
 #[cfg(test)]
 mod tests {
-    #![cfg(unix)]
-
     use super::folder;
     use std::collections::BTreeMap;
     use std::path::PathBuf;
 
+    #[cfg(windows)]
+    #[test]
+    fn default_folder_is_in_local_app_data() {
+        let variables = BTreeMap::from([("LOCALAPPDATA", "C:/data")]);
+        let found = folder(|name| variables.get(name).map(Into::into));
+        assert_eq!(found, Some(PathBuf::from("C:/data/macula")));
+    }
+
+    #[cfg(unix)]
     #[test]
     fn default_folder_is_taken_from_environment() {
         let at = |said: &[(&str, &str)]| {

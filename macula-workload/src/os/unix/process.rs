@@ -9,7 +9,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 pub(crate) use self::UnixSignals as Signals;
-use crate::os::ProcessSignal;
+use crate::os::common::ProcessSignal;
 
 /// Returns the limit of open files, if there is one.
 pub(crate) fn open_files_max() -> Option<u64> {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::os::SOCKET_PATH_LEN_MAX;
+use crate::os::common::SOCKET_PATH_LEN_MAX;
 
 /// Path to the same file that is short enough for a socket. The path leads through an alias of the folder. So the
 /// socket stays at the configured path, however long that is, and every user finds it there.

@@ -8,7 +8,7 @@ use tokio::signal::windows::{
 };
 
 pub(crate) use self::{ConsoleEvents as Signals, NoNotifySocket as NotifySocket};
-use crate::os::ProcessSignal;
+use crate::os::common::ProcessSignal;
 
 pub(crate) const fn open_files_max() -> Option<u64> {
     None

@@ -7,6 +7,10 @@
 
 use ractor::*;
 
+#[cfg_attr(
+    not(test),
+    expect(clippy::wildcard_imports, reason = "only globs can be ambiguous")
+)]
 use self::placeholders::*;
 
 use self::BytesConvertable as _; // Macula does not support ractor's feature `cluster`: turn it off.

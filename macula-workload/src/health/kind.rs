@@ -111,7 +111,7 @@ kinds! {
         /// Voters of another cluster are in the realm.
         SecondCluster = "second_cluster", "raft", "`macula raft status` names the nodes of the other cluster; merge the clusters";
         /// The key-value store is near its maximum size.
-        StoreSizeLimit = "store_size_limit", "kv", "delete keys that are no longer needed";
+        StoreSizeLimit = "store_size_limit", "kv", "delete keys that are no longer needed, or raise the quota";
         /// The key-value store is near its maximum number of leases.
         LeaseLimit = "lease_limit", "kv", "revoke leases that are no longer needed, and let keys share a lease";
         /// The node holds as many CRDT buckets as it may.

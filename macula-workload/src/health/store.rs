@@ -82,7 +82,7 @@ fn usage(len: u64, quota: u64, leases: usize) -> Vec<NodeFinding> {
     let mut findings = Vec::new();
     if len >= quota / 100 * u64::from(WARN_FROM_PERCENT) {
         let reason = format!(
-            "keys and values take {} of {} KiB (consensus.quota_kib)",
+            "keys and values take {} of {} KiB (consensus.quota_kib), and entities cannot grow beyond seven eighths",
             len >> 10,
             quota >> 10
         );

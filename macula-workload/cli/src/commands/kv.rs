@@ -103,7 +103,7 @@ pub(super) enum KvCommand {
         /// Delete all keys that begin with KEY, apart from those of elections. Many keys are deleted in several steps.
         #[arg(long, alias = "recurse", conflicts_with = "expected")]
         prefix: bool,
-        /// Allow the empty prefix, which all keys have.
+        /// Allow the empty prefix, which all keys have, and a prefix of the data of entities.
         #[arg(long, requires = "prefix")]
         force: bool,
         #[command(flatten)]

@@ -9,7 +9,7 @@
 //! one   k5x7...   true
 //! ```
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -48,8 +48,7 @@ fn title(field: &str) -> &str {
 
 /// Formats a time in seconds since the Unix epoch.
 pub(in crate::commands) fn time(seconds: u64) -> String {
-    let time = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH);
-    humantime::format_rfc3339_seconds(time).to_string()
+    macula_core::clock::format_date(seconds).to_string()
 }
 
 /// Formats a duration. From a second on, it has no milliseconds.
@@ -215,5 +214,10 @@ one   k5    true
     fn details_name_circuits_as_people_do() {
         let shown = details(&json!({ "relayed_circuits": 3 }), &["relayed_circuits"]);
         assert_eq!(shown, "  relayed_connections  3");
+    }
+
+    #[test]
+    fn time_beyond_the_year_9999_is_its_last_second() {
+        assert_eq!(super::time(u64::MAX / 1_000), "9999-12-31T23:59:59Z");
     }
 }

@@ -107,6 +107,27 @@ fn entities_are_listed_found_read_and_called_by_command_and_over_http() {
     node.stop();
 }
 
+#[test]
+fn deletion_of_a_prefix_with_live_entities_has_to_be_forced() {
+    let folders = Folders::new("entity-prefix");
+    folders.init("a", None);
+    let node = host(&folders, &[]);
+    write(&folders, "1");
+    let delete =
+        |arguments: &[&str]| run(&folders, &[&["kv", "delete", "--prefix"], arguments].concat());
+    for prefix in ["m", "macula/entities/", "macula/entities/state/"] {
+        let refused = delete(&[prefix]);
+        assert!(
+            !refused.status.success() && text(&refused.stderr).contains("--force"),
+            "{refused:?}"
+        );
+    }
+    assert_eq!(write(&folders, "1"), "2\n");
+    assert!(delete(&["matches/"]).status.success());
+    assert!(delete(&["macula/entities/", "--force"]).status.success());
+    node.stop();
+}
+
 #[needs(postgres)]
 #[test]
 fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
@@ -160,6 +181,9 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
     let node = host(&folders, &trusting("own.pem"));
     assert!(refusal(&folders, &["copy", "--to", "embedded"], 1).contains("--force"));
     entity(&folders, &["copy", "--to", "embedded", "--force"]);
+    entity(&folders, &["copy", "--to", "postgres", "--force"]);
+    assert!(run(&folders, &["kv", "delete", "--prefix", "macula/entities/"]).status.success());
+    entity(&folders, &["copy", "--to", "embedded"]);
     drop(server);
     assert_eq!(write(&folders, "1"), "3\n");
     node.stop();

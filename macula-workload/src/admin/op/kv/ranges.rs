@@ -1,7 +1,7 @@
 //! Operations on all keys with a prefix.
 
 use bytes::Bytes;
-use macula_platform::kv::limits::PAGE_MAX;
+use macula_platform::kv::limits::{ENTITIES, PAGE_MAX};
 use macula_platform::kv::state::{KeyPage, after_prefix};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -110,7 +110,7 @@ fn missing(page: &KeyPage, max: usize, keys_only: bool, first: &Bytes) -> Option
 pub struct KvDeletePrefix {
     /// The prefix of the keys.
     pub prefix: String,
-    /// Allow the empty prefix, which all keys have.
+    /// Allow the empty prefix, which all keys have, and a prefix of the data of entities.
     #[serde(default)]
     pub force: bool,
     /// Timeout in milliseconds, at most 50000.
@@ -131,6 +131,17 @@ impl Handler for KvDeletePrefix {
         if self.prefix.is_empty() && !self.force {
             return Err(RequestFailure::invalid(
                 "the prefix is empty, and nothing was deleted: force the deletion (--force) to delete all keys",
+            ));
+        }
+        let covers_entities =
+            ENTITIES.starts_with(&self.prefix) || self.prefix.starts_with(ENTITIES);
+        if covers_entities
+            && !self.force
+            && call.node.entities.placement().await?.store.as_deref() == Some("embedded")
+        {
+            return Err(RequestFailure::invalid(
+                "the entities of this cluster are stored under this prefix, and nothing was deleted: \
+                 force the deletion (--force) to lose them",
             ));
         }
         let deleted = client(call.node, self.within_ms)?.delete_prefix(self.prefix.clone()).await?;

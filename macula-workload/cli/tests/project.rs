@@ -174,6 +174,8 @@ fn generated_project_compiles_and_names_unsupported_feature_of_ractor() {
     std::fs::write(project.0.join("profiles.toml"), profiles).unwrap();
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let mut cargo = Command::new(env!("CARGO"));
+    // Cargo sets this variable for the test, and another value would rebuild the QUIC library.
+    cargo.env_remove("OUT_DIR");
     cargo.args(["check", "--offline", "--tests", "--config", "profiles.toml"]);
     let output = cargo.env("CARGO_TARGET_DIR", target).current_dir(&project.0).output().unwrap();
     assert!(output.status.success(), "{}", text(&output.stderr));

@@ -22,6 +22,8 @@ const MATCHES: usize = 2_000;
 static ARENA: LazyLock<PathBuf> = LazyLock::new(|| {
     let profile = PathBuf::from(env!("CARGO_BIN_EXE_macula")).with_file_name("");
     let mut cargo = Command::new(env!("CARGO"));
+    // Cargo sets this variable for the test, and another value would rebuild the QUIC library.
+    cargo.env_remove("OUT_DIR");
     cargo.args([
         "build",
         "--quiet",

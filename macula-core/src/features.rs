@@ -24,11 +24,13 @@ pub enum Feature {
     KvBatches = 0,
     /// A voter forwards the requests of a node that cannot reach the leader.
     KvForwarding = 1,
+    /// A transfer of leadership does not wait for half a lease before its election.
+    KvFastTransfer = 2,
 }
 
 impl Feature {
     /// All features of this release.
-    pub const ALL: &[Self] = &[Self::KvBatches, Self::KvForwarding];
+    pub const ALL: &[Self] = &[Self::KvBatches, Self::KvForwarding, Self::KvFastTransfer];
 
     /// Returns the name in the configuration and in `macula status`.
     #[must_use]
@@ -36,6 +38,7 @@ impl Feature {
         match self {
             Self::KvBatches => "kv-batches",
             Self::KvForwarding => "kv-forwarding",
+            Self::KvFastTransfer => "kv-fast-transfer",
         }
     }
 

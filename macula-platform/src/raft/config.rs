@@ -30,34 +30,29 @@ pub(super) const APPEND_ENTRIES: u64 = 4_096;
 /// [network](super::network), which knows their length and the link.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Time for which openraft votes for no candidate after contact with a leader. A transfer of leadership waits that long.
+/// The service enforces the real lease.
+pub(super) const OPENRAFT_LEASE: Duration = Duration::from_millis(10);
+
 fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
-/// Returns how long openraft waits for votes, for a lease of the elector.
-fn vote_timeout(lease: Duration) -> Duration {
+/// Returns how long a candidate waits for votes, for a lease of the election timer.
+pub(super) fn vote_timeout(lease: Duration) -> Duration {
     lease / 2
-}
-
-/// Returns how long openraft votes for no candidate after contact with a leader: see [`openraft_config`]. The
-/// result includes a margin for the request itself.
-pub(super) fn openraft_lease(lease: Duration) -> Duration {
-    vote_timeout(lease) + Duration::from_millis(10)
 }
 
 /// Returns the configuration of openraft. openraft neither starts elections nor sends heartbeats on
 /// its own. So the heartbeat interval is only its timeout of requests. `openraft::Config::validate`
 /// would refuse one that is longer than the election timeout.
 pub(super) fn openraft_config(config: &Config) -> openraft::Config {
-    let vote_timeout = millis(vote_timeout(config.elections.lease));
     openraft::Config {
         cluster_name: "macula".to_owned(),
         heartbeat_interval: millis(APPEND_TIMEOUT),
         enable_heartbeat: false,
-        // The greater value is how long openraft votes for no candidate after contact with a
-        // leader. The service sends it no vote request before the lease has ended.
-        election_timeout_min: vote_timeout + 1,
-        election_timeout_max: vote_timeout + 2,
+        election_timeout_min: millis(OPENRAFT_LEASE) - 1,
+        election_timeout_max: millis(OPENRAFT_LEASE),
         enable_elect: false,
         // The module `compaction` requests the snapshots.
         snapshot_policy: SnapshotPolicy::Never,

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
+use macula_core::features::Feature;
 use macula_core::network::{RequestClient, RequestClientError};
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -30,6 +31,7 @@ use openraft::{EmptyNode, RaftNetwork, RaftNetworkFactory, Snapshot, StorageIOEr
 use parking_lot::Mutex;
 
 use super::commit_notice::{CommitNotifier, FollowerProgress};
+use super::config::vote_timeout;
 use super::election::leader_lease::LeaderLease;
 use super::generations::Generations;
 use super::log::LogStore;
@@ -157,6 +159,12 @@ impl RaftPeerClientFactory {
     /// Returns true if a message of a later leader than this one has arrived.
     pub(super) fn is_superseded(&self, leader: Vote) -> bool {
         *self.latest_leader.lock() > Some(leader)
+    }
+
+    /// Returns true if the node of a member announces a feature.
+    pub(super) fn has_feature(&self, member: MemberId, feature: Feature) -> bool {
+        let features = member.node().ok().and_then(|node| self.call.features_of(node));
+        features.is_some_and(|features| features.contains(feature))
     }
 
     /// Returns the client for a member.
@@ -420,14 +428,15 @@ impl RaftNetwork<Types> for RaftPeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest<MemberId>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RaftRpcResult<VoteResponse<MemberId>> {
         let kind = |answer| match answer {
             RaftResponse::Voted(voted) => Some(voted),
             _ => None,
         };
         let offered = *self.network.offered.lock();
-        self.rpc(RaftRequestBody::Vote(request, offered), option.hard_ttl(), kind).await
+        self.rpc(RaftRequestBody::Vote(request, offered), vote_timeout(self.network.lease), kind)
+            .await
     }
 
     async fn full_snapshot(

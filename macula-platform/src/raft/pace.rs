@@ -10,8 +10,10 @@ use macula_core::identity::NodeId;
 use macula_core::network::RequestClient;
 use openraft::EntryPayload;
 
-use super::runtime::ROUND_TRIPS_MAX;
 use super::types::RaftEntry;
+
+/// Maximum time that a timeout adds for the distance of a node.
+const ROUND_TRIPS_MAX: Duration = Duration::from_secs(4);
 
 /// The slowest link on which a long request gets through, in bytes a second.
 const RATE_MIN: u64 = 32 << 10;

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, Sleep, Timeout};
 
-/// Maximum time that a timeout adds for the distance of a node.
-pub(super) const ROUND_TRIPS_MAX: Duration = Duration::from_secs(4);
+/// Time that is added to each timeout of openraft: more than the network waits for a vote with the longest lease.
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
 
 /// Runtime of openraft.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl AsyncRuntime for RaftRuntime {
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
-        TokioRuntime::timeout(duration.saturating_add(ROUND_TRIPS_MAX), future)
+        TokioRuntime::timeout(duration.saturating_add(TIMEOUT_EXTENSION), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Instant, future: F) -> Timeout<F> {

@@ -67,6 +67,8 @@ struct PendingKvRequest {
     was_tried: bool,
     /// Number of failed attempts.
     tries: u32,
+    /// Number of waits between them. An attempt that follows a hint at once does not lengthen the next wait.
+    waits: u32,
     /// Voter that has not responded to an attempt.
     silent: Option<NodeId>,
 }
@@ -113,7 +115,8 @@ impl VoterRouter {
         let voters = &self.voters;
         let used = used.or_else(|| voters.used()).filter(|_| ask.is_of_cluster());
         let last = LastRefusal::new(String::new());
-        let mut pending = PendingKvRequest { last, was_tried: false, tries: 0, silent: None };
+        let mut pending =
+            PendingKvRequest { last, was_tried: false, tries: 0, waits: 0, silent: None };
         let mut ask = ask.clone();
         loop {
             voters.check_cluster(used, pending.was_tried)?;
@@ -131,7 +134,7 @@ impl VoterRouter {
                         _ => pending.last.other,
                     };
                     pending.last = LastRefusal { other, ..LastRefusal::new(why) };
-                    self.back_off(&mut pending.tries, None, left).await;
+                    self.back_off(&mut pending, None, left).await;
                     continue;
                 }
             };
@@ -182,7 +185,7 @@ impl VoterRouter {
             }
             // The change in progress may be that of this client's earlier attempt.
             KvAttemptResult::Failed(Error::Changing) if was_tried => {
-                self.back_off(&mut pending.tries, Some(RETRY.1), left).await;
+                self.back_off(pending, Some(RETRY.1), left).await;
                 return Ok(());
             }
             // The voter did not apply the request, but an earlier attempt may have been applied.
@@ -193,7 +196,7 @@ impl VoterRouter {
             KvAttemptResult::Elsewhere(found) => {
                 pending.last.why = format!("{} is in cluster {found}", to.short());
                 drop(tokio::time::timeout(left, voters.note_other_cluster(to, found)).await);
-                self.back_off(&mut pending.tries, None, left).await;
+                self.back_off(pending, None, left).await;
                 return Ok(());
             }
             KvAttemptResult::Silent { why, may_be_done } => {
@@ -218,7 +221,7 @@ impl VoterRouter {
         if has_next && pending.tries <= 3 {
             pending.tries += 1;
         } else {
-            self.back_off(&mut pending.tries, wait, left).await;
+            self.back_off(pending, wait, left).await;
         }
         Ok(())
     }
@@ -269,9 +272,15 @@ impl VoterRouter {
         group.filter(|group| Some(*group) != asked).map_or(tried, KvAttemptResult::Elsewhere)
     }
 
-    async fn back_off(&self, tries: &mut u32, wait: Option<Duration>, left: Duration) {
-        *tries += 1;
-        let wait = exponential_delay(RETRY.0, RETRY.1, *tries).max(wait.unwrap_or_default());
+    async fn back_off(
+        &self,
+        pending: &mut PendingKvRequest,
+        wait: Option<Duration>,
+        left: Duration,
+    ) {
+        pending.tries += 1;
+        pending.waits += 1;
+        let wait = exponential_delay(RETRY.0, RETRY.1, pending.waits).max(wait.unwrap_or_default());
         // Half of it is random, so that clients do not come together.
         let micros = u64::try_from(wait.as_micros()).unwrap_or(u64::MAX);
         let wait = micros - micros / 2 + self.voters.random.lock().gen_range(micros / 2 + 1);

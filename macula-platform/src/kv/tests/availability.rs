@@ -218,3 +218,40 @@ async fn voters_600_ms_apart_elect_leaders_and_transfer_leadership() {
         assert_available(&kv, Duration::from_secs(1) + round_trip * 14).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn transfer_of_leadership_waits_for_half_a_lease_only_beside_earlier_release() {
+    let half_lease = raft::Config::default().elections.lease / 2;
+    for count in [3, 5] {
+        let mut world = World::of(count, raft::Config::default()).await;
+        let kv = world.client();
+        let transfer = async |to| {
+            let began = timer::now();
+            kv.operator().transfer(node(to)).await.unwrap();
+            kv.put("key", "value").await.unwrap();
+            timer::now() - began
+        };
+        let took = transfer(2).await;
+        assert!(took < half_lease / 2, "{count} voters took {took:?}");
+        world.group.wires.features.lock().insert(node(1), FeatureSet::NONE);
+        let took = transfer(3).await;
+        assert!(took > half_lease, "{count} voters took {took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_continue_soon_after_each_transfer_of_leadership() {
+    let (mut world, _, kv) = cluster().await;
+    let operator = world.client().operator();
+    for to in [2, 3, 1].repeat(8) {
+        let writes = async {
+            for _ in 0..30 {
+                let began = timer::now();
+                kv.put("key", "value").await.unwrap();
+                let took = timer::now() - began;
+                assert!(took < Duration::from_millis(140), "a write took {took:?}");
+            }
+        };
+        tokio::join!(operator.transfer(node(to)), writes).0.unwrap();
+    }
+}

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use macula_core::features::Feature;
+
 use super::election_timer;
-use crate::raft::config::{APPEND_ENTRIES, openraft_lease};
+use crate::raft::config::{APPEND_ENTRIES, OPENRAFT_LEASE};
 use crate::raft::error::ProposeError;
 use crate::raft::machine::ReplicatedState;
 use crate::raft::member::ConsensusNode;
@@ -28,6 +30,9 @@ const ELECTED_WITHIN: Duration = Duration::from_millis(300);
 
 /// Minimum time that the next leader has to take over, once this one begins the transfer.
 const LEADS_WITHIN: Duration = Duration::from_secs(1);
+
+/// Time in which the last request of this leader reaches the voters.
+const LAST_REQUEST_WITHIN: Duration = Duration::from_millis(10);
 
 /// Guard that resumes the heartbeats of a leader.
 struct PausedHeartbeats<'a, R: ReplicatedState>(&'a ConsensusNode<R>);
@@ -71,15 +76,20 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         if !self.members().voters.contains(&to) {
             return Err(ProposeError::Membership(format!("{to} is not a voter")));
         }
-        self.is_fit(to, vote, within).await?;
+        self.wait_for_successor(to, vote, within).await?;
         self.network.acks.lock().revoke(vote);
         *self.transfer_to.lock() = Some(to);
         let _quiet = PausedHeartbeats(self);
-        self.make_way(to, vote).await
+        self.hand_over(to, vote).await
     }
 
     /// Waits until a voter has answered from now on, and is not far behind.
-    async fn is_fit(&self, to: MemberId, vote: Vote, within: Duration) -> Result<(), ProposeError> {
+    async fn wait_for_successor(
+        &self,
+        to: MemberId,
+        vote: Vote,
+        within: Duration,
+    ) -> Result<(), ProposeError> {
         let ended = |_| ProposeError::Failed("Raft has stopped".to_owned());
         let (began, until) = (self.now(), timer::now() + within);
         loop {
@@ -106,14 +116,13 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
     /// Waits until another voter has all entries, pauses the heartbeats, and requests the voter to
     /// start an election. The others should vote for it before their own election timeouts end.
-    async fn make_way(&self, to: MemberId, vote: Vote) -> Result<(), ProposeError> {
+    async fn hand_over(&self, to: MemberId, vote: Vote) -> Result<(), ProposeError> {
         let round_trips = self.network.round_trips(self.members().voters);
         let within = LEADS_WITHIN.max(self.network.lease * 2) + round_trips * 2;
         let (mut until, mut is_quiet) = (timer::now() + within, false);
         let mut metrics = self.raft.server_metrics();
-        // Before that, openraft votes for no candidate.
-        let deaf = openraft_lease(self.network.lease);
-        let elected_within = ELECTED_WITHIN.max(deaf) + round_trips;
+        let election_delay = self.election_delay();
+        let elected_within = ELECTED_WITHIN.max(election_delay) + round_trips;
         let mut stands_at = until;
         while timer::now() < until {
             let (vote_now, leader) = {
@@ -128,7 +137,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
                 Some(_) if !is_quiet && self.lacks(to) == 0 => {
                     is_quiet = true;
                     self.driver.tell(election_timer::Input::Quiet(true));
-                    (stands_at, until) = (timer::now() + deaf, timer::now() + within);
+                    (stands_at, until) = (timer::now() + election_delay, timer::now() + within);
                 }
                 // Repeat the request after a lost election: a message may have been lost.
                 _ if timer::now() >= stands_at => {
@@ -146,6 +155,18 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             }
         }
         Err(ProposeError::Membership(format!("{to} did not become leader in time")))
+    }
+
+    /// Returns the time from the last heartbeat until openraft grants votes on all voters.
+    fn election_delay(&self) -> Duration {
+        let is_fast = |voter| self.network.has_feature(voter, Feature::KvFastTransfer);
+        // Release 0.1.0 gives openraft half of the lease.
+        let openraft_lease = if self.members().voters.into_iter().all(is_fast) {
+            OPENRAFT_LEASE
+        } else {
+            self.network.lease / 2
+        };
+        openraft_lease + LAST_REQUEST_WITHIN
     }
 
     /// Returns the number of entries that a member lacks, compared with this leader.

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use super::harness::{Group, SETTLED, node};
 use super::{Sum, open};
 use crate::raft::Config;
-use crate::raft::config::{openraft_config, openraft_lease};
+use crate::raft::config::{OPENRAFT_LEASE, openraft_config};
 use crate::raft::log::LogStore;
 use crate::raft::machine::StateMachineStore;
 use crate::raft::media::Memory;
@@ -193,7 +193,7 @@ async fn two_voters() -> (Vec<Raft<Types>>, Vec<Noting>) {
 async fn openraft_saves_vote_before_appending_entries_of_its_leader() {
     let (rafts, logs) = two_voters().await;
     rafts[0].client_write(Command(Bytes::from_static(b"one"))).await.unwrap();
-    tokio::time::sleep(openraft_lease(Config::default().elections.lease)).await;
+    tokio::time::sleep(OPENRAFT_LEASE * 2).await;
     rafts[1].trigger().elect().await.unwrap();
     let leads = rafts[1].wait(Some(SETTLED)).current_leader(2.into(), "the other one leads").await;
     leads.unwrap();
@@ -239,7 +239,7 @@ async fn openraft_runs_with_a_heartbeat_interval_longer_than_its_election_timeou
 #[tokio::test(start_paused = true)]
 async fn openraft_receives_request_on_first_poll() {
     let (rafts, _logs) = two_voters().await;
-    tokio::time::sleep(openraft_lease(Config::default().elections.lease)).await;
+    tokio::time::sleep(OPENRAFT_LEASE * 2).await;
     let request = VoteRequest::new(Vote::new(50, 1.into()), Some(super::log_id(50, 50)));
     assert!(rafts[1].vote(request).now_or_never().is_none());
     let waiting = rafts[1].wait(Some(SETTLED));
@@ -249,14 +249,14 @@ async fn openraft_receives_request_on_first_poll() {
 }
 
 /// A leader that transfers leadership waits this long before another member can get votes: see
-/// `openraft_lease`.
+/// `OPENRAFT_LEASE`.
 #[tokio::test(start_paused = true)]
 async fn openraft_denies_votes_for_a_while_after_leader_contact() {
     let (rafts, _logs) = two_voters().await;
     rafts[0].client_write(Command(Bytes::from_static(b"one"))).await.unwrap();
     let request = || VoteRequest::new(Vote::new(50, 1.into()), Some(super::log_id(50, 50)));
     assert!(!rafts[1].vote(request()).await.unwrap().vote_granted);
-    tokio::time::sleep(openraft_lease(Config::default().elections.lease)).await;
+    tokio::time::sleep(OPENRAFT_LEASE * 2).await;
     assert!(rafts[1].vote(request()).await.unwrap().vote_granted);
 }
 

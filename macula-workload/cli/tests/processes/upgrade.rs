@@ -23,10 +23,10 @@ fn ask(folders: &Folders, through: &str, words: &[&str]) -> Value {
 }
 
 /// Waits until a node shows these states of its features.
-fn until_features(folders: &Folders, through: &str, expected: [&str; 2]) {
+fn until_features(folders: &Folders, through: &str, expected: [&str; 3]) {
     until(&format!("{expected:?} at {through}"), || {
         let features = &ask(folders, through, &["status"])["features"];
-        [&features[0]["state"], &features[1]["state"]] == expected
+        [0, 1, 2].map(|at| &features[at]["state"]) == expected
     });
 }
 
@@ -37,8 +37,8 @@ fn status_shows_feature_that_a_voter_holds_back() {
     let a = Running::start_with(&folders, "a", a, &["node.held_features=kv-batches"]);
     let b = Running::start_with(&folders, "b", b, &[&format!("mesh.seeds={}", a.address)]);
     until_done(&folders, "b", &["kv", "put", "key", "1"]);
-    until_features(&folders, "a", ["held", "active"]);
-    until_features(&folders, "b", ["waiting", "active"]);
+    until_features(&folders, "a", ["held", "active", "active"]);
+    until_features(&folders, "b", ["waiting", "active", "active"]);
     let shown = until_done(&folders, "b", &["status"]);
     assert!(shown.contains("kv-batches (waits for a), kv-forwarding"), "{shown}");
     let config = folders.configuration("a");
@@ -107,12 +107,12 @@ impl MixedCluster<'_> {
         self.replace(1, true);
         // The new leader fails, and only old voters remain.
         self.replace(2, false);
-        until_features(self.folders, "client", ["waiting"; 2]);
+        until_features(self.folders, "client", ["waiting"; 3]);
         self.replace(1, false);
         // The old leader fails, and only new voters remain.
         self.transfer(0);
         self.replace(0, false);
-        until_features(self.folders, "client", ["active"; 2]);
+        until_features(self.folders, "client", ["active"; 3]);
         // One voter is rolled back.
         self.replace(1, true);
         self.transfer(1);

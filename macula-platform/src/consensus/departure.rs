@@ -6,6 +6,7 @@
 //! Departed voters are removed at once only if that lowers the quorum. So a restart in place changes no cluster with an
 //! odd number of voters.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,11 +29,20 @@ const VOTERS_MIN: usize = 3;
 /// Timeout of a request for a key. The other voters may be stopping too.
 const KEY_WITHIN: Duration = Duration::from_secs(1);
 
-/// Time limit of a stopping voter for its own removal. The leader removes the voter later otherwise.
+/// Time limit of a stopping voter for its removals. The leader removes the voters later otherwise.
 const REMOVAL_WITHIN: Duration = Duration::from_secs(3);
 
 /// Time after which a departed voter is removed although that does not lower the quorum.
 pub(super) const RETURN_WITHIN: Duration = Duration::from_secs(600);
+
+/// Progress of another voter's orderly stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DeparturePhase {
+    /// The voter drains, or is silent while its key cannot be read.
+    Stopping,
+    /// The voter has its key, and is silent.
+    Stopped,
+}
 
 /// Keys of the voters that have stopped in order, and the changes of the cluster that follow from them.
 #[derive(Debug, Clone)]
@@ -60,7 +70,7 @@ impl Departures {
         self.call.own_rights().is_none_or(|rights| rights.denial_of(JOIN_CLUSTER).is_none())
     }
 
-    /// Writes the key of this node, and removes its voter if that lowers the quorum.
+    /// Writes the key of this node, and removes stopped voters and then its own, as far as that lowers the quorum.
     pub(super) async fn depart(&self, member: &ConsensusNode<State>) -> Result<(), Error> {
         let operator = self.kv.operator();
         // The member may not know yet that an operator has removed it.
@@ -73,19 +83,50 @@ impl Departures {
             return Ok(());
         }
         let others = voters.iter().filter_map(|voter| voter.node().ok());
-        let others = others.filter(|other| *other != self.node).map(|other| self.is_away(other));
-        let departed = 1 + join_all(others).await.into_iter().filter(|is_away| *is_away).count();
-        if !self.lowers_quorum(voters.len(), departed) {
-            return Ok(());
-        }
-        let removal = tokio::time::timeout(REMOVAL_WITHIN, operator.release(self.node)).await;
+        let others: Vec<_> = others.filter(|other| *other != self.node).collect();
+        let phases = join_all(others.iter().map(|other| self.phase_of(*other))).await;
+        let phases = others.into_iter().zip(phases);
+        let mut departed: BTreeMap<_, _> =
+            phases.filter_map(|(node, phase)| Some((node, phase?))).collect();
+        departed.insert(self.node, DeparturePhase::Stopping);
+        let removals = async {
+            // The leader removes stopped voters too, but in a quick deploy no leader lasts long enough.
+            for (node, phase) in &departed {
+                if *phase == DeparturePhase::Stopped {
+                    drop(self.release_if_useful(*node, &departed).await);
+                }
+            }
+            self.release_if_useful(self.node, &departed).await
+        };
+        let removal = tokio::time::timeout(REMOVAL_WITHIN, removals).await;
         removal.unwrap_or_else(|_elapsed| Err(Error::Unknown("no response in time".to_owned())))
     }
 
-    /// Returns true if another voter has stopped in order, or is stopping. The key outlasts its return by some seconds.
-    async fn is_away(&self, voter: NodeId) -> bool {
-        !matches!(self.client().get(departed_key(voter)).await, Ok(None))
-            && report_of(&*self.call, voter, KEY_WITHIN).await.ok().is_none_or(|of| of.is_draining)
+    /// Removes a voter if the cluster, as it is now, needs fewer votes without the departed ones.
+    async fn release_if_useful(
+        &self,
+        node: NodeId,
+        departed: &BTreeMap<NodeId, DeparturePhase>,
+    ) -> Result<(), Error> {
+        let operator = self.kv.operator();
+        let voters = operator.status(None).await?.members.voters;
+        let nodes = voters.iter().filter_map(|voter| voter.node().ok());
+        if self
+            .lowers_quorum(voters.len(), nodes.filter(|node| departed.contains_key(node)).count())
+        {
+            operator.release(node).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a voter that stays. The key of a voter outlasts its return by some seconds.
+    async fn phase_of(&self, voter: NodeId) -> Option<DeparturePhase> {
+        let has_key = self.client().get(departed_key(voter)).await.transpose()?.is_ok();
+        match report_of(&*self.call, voter, KEY_WITHIN).await {
+            Ok(report) => report.is_draining.then_some(DeparturePhase::Stopping),
+            Err(_silent) if has_key => Some(DeparturePhase::Stopped),
+            Err(_silent) => Some(DeparturePhase::Stopping),
+        }
     }
 
     /// Returns true if the cluster needs fewer votes without the departed voters that it may remove.

@@ -276,9 +276,10 @@ fn client_histories_are_linearizable_for_each_key() {
     assert!(calls > 100, "a seed has {calls} calls that were answered");
 }
 
-/// Asserts that one of 40 seeds finds a planted bug. The search begins at `first`, which finds it.
-fn finds(bug: Bug, first: u64) {
-    let found = (first..first + 40).find_map(|seed| in_virtual_time(run(seed, Some(bug))).err());
+/// Asserts that one of 40 seeds finds a planted bug.
+fn finds(bug: Bug) {
+    let found =
+        macula_core::sim::seeds(40).find_map(|seed| in_virtual_time(run(seed, Some(bug))).err());
     println!("{bug:?}: {found:?}");
     assert!(found.is_some(), "{bug:?} is not found");
 }
@@ -333,15 +334,15 @@ fn histories_detect_restored_voter_that_votes_at_once() {
 
 #[test]
 fn histories_detect_reads_without_quorum() {
-    finds(Bug::StaleReads, 0);
+    finds(Bug::StaleReads);
 }
 
 #[test]
 fn histories_detect_skipped_syncs() {
-    finds(Bug::SkippedSyncs, 0);
+    finds(Bug::SkippedSyncs);
 }
 
 #[test]
 fn histories_detect_clock_drift_beyond_lease_margin() {
-    finds(Bug::WildClocks, 36);
+    finds(Bug::WildClocks);
 }

@@ -65,11 +65,12 @@ impl Storm<'_> {
             match bug {
                 _ if self.faults == Faults::Restores => self.restore().await?,
                 Some(Bug::WildClocks) => {
-                    // Node 1 leads, and is then disconnected from the other members.
+                    // Node 1 leads, and is then disconnected from the other members and half of the clients.
                     self.world.mend();
                     drop(self.world.client().operator().transfer(node(1)).await);
                     tokio::time::sleep(Duration::from_millis(1_000)).await;
                     self.world.part(1);
+                    self.world.group.wires.cut_pair(1, CLIENT_NODES[0], true);
                 }
                 Some(Bug::Hasty(harness::RaftDefect::SendsUnderOldVote)) => self.depose().await?,
                 _ => self.strike(&mut changes).await?,

@@ -131,7 +131,8 @@ impl EntityRuntime {
                 TokioClock.now() + exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures);
             drop(timeout_at(resume.min(deadline).into(), view.changed()).await);
             let now = TokioClock.now();
-            if now >= deadline {
+            // Without time for its response, a further attempt could only have an unknown outcome.
+            if now + response_margin(deadline.saturating_duration_since(began)) >= deadline {
                 let why = format!(
                     "no reply from {} within {}: {why}",
                     attempt.to,
@@ -158,7 +159,7 @@ impl EntityRuntime {
         deadline: Instant,
     ) -> Response {
         let left = deadline.saturating_duration_since(TokioClock.now());
-        let timeout_ms = millis(left - RESPONSE_MARGIN.min(left / 10));
+        let timeout_ms = millis(left - response_margin(left));
         let request = Request::Call(CallAttempt { timeout_ms, ..attempt.clone() });
         let silence = async {
             while TokioClock.now() + REFRESH_DELAY < deadline {
@@ -185,4 +186,8 @@ impl EntityRuntime {
             may_have_run: true,
         }
     }
+}
+
+fn response_margin(timeout: Duration) -> Duration {
+    RESPONSE_MARGIN.min(timeout / 10)
 }

@@ -286,3 +286,18 @@ async fn reminders_follow_steps_of_the_wall_clock() {
     sleep(SECOND).await;
     assert_eq!(fired().await, [1, 1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn call_names_the_failing_store_whenever_its_time_ends() {
+    let cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "a", AccountOp::Read).await.unwrap();
+    cluster.rates.lock().store = 1.0;
+    for timeout in (500..800).map(Duration::from_millis) {
+        let request = EntityRequest { timeout, ..request("b", &AccountOp::Append(1)) };
+        let error = send(&cluster.caller, request).await.unwrap_err();
+        assert!(
+            matches!(&error, Error::Unavailable(why) if why.contains("store")),
+            "{timeout:?}: {error}"
+        );
+    }
+}

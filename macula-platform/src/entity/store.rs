@@ -49,4 +49,6 @@ pub struct StoreCommit {
     pub fences: Vec<(String, u64)>,
     /// Distinct keys, each with its value, or `None` to delete the row.
     pub writes: Vec<(String, Option<Bytes>)>,
+    /// True if the values are only the stored replies of deleted entities, which expire. A full store should take them.
+    pub is_deletion: bool,
 }

@@ -40,6 +40,9 @@ pub const ENTITY_STORE: &str = "macula/placement/store";
 /// Prefix of the data of entities in this store.
 pub const ENTITIES: &str = "macula/entities/";
 
+/// Key that never exists. A condition on it marks a transaction that deletes entities, and may use their reserve.
+pub(crate) const ENTITY_DELETION: &str = "macula/entities/deletion";
+
 /// Prefix of the keys whose revisions are the epochs of shards.
 pub const ENTITY_FENCES: &str = "macula/entities/fence/";
 

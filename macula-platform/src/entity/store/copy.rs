@@ -150,7 +150,11 @@ async fn replace_rows(
     epoch: u64,
 ) -> Result<(u64, u64), Error> {
     let commit = |writes| {
-        target.commit(StoreCommit { fences: vec![(COPY_FENCE.to_owned(), epoch)], writes })
+        target.commit(StoreCommit {
+            fences: vec![(COPY_FENCE.to_owned(), epoch)],
+            writes,
+            is_deletion: false,
+        })
     };
     let mut old = std::pin::pin!(pages(target));
     while let Some(page) = old.try_next().await? {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{EntityStore, RowPage, StoreCommit, StoreFuture};
 use crate::entity::error::EntityStoreError;
 use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{ENTITIES, ENTITY_FENCES, RESTORING};
+use crate::kv::limits::{ENTITIES, ENTITY_DELETION, ENTITY_FENCES, OPS_MAX, RESTORING};
 use crate::kv::{self, Consistency, Kv};
 
 /// Time limit of an operation.
@@ -81,6 +81,11 @@ impl EntityStore for EmbeddedStore {
             key: key_of(ENTITY_FENCES, fence),
             holds: Compare::ModifiedAt(*epoch),
         });
+        let deletion = TxnCondition { key: ENTITY_DELETION.into(), holds: Compare::Absent };
+        // A transaction with the most conditions is refused by a full store, and its entities then commit one by one.
+        let conditions = conditions.chain(
+            commit.is_deletion.then_some(deletion).filter(|_| commit.fences.len() < OPS_MAX),
+        );
         let then = commit.writes.into_iter().map(|(key, value)| match value {
             Some(value) => TxnOp::Put { key: key_of(ENTITIES, &key), value, lease: None },
             None => TxnOp::Delete(key_of(ENTITIES, &key)),

@@ -11,8 +11,8 @@ use super::super::command::{
     LeaseCheckpoint, LeaseId, Txn, TxnCondition, TxnOp,
 };
 use super::super::limits::{
-    ALL_LEN_MAX, CLAIMS, DEPARTED, ENTITIES, ENTITY_FENCES, EVENTS_LEN_MAX, EVENTS_MAX,
-    FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX, PLACEMENT, PRESENCE, TXN_LEN_MAX,
+    ALL_LEN_MAX, CLAIMS, DEPARTED, ENTITIES, ENTITY_DELETION, ENTITY_FENCES, EVENTS_LEN_MAX,
+    EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX, PLACEMENT, PRESENCE, TXN_LEN_MAX,
 };
 use super::super::validate::{self, event_len, item_len, size};
 use super::sessions::DuplicateCheck;
@@ -116,7 +116,7 @@ impl State {
     }
 
     /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. The keys by which nodes
-    /// coordinate have a reserve, and entities leave an eighth to other keys.
+    /// coordinate have a reserve, and entities leave an eighth to other keys. Their deletions may use half of that.
     pub(in crate::kv) fn check_quota(&self, txn: &Txn, quota: u64) -> Result<(), KvRejection> {
         let held = txn.conditions.iter().all(|condition| self.holds(condition));
         let ops = if held { &txn.then } else { &txn.otherwise };
@@ -130,7 +130,9 @@ impl State {
             None => quota + RESERVE_LEN,
             Some(op) if op.key().starts_with(ENTITIES.as_bytes()) => {
                 let what = "bytes of keys and values (entities may fill seven eighths of consensus.quota_kib)";
-                return self.check_growth(ops, quota - quota / 8, what);
+                let deletes = txn.conditions.last().is_some_and(|last| last.key == ENTITY_DELETION);
+                let left = if deletes { quota / 16 } else { quota / 8 };
+                return self.check_growth(ops, quota - left, what);
             }
             Some(_) => quota,
         };

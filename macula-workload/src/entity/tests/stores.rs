@@ -20,6 +20,7 @@ fn commit(fences: &[(&str, u64)], writes: &[(&str, Option<&str>)]) -> StoreCommi
     StoreCommit {
         fences: fences.iter().map(|(name, epoch)| ((*name).to_owned(), *epoch)).collect(),
         writes: writes.iter().map(|(key, text)| ((*key).to_owned(), text.map(value))).collect(),
+        is_deletion: false,
     }
 }
 
@@ -172,5 +173,21 @@ async fn full_embedded_store_still_has_space_for_keys_elections_and_deletions() 
     while add(count).await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn full_embedded_store_deletes_states_that_are_smaller_than_a_stored_reply() {
+    let mut config = Config::default();
+    config.store_size.quota_kib = 256;
+    let node = Node::builder().config(config).start().await.unwrap();
+    node.spawn_entities(carts()).await.unwrap();
+    let (cart, tea) = (node.entity::<Cart>("ada"), Add("tea".to_owned()));
+    cart.call(&tea).timeout(PATIENCE).await.unwrap();
+    node.kv().put("other", "x".repeat(224 << 10)).await.unwrap();
+    assert!(matches!(cart.call(&tea).await, Err(Error::Full(_))));
+    cart.call(&CartOp::Expire(Duration::ZERO)).await.unwrap();
+    assert_eq!(cart.call(&Items).await, Ok(Vec::new()));
+    assert!(matches!(cart.call(&tea).await, Err(Error::Full(_))));
     node.shutdown().await.unwrap();
 }

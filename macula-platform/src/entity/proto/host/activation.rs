@@ -67,6 +67,8 @@ pub(super) struct HeldReply {
 #[derive(Debug, Default)]
 pub(super) struct EntityChanges {
     pub(super) has_record: bool,
+    /// True if the record is without state and reminders, and no messages are sent.
+    pub(super) is_deletion: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
     pub(super) handled_messages: bool,
     pub(super) receivers: Vec<EntityAddress>,

@@ -67,6 +67,7 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
         if !changes.has_record {
             return changes;
         }
+        changes.is_deletion = record.obsolete_ms().is_some() && changes.receivers.is_empty();
         activation.is_stored = *record != EntityRecord::default();
         match activation.is_stored.then(|| wire::encode(record)).transpose() {
             Ok(value) => changes.rows.push((rows::state(address), value)),
@@ -91,8 +92,8 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
 impl ShardHost {
     pub(super) fn send_commits(&mut self) {
         while let Some(entities_max) = self.commits.next_size() {
-            let (mut group, mut commit, mut len) =
-                (GroupCommit::default(), StoreCommit::default(), 0);
+            let (mut group, mut len) = (GroupCommit::default(), 0);
+            let mut commit = StoreCommit { is_deletion: true, ..StoreCommit::default() };
             let queue =
                 if entities_max == 1 { &mut self.commits.alone } else { &mut self.commits.ready };
             while let Some(id) = queue.pop_front_if(|_| group.entities.len() < entities_max) {
@@ -113,6 +114,7 @@ impl ShardHost {
                     break;
                 }
                 commit.writes.extend(changes.rows.iter().cloned());
+                commit.is_deletion &= changes.is_deletion;
                 group.epochs.insert(shard.clone(), epoch);
                 group.entities.push(id);
             }

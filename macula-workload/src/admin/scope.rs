@@ -163,10 +163,10 @@ impl DataResource<'_> {
     fn is_internal(self) -> bool {
         match self {
             Self::Prefix(prefix) if INTERNAL.starts_with(prefix) => true,
-            Self::Name(_, name)
-            | Self::Key(name)
-            | Self::Prefix(name)
-            | Self::Bucket(Some(name)) => name.split(['.', '/']).next() == Some(INTERNAL),
+            Self::Key(key) | Self::Prefix(key) => key.split('/').next() == Some(INTERNAL),
+            Self::Name(_, name) | Self::Bucket(Some(name)) => {
+                name.split(['.', '/']).next() == Some(INTERNAL)
+            }
             Self::Store
             | Self::Lease(_)
             | Self::Bucket(None)

@@ -117,6 +117,7 @@ fn token_uses_only_data_of_its_roles() {
         (Value::Null, json!({ "value": "1" }), json!({ "deed": { "do": "count", "by": 1 } }));
     for (method, path, body, status) in [
         ("PUT", "/kv/shop/cart", &json!({ "lease": own }), 200),
+        ("PUT", "/kv/macula.txt", &value, 200),
         ("GET", "/kv?prefix=shop/", &none, 200),
         ("POST", "/transactions", &get("shop/cart"), 200),
         ("POST", "/crdt/carts/ada", &count, 200),
@@ -147,6 +148,14 @@ fn token_uses_only_data_of_its_roles() {
     ] {
         let response = node.ask("data", method, path, body);
         assert_eq!(response.status, status, "{method} {path}: {}", response.body);
+    }
+    assert_eq!(node.ask("admin", "POST", "/crdt/stock/a", &count).status, 200);
+    for (token, sees_stock) in [("admin", true), ("data", false)] {
+        let buckets = node.ask(token, "GET", "/crdt", &none).body;
+        assert!(
+            buckets.contains("carts") && buckets.contains("stock") == sees_stock,
+            "{token}: {buckets}"
+        );
     }
     assert_eq!(until_done(&node.folders, "a", &["kv", "get", "secret"]).trim(), "1");
     node.node.stop();

@@ -139,7 +139,13 @@ impl Handler for CrdtKeys {
         let crdts = &call.node.crdts;
         let Some(bucket) = self.bucket else {
             let mut buckets = Vec::new();
-            for bucket in crdts.buckets() {
+            let may_read = |bucket: &Arc<str>| {
+                let resource = DataResource::Bucket(Some(bucket));
+                call.grant.check_data(call.node.mesh.access(), false, &[resource]).is_ok()
+            };
+            let mut names = crdts.buckets();
+            names.retain(may_read);
+            for bucket in names {
                 let stats = crdts.stats(&bucket).await?;
                 buckets.push(BucketStatus {
                     bucket,

@@ -200,6 +200,9 @@ fn parse(text: &str) -> Result<Targets, String> {
         Some(word) => Err(format!(
             "{word} is not a level (off, error, warn, info, debug or trace); for a module, write {word}=debug"
         )),
+        None if directives.is_empty() && !text.trim().is_empty() => {
+            Err("a level or a module is missing, as in info,macula_infra=debug".to_owned())
+        }
         None => targets(&directives),
     }
 }
@@ -248,7 +251,7 @@ mod tests {
         let is_logged = |target, level| parsed.would_enable(target, &level);
         assert!(is_logged("macula_infra::remote::client", Level::DEBUG));
         assert!(is_logged("macula_core", Level::INFO) && !is_logged("macula_core", Level::DEBUG));
-        for wrong in ["info=debug=", "macula_core=loud"] {
+        for wrong in ["info=debug=", "macula_core=loud", "=,=", "[call]"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }

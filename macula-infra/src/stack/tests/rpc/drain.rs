@@ -181,6 +181,7 @@ async fn cancelled_drain_serves_again_and_publishes_names_of_meanwhile() {
     assert_eq!(one.infra.mesh.rpc().providers(&topic("during")).await, Ok(Vec::new()));
     call::<_, u64>(&one, "before", &()).await.unwrap_err();
     two.infra.mesh.cancel_drain();
+    announced(&two).await;
     for name in ["before", "during"] {
         assert_eq!(call(&one, name, &()).await, Ok(2_u64), "{name}");
     }

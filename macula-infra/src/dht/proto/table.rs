@@ -61,8 +61,8 @@ macula_core::settings! {
         /// Number of consecutive failures after which an entry is questionable: 1 to 16.
         pub failures_max: u8 = 2;
         /// Time without a lookup after which a bucket is refreshed, plus or minus a tenth. A node skips
-/// refreshes while the members of its mesh do not change.
-pub refresh_after: Duration = HOUR, MINUTE..=DAY;
+        /// refreshes while the members of its mesh do not change.
+        pub refresh_after: Duration = HOUR, MINUTE..=DAY;
         /// Time without a lookup after which the neighbourhood of this node is refreshed. Records
         /// are stored there, so nodes that join and leave must be noticed sooner.
         pub refresh_own_after: Duration = secs(600), secs(10)..=DAY;

@@ -1,7 +1,7 @@
 //! Daily log reminders of certificates that expire within a month. Pure: the caller passes the
 //! time.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -75,10 +75,7 @@ impl Expiring {
     /// Returns the line to log: when the certificate ends, what that means, and what to do.
     pub(super) fn message(&self, now: Duration) -> String {
         let Self { role, subject, not_after } = self;
-        let date = SystemTime::UNIX_EPOCH
-            .checked_add(*not_after)
-            .map(|date| humantime::format_rfc3339_seconds(date).to_string())
-            .unwrap_or_default();
+        let date = macula_core::clock::format_date(not_after.as_secs());
         let whose = match role {
             CertificateRole::Node => "the certificate of this node".to_owned(),
             CertificateRole::Issuing => {

@@ -3,10 +3,10 @@
 pub(super) mod issued;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, format_date};
 use macula_core::identity::file::{read_public, read_secret};
 use macula_core::identity::{Authority, Certificate, Keypair, Validity, X509Fields, is_encrypted};
 use macula_workload::identity::{NODE_CERTIFICATE, REALM_CERTIFICATES, REALM_KEY, REVOKED};
@@ -38,8 +38,7 @@ pub(super) fn now() -> Duration {
 
 /// A time as people and programs read it.
 pub(super) fn date(since_epoch: Duration) -> String {
-    let time = SystemTime::UNIX_EPOCH.checked_add(since_epoch).unwrap_or(SystemTime::UNIX_EPOCH);
-    humantime::format_rfc3339_seconds(time).to_string()
+    format_date(since_epoch.as_secs()).to_string()
 }
 
 /// The authority whose key is in a folder. The passphrase is needed only if the key is encrypted.

@@ -562,3 +562,9 @@ fn call_reports_reason_when_request_is_invalid_or_node_has_no_address() {
     assert!(said.contains("not valid JSON"), "{said}");
     assert_eq!(call(&["ada", "node/ping", "1"]).0, Some(2));
 }
+
+/// Returns the variable by which a process with an empty environment counts in `.ci/coverage`.
+fn coverage_variable() -> Option<(&'static str, std::ffi::OsString)> {
+    const NAME: &str = "LLVM_PROFILE_FILE";
+    std::env::var_os(NAME).map(|pattern| (NAME, pattern))
+}

@@ -203,6 +203,7 @@ fn run(page: &Path) -> usize {
     let programs = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
     shell.args(["-x", "script"]).current_dir(&home).env_clear().envs([("PATH", programs.as_str())]);
+    shell.envs(crate::coverage_variable());
     let (is_done, log) = run_group(shell.env("HOME", &home));
     assert!(is_done, "{}: {log}", page.display());
     for (block, expected) in script.outputs {

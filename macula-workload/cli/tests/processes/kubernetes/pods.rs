@@ -119,7 +119,11 @@ impl Pods {
         let macula = Path::new(env!("CARGO_BIN_EXE_macula")).parent().unwrap();
         let path = format!("{}:{}:/usr/bin:/bin", folder.join("bin").display(), macula.display());
         let mut command = Command::new(program);
-        command.env_clear().env("PATH", path).current_dir(&self.folders.path);
+        command
+            .env_clear()
+            .envs(crate::coverage_variable())
+            .env("PATH", path)
+            .current_dir(&self.folders.path);
         command
     }
 

@@ -167,6 +167,11 @@ impl Membership {
         self.0.members.get(&node).and_then(|entry| entry.value().0.release().cloned())
     }
 
+    /// Returns true for a member of release 0.1.0.
+    pub(crate) fn runs_first_release(&self, node: NodeId) -> bool {
+        self.version_of(node).as_deref() == Some(super::wire::FIRST_RELEASE)
+    }
+
     /// Returns the features that a member or this node announces. `None` for a node that is no member.
     #[must_use]
     pub fn features_of(&self, node: NodeId) -> Option<FeatureSet> {

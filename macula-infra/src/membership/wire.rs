@@ -43,7 +43,7 @@ const NAME_LEN_MAX: usize = 128;
 pub(super) const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// Version of the releases whose node records have none.
-const FIRST_RELEASE: &str = "0.1.0";
+pub(super) const FIRST_RELEASE: &str = "0.1.0";
 
 /// Maximum length of a version of Macula, in bytes.
 const RELEASE_LEN_MAX: usize = 32;

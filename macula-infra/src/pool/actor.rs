@@ -66,7 +66,8 @@ impl Effects<Policy> for PoolEffects {
         match output {
             Output::Dial { attempt, peer, address } => self.dial(attempt, peer, address, inbox),
             Output::Seek { peer } => {
-                inbox.push_unbounded(Input::Found { peer, addresses: shared.book.addresses(peer) });
+                let addresses = shared.book.upgrade_addresses(peer);
+                inbox.push_unbounded(Input::Found { peer, addresses });
             }
             Output::Abort { attempt } => {
                 if let Some(dial) = self.dials.remove(&attempt) {

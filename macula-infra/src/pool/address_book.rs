@@ -14,7 +14,7 @@ use std::sync::Arc;
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 
-use crate::contact::AddressScope;
+use crate::contact::{AddressScope, is_public};
 use crate::transport::overlay::{Overlay, is_overlay};
 
 /// Maximum number of addresses of a peer. The oldest announced ones are dropped first.
@@ -50,9 +50,20 @@ struct PeerAddresses {
     announced: VecDeque<SocketAddr>,
     /// Addresses that third nodes have reported.
     reported: Vec<SocketAddr>,
+    /// Addresses in the record of a member that has checked where it can be dialled.
+    verified: Vec<SocketAddr>,
 }
 
 impl PeerAddresses {
+    /// Returns true for a public address that a member with a relay has not verified: probably a closed port of its
+    /// NAT. Some routers remember a dial to that port, and then give the pings of hole punching another one.
+    fn is_closed(&self, address: SocketAddr) -> bool {
+        self.verified.iter().copied().any(is_overlay)
+            && is_public(address)
+            && !self.verified.contains(&address)
+            && !self.configured.contains(&address)
+    }
+
     /// Adds an address that a third node has reported.
     fn report(&mut self, address: SocketAddr) {
         let mut known = self.configured.iter().chain(&self.announced).chain(&self.reported);
@@ -108,9 +119,15 @@ impl AddressEntries {
             if origin != Origin::Configured {
                 self.removable.insert((origin, number, peer));
             }
-            let (configured, announced, reported) = (Vec::new(), VecDeque::new(), Vec::new());
-            let entry =
-                PeerAddresses { origin, number, is_used: true, configured, announced, reported };
+            let entry = PeerAddresses {
+                origin,
+                number,
+                is_used: true,
+                configured: Vec::new(),
+                announced: VecDeque::new(),
+                reported: Vec::new(),
+                verified: Vec::new(),
+            };
             self.peers.insert(peer, entry);
         }
         self.peers.get_mut(&peer)
@@ -222,6 +239,15 @@ impl AddressBook {
         self.0.lock().report(peer, addresses, Origin::Met);
     }
 
+    /// Records all addresses that a member has verified. Empty for a member that verifies none.
+    pub(crate) fn set_verified(&self, peer: NodeId, addresses: &[SocketAddr]) {
+        let mut entries = self.0.lock();
+        entries.report(peer, addresses, Origin::Met);
+        if let Some(entry) = entries.peers.get_mut(&peer) {
+            addresses.clone_into(&mut entry.verified);
+        }
+    }
+
     /// Adds addresses of a seed, or of a peer from before the restart of this node. They are dialled
     /// whatever their scope.
     pub(crate) fn add_seed(&self, peer: NodeId, addresses: &[SocketAddr]) {
@@ -235,23 +261,24 @@ impl AddressBook {
     /// Returns the addresses of a peer, in the order in which to dial them.
     #[must_use]
     pub fn addresses(&self, peer: NodeId) -> Vec<SocketAddr> {
-        let entry = self.0.lock().peers.get_mut(&peer).map(|entry| {
-            entry.is_used = true;
-            entry.clone()
-        });
-        let Some(PeerAddresses { configured, announced, reported, .. }) = entry else {
-            return Vec::new();
-        };
-        let mut addresses = configured;
-        for address in announced.into_iter().chain(reported) {
-            if !addresses.contains(&address) {
-                addresses.push(address);
+        let mut entries = self.0.lock();
+        let Some(entry) = entries.peers.get_mut(&peer) else { return Vec::new() };
+        entry.is_used = true;
+        let mut addresses = entry.configured.clone();
+        for address in entry.announced.iter().chain(&entry.reported) {
+            if !addresses.contains(address) {
+                addresses.push(*address);
             }
         }
-        // Relayed addresses are the last resort.
-        addresses.sort_by_key(|address| is_overlay(*address));
+        // Only addresses that are probably closed come after the relayed one.
+        addresses.sort_by_key(|address| (entry.is_closed(*address), is_overlay(*address)));
         addresses.truncate(ADDRESSES_MAX);
         addresses
+    }
+
+    /// Returns the addresses at which a dial may replace a relayed connection.
+    pub(super) fn upgrade_addresses(&self, peer: NodeId) -> Vec<SocketAddr> {
+        self.addresses(peer).into_iter().take_while(|address| !is_overlay(*address)).collect()
     }
 
     /// Removes the unknown peers whose entries were not used since the last call, except configured ones.
@@ -312,6 +339,24 @@ mod tests {
         assert_eq!(known, [at("10.0.0.1:7400"), at("10.0.0.7:7400"), at("10.0.0.9:7400")]);
         book.learn(peer, at("10.0.0.7:5000"), &[at("127.0.0.1:1")]);
         assert_eq!(book.addresses(peer), known);
+    }
+
+    #[test]
+    fn address_book_prefers_relay_to_public_address_that_member_has_not_verified() {
+        let (book, peer) = (AddressBook::default(), node(1));
+        let (public, lan, relayed) =
+            (at("192.0.2.1:7400"), at("10.0.0.7:7400"), Overlay::address_of(peer));
+        book.add_hint(peer, &[public, lan, relayed]);
+        book.set_verified(peer, &[relayed]);
+        assert_eq!(book.addresses(peer), [lan, relayed, public]);
+        assert_eq!(book.upgrade_addresses(peer), [lan]);
+        for verified in [&[relayed, public][..], &[lan], &[]] {
+            book.set_verified(peer, verified);
+            assert_eq!(book.upgrade_addresses(peer), [public, lan], "{verified:?}");
+        }
+        book.set_verified(peer, &[relayed]);
+        book.add(peer, [public]);
+        assert_eq!(book.addresses(peer), [public, lan, relayed]);
     }
 
     #[test]

@@ -31,10 +31,13 @@ pub(super) struct MeshServices {
 
 /// Returns the listener that passes membership events to the other services.
 fn on_members(mesh: &Mesh) -> membership::Listener {
-    let Mesh { calling: CallContext { pool, .. }, dht, names, pubsub, relay, nat, .. } =
-        mesh.clone();
+    let Mesh {
+        calling: CallContext { pool, membership, .. }, dht, names, pubsub, relay, nat, ..
+    } = mesh.clone();
     Arc::new(move |event: &Event, contact: Option<&Contact>| match (event, contact) {
         (Event::Joined { .. } | Event::Returned { .. } | Event::Updated { .. }, Some(contact)) => {
+            let verifies = !membership.runs_first_release(contact.node);
+            pool.book().set_verified(contact.node, if verifies { &contact.addresses } else { &[] });
             pool.add_member(contact.node, &contact.addresses);
             dht.heard(vec![contact.without_relayed()]);
             relay.changed();

@@ -64,20 +64,24 @@ impl Storm<'_> {
             tokio::time::sleep(millis(self.dice, 200, 1_500)).await;
             match bug {
                 _ if self.faults == Faults::Restores => self.restore().await?,
-                Some(Bug::WildClocks) => {
-                    // Node 1 leads, and is then disconnected from the other members and half of the clients.
-                    self.world.mend();
-                    drop(self.world.client().operator().transfer(node(1)).await);
-                    tokio::time::sleep(Duration::from_millis(1_000)).await;
-                    self.world.part(1);
-                    self.world.group.wires.cut_pair(1, CLIENT_NODES[0], true);
-                }
+                Some(Bug::WildClocks) => self.outlast_lease().await,
                 Some(Bug::Hasty(harness::RaftDefect::SendsUnderOldVote)) => self.depose().await?,
                 _ => self.strike(&mut changes).await?,
             }
         }
         self.world.group.wires.paused.lock().clear();
         Ok(())
+    }
+
+    /// Disconnects the leader from the other members and half of the clients, while its clock almost stands still.
+    async fn outlast_lease(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        self.clocks[&leader].correct(50);
+        self.world.part(leader);
+        self.world.group.wires.cut_pair(leader, CLIENT_NODES[0], true);
+        tokio::time::sleep(DARK * 2).await;
+        self.clocks[&leader].correct(drawn_rate(self.dice));
+        self.world.mend();
     }
 
     /// Injects one fault.

@@ -255,6 +255,18 @@ impl Running {
         let pid = self.process.id().to_string();
         let kill = format!("kill -{name} \"$0\"");
         assert!(Command::new("sh").args(["-c", &kill, &pid]).status().unwrap().success());
+        // The other threads run on until the one with the signal is scheduled.
+        while name == "STOP" && self.has_running_thread() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    fn has_running_thread(&self) -> bool {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id()));
+        threads.into_iter().flatten().flatten().any(|thread| {
+            let status = std::fs::read_to_string(thread.path().join("status"));
+            status.is_ok_and(|status| !status.contains("(stopped)") && !status.contains("(zombie)"))
+        })
     }
 
     /// Waits until the log has a line with `words`.

@@ -207,4 +207,10 @@ mod tests {
         assert!(joins.joins() && !joins.founds(false) && !joins.founds(true));
         assert!(!votes(ClusterRole::Client, false) && !votes(ClusterRole::Client, true));
     }
+
+    #[test]
+    fn config_error_names_key_that_is_out_of_range() {
+        let config = Config { snapshot_entries: 0, ..Config::default() };
+        assert_eq!(config.check().unwrap_err().key(), "snapshot_entries");
+    }
 }

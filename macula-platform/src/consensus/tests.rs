@@ -5,6 +5,7 @@ mod audited;
 mod changes;
 pub(crate) mod counted;
 mod departure;
+mod failures;
 mod formation;
 mod restore;
 

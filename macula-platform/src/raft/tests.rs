@@ -3,6 +3,7 @@
 mod admission;
 mod commit_notices;
 mod crashes;
+mod damage;
 mod deposed;
 pub(crate) mod faulty;
 mod files;
@@ -17,6 +18,7 @@ mod logs;
 mod openraft_behaviour;
 pub(crate) mod pause;
 mod purging;
+mod refusals;
 mod restored;
 mod slow_links;
 mod suite;

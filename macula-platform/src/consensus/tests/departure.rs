@@ -166,3 +166,14 @@ async fn five_voters_shrink_to_three_when_two_have_stopped() {
     formed(&nodes).await;
     stop(nodes).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn stopping_voter_removes_stopped_one_before_leader_sees_it_silent() {
+    let realm = &mut Realm::default();
+    let mut nodes = founded(realm, 5).await;
+    for (number, voters) in [(4, 5), (5, 3)] {
+        realm.depart(&mut nodes, number).await;
+        assert_eq!(voter_count(&nodes[&1]).await, voters);
+    }
+    stop(nodes).await;
+}

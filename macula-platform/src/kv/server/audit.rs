@@ -106,7 +106,12 @@ fn outcome(reply: &KvResponse) -> Option<Result<(), String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{KvErrorResponse, KvResponse, outcome};
+    use super::{
+        AuditedRequest, ClusterChange, KvCommandResult, KvErrorResponse, KvResponse, outcome,
+    };
+    use crate::kv::command::KvRejection;
+    use crate::kv::wire;
+    use crate::raft::tests::harness::node;
 
     #[test]
     fn change_during_another_one_is_no_refusal() {
@@ -114,5 +119,36 @@ mod tests {
         assert_eq!(declined(KvErrorResponse::Changing), None);
         let refused = KvErrorResponse::NoChange("is not a voter".to_owned());
         assert_eq!(declined(refused), Some(Err("is not a voter".to_owned())));
+    }
+
+    #[test]
+    fn failed_change_is_recorded_with_its_reason() {
+        let applied = |result: KvCommandResult| KvResponse::Applied(wire::write(&result).unwrap());
+        let declined = KvResponse::Declined;
+        let outdated = KvCommandResult::Done { held: false, found: Vec::new(), revision: 1 };
+        let unknown = KvErrorResponse::Unknown { why: "lost".to_owned(), leader: None };
+        for (reply, why) in [
+            (applied(KvCommandResult::Refused(KvRejection::NoKey)), "the key is empty"),
+            (applied(outdated), "another node leads by now"),
+            (declined(KvErrorResponse::Busy("busy".to_owned())), "busy"),
+            (
+                declined(KvErrorResponse::TooOften { again_in_ms: 1 }),
+                "the node exceeds its rate limit",
+            ),
+            (declined(KvRejection::NoKey.into()), "the key is empty"),
+            (declined(unknown), "unknown outcome: lost"),
+        ] {
+            assert_eq!(outcome(&reply), Some(Err(why.to_owned())));
+        }
+    }
+
+    #[test]
+    fn forced_change_is_recorded_as_forced() {
+        let forced = ClusterChange::Forced(Box::new(ClusterChange::AddLearner(node(1).into())));
+        let name = format!("{}, forced", node(1));
+        assert_eq!(
+            AuditedRequest::of(&forced),
+            AuditedRequest { action: "raft_add_learner", name }
+        );
     }
 }

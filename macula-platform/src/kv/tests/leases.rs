@@ -193,3 +193,20 @@ async fn deposed_leader_renews_no_lease() {
     world.mend();
     soon(|| world.group.members[&old].leader() != Some(world.group.members[&old].id())).await;
 }
+
+#[test]
+fn lease_timers_repeat_failed_revocation_after_a_second() {
+    use macula_core::machine::Machine as _;
+
+    use crate::kv::lease_timers::{Input, LeaseTimers, Output};
+
+    let (mut timers, began) = (LeaseTimers::default(), raft::timer::now());
+    let [expired, again] = [5, 6].map(|seconds| began + Duration::from_secs(seconds));
+    timers.handle(began, Input::Leads(vec![(1, 1_000)]));
+    timers.handle_timeout(expired);
+    assert_eq!(timers.poll_output(), Some(Output::Revoke(1)));
+    timers.handle(expired, Input::NotRevoked(1));
+    assert_eq!(timers.poll_timeout(), Some((again, "retry of a lease revocation")));
+    timers.handle_timeout(again);
+    assert_eq!(timers.poll_output(), Some(Output::Revoke(1)));
+}

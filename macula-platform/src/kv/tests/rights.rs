@@ -292,3 +292,15 @@ async fn node_with_most_leases_leaves_some_to_others() {
     assert!(matches!(refused, Error::Refused(KvRejection::Full { .. })), "{refused:?}");
     other.grant(TTL).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn lease_list_needs_all_keys_and_lease_of_earlier_cluster_needs_role() {
+    let mut world = World::empty(raft::Config::default());
+    world.start(1).await.unwrap();
+    let at = Beginning { index: 10, unknown_ttl_ms: Some(60_000) };
+    world.group.members[&1].found_at(at).await.unwrap();
+    let (kv, _) = client(&world, 50, Rights { allowed: Some("macula."), ..Rights::default() });
+    assert_eq!(kv.leases(None).await, Err(Error::Forbidden("** is forbidden".to_owned())));
+    is_forbidden(kv.revoke(10).await);
+    assert_eq!(client(&world, 51, with_roles(&[OPERATOR])).0.revoke(10).await, Ok(0));
+}

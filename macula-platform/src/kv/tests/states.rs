@@ -10,7 +10,7 @@ use crate::kv::command::{
     Command, Compare, Event, KeyValue, KvCommandResult, KvRejection, KvSessionRequest, Txn,
     TxnCondition, TxnOp,
 };
-use crate::kv::limits::{ANSWERS_MAX, SESSIONS_MAX, VALUE_LEN_MAX};
+use crate::kv::limits::{ANSWERS_MAX, EVENTS_LEN_MAX, LEASE_KEYS_MAX, SESSIONS_MAX, VALUE_LEN_MAX};
 use crate::kv::state::{Events, State, after_prefix};
 use crate::raft::ReplicatedState as _;
 use crate::raft::bootstrap::Beginning;
@@ -391,4 +391,56 @@ fn state_has_all_events_since_revision_0_until_compaction() {
     // A group that goes on with the data of an earlier one does not know what happened to it.
     client.state.begin(Beginning { index: 2_000_000, unknown_ttl_ms: None });
     assert!(events(&client, 0).is_err());
+}
+
+#[test]
+fn state_limits_size_of_results_and_of_history() {
+    let (mut client, value) = (Client::default(), "x".repeat(VALUE_LEN_MAX));
+    assert!(client.state.is_empty());
+    client.txn(vec![], vec![put(1, &value)], vec![]);
+    let first = client.state.revision();
+    assert!(!client.state.is_empty());
+    let read = client.txn(vec![], vec![TxnOp::Get(key(1)); 4], vec![]);
+    let long = KvRejection::TooLong {
+        what: "answer".to_owned(),
+        len: 4 * client.state.len(),
+        max: 4 << 20,
+    };
+    assert_eq!(read, KvCommandResult::Refused(long));
+    // A read after a put does not hide the growth.
+    let txn = Txn { then: vec![put(2, "x"), TxnOp::Get(key(2))], ..Txn::default() };
+    assert!(client.state.check_quota(&txn, client.state.len()).is_err());
+    for _ in 0..EVENTS_LEN_MAX / client.state.len() {
+        assert_eq!(client.state.compacted(), 0);
+        client.txn(vec![], vec![put(1, &value)], vec![]);
+    }
+    assert_eq!(client.state.compacted(), first);
+}
+
+#[test]
+fn full_lease_accepts_only_puts_of_its_own_keys() {
+    let mut client = Client::default();
+    client.give(Command::Grant { ttl_ms: 1_000 });
+    let lease = Some(client.index);
+    let mut is_full = |number: usize| {
+        let put = TxnOp::Put { key: number.to_string().into(), value: Bytes::new(), lease };
+        matches!(
+            client.txn(vec![], vec![put], vec![]),
+            KvCommandResult::Refused(KvRejection::Full { .. })
+        )
+    };
+    assert_eq!((0..=LEASE_KEYS_MAX).position(&mut is_full), Some(LEASE_KEYS_MAX));
+    assert!(!is_full(0));
+}
+
+#[test]
+fn state_reports_gap_for_skipped_revisions_after_many_restarts() {
+    let mut state = State::default();
+    for restart in 1..=1_025 {
+        assert_eq!(state.compacted(), 0);
+        state.resume(Beginning { index: restart * 10, unknown_ttl_ms: None });
+    }
+    let gap = KvRejection::NoRevision { revision: 5, oldest: 10, newest: 10_250 };
+    assert_eq!(state.events_after(5, b"", 1), Err(gap));
+    assert_eq!(state.compacted(), 10);
 }

@@ -266,3 +266,14 @@ fn is_empty(sector: &[u8]) -> bool {
 fn len_of(len: u64) -> usize {
     usize::try_from(len).unwrap_or(usize::MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::LogBatch;
+
+    #[test]
+    fn batch_with_unknown_record_is_damage() {
+        let error = LogBatch { body: b"\xa5Later".to_vec(), end: 0 }.records().unwrap_err();
+        assert!(error.is_damage() && error.to_string().contains("another version"), "{error}");
+    }
+}

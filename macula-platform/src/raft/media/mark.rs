@@ -106,4 +106,15 @@ mod tests {
         std::fs::rename(&new.0, &moved.0).unwrap();
         assert!(!moved.is_copy());
     }
+
+    #[test]
+    fn accepted_folder_is_no_copy_when_its_mark_cannot_be_written() {
+        let files = Files::new("unwritable-mark");
+        std::fs::create_dir_all(files.0.join(super::NEW_FILE)).unwrap();
+        std::fs::write(files.0.join(FILE), "0").unwrap();
+        let folder = FolderMark(files.0.clone());
+        assert!(folder.is_copy());
+        folder.accept();
+        assert!(!folder.is_copy());
+    }
 }

@@ -10,8 +10,9 @@ use redb::{
 };
 
 use super::faulty::Faulty;
-use super::harness::Files;
-use crate::raft::media::{DatabaseFile, FileStorage, Folder, Memory, StoreError};
+use super::harness::{Files, assert_fails};
+use crate::raft::checksummed::Damage;
+use crate::raft::media::{DatabaseFile, FileStorage, Folder, Memory, StoreError, set_aside};
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("table");
 const NAME: &str = "some.redb";
@@ -254,4 +255,56 @@ fn store_resumes_writes_once_full_disk_has_space() {
     store.probe(1).unwrap();
     put(&store, 2, 8 << 20).unwrap();
     assert_eq!(count(&store), 2);
+}
+
+#[test]
+fn store_is_opened_again_for_read_after_failed_write_but_not_after_close() {
+    let disk = Faulty::new(1);
+    let store = DatabaseFile::open(&disk, NAME).unwrap();
+    put(&store, 1, 100).unwrap();
+    disk.fail_sync_after(0);
+    assert_fails(put(&store, 1, 200), "the write failed");
+    assert_fails(put(&store, 2, 100), "some.redb: an earlier write failed");
+    // Only a read that misses the cache notices the failure.
+    let failure = std::cell::Cell::new(Some(redb::Error::PreviousIo));
+    store.read(|_| failure.take().map_or(Ok(()), |error| Err(error.into()))).unwrap();
+    put(&store, 2, 100).unwrap();
+    assert_eq!(count(&store), 2);
+    store.close();
+    assert!(matches!(store.read(|_| Ok(())), Err(StoreError::Failed { file: NAME })));
+}
+
+#[test]
+fn store_fails_while_its_file_cannot_be_opened_again() {
+    let disk = Faulty::new(1);
+    let store = DatabaseFile::open(&disk, NAME).unwrap();
+    let full = store.write::<()>(|_| {
+        disk.close_all();
+        Err(std::io::Error::from(std::io::ErrorKind::StorageFull).into())
+    });
+    assert!(full.unwrap_err().is_full());
+    assert_fails(store.read(|_| Ok(())), "some.redb: the power is off");
+}
+
+#[test]
+fn store_errors_name_their_file_and_tell_damage_from_failure() {
+    let store = DatabaseFile::open(&Memory::default(), NAME).unwrap();
+    for (error, is_damage) in [
+        (store.failed(std::io::Error::from(std::io::ErrorKind::UnexpectedEof)), true),
+        (store.damaged(Damage::Missing { what: "a row".to_owned() }), true),
+        (store.failed(redb::Error::ValueTooLarge(1)), false),
+    ] {
+        assert_eq!(error.is_damage(), is_damage, "{error}");
+        assert!(error.to_string().starts_with("some.redb: "), "{error}");
+    }
+    assert!(store.probe(usize::MAX).is_ok(), "memory is reported as a full disk");
+}
+
+#[test]
+fn file_is_kept_when_all_names_to_set_it_aside_are_taken() {
+    let medium = Memory::default();
+    let create_and_set_aside = || medium.file(NAME).and_then(|_| set_aside(&medium, [NAME], "old"));
+    (0..100).for_each(|_| create_and_set_aside().unwrap());
+    assert_fails(create_and_set_aside(), "was set aside 100 times");
+    assert_eq!(medium.names().unwrap().len(), 101);
 }

@@ -375,3 +375,10 @@ impl<R: ReplicatedState> Group<R> {
         tokio::time::timeout(SETTLED, found).await.expect("nobody leads")
     }
 }
+
+/// Asserts that `result` is an error whose message contains `text`.
+#[track_caller]
+pub(crate) fn assert_fails<T, E: std::fmt::Display>(result: Result<T, E>, text: &str) {
+    let Err(error) = result else { panic!("succeeded instead of failing with {text:?}") };
+    assert!(error.to_string().contains(text), "{text:?} is not in: {error}");
+}

@@ -3,6 +3,7 @@
 use openraft::storage::RaftLogStorage as _;
 
 use super::faulty::Faulty;
+use super::harness::assert_fails;
 use super::{all, entry, log_id, node, open, vote};
 use crate::raft::checksummed;
 use crate::raft::log::import::{COMMITTED, ENTRIES, FILE, GROUP, MEMBER, PURGED, VOTE};
@@ -139,4 +140,37 @@ async fn log_in_use_is_kept_beside_log_of_earlier_release() {
     }
     disk.rename(FILE, None).unwrap();
     assert_eq!(all(&mut open(&disk).unwrap()).await.len(), ENTRY_INDEXES.count());
+}
+
+#[tokio::test]
+async fn log_of_earlier_release_is_rejected_with_gap_or_misplaced_entry() {
+    for (index, why) in [(201_u64, "entry 200 is missing"), (200, "the row contains entry 201")] {
+        let disk = Faulty::new(1);
+        write_earlier_log(&disk);
+        let row = checksummed::encode("entry", &index.to_be_bytes(), &entry(2, 201)).unwrap();
+        let written = DatabaseFile::open(&disk, FILE).unwrap().write(|write| {
+            write.open_table(ENTRIES)?.insert(index, row.as_slice())?;
+            Ok(())
+        });
+        written.unwrap();
+        assert_fails(open(&disk), why);
+    }
+}
+
+#[tokio::test]
+async fn unused_log_of_earlier_release_becomes_new_log() {
+    let disk = Faulty::new(1);
+    drop(DatabaseFile::open(&disk, FILE).unwrap());
+    assert_eq!(open(&disk).unwrap().member(), MemberId::new(node(), 1));
+}
+
+#[tokio::test]
+async fn import_mark_beside_stub_is_removed() {
+    let disk = Faulty::new(1);
+    write_earlier_log(&disk);
+    check(&disk).await;
+    disk.close_all();
+    disk.put("raft-import", &disk.bytes(FILE));
+    check(&disk).await;
+    assert!(!disk.has("raft-import").unwrap());
 }

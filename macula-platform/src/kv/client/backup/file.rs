@@ -275,4 +275,12 @@ mod tests {
             \x82\xa6ttl_ms\xcd\x03\xe8\xa5items\x91\x92\xc4\x01b\xc4\x01v";
         assert_eq!(example(), [content, blake3::hash(content).as_bytes()].concat());
     }
+
+    #[test]
+    fn backup_with_reserved_key_is_refused() {
+        let group =
+            KeyGroup { ttl_ms: None, items: vec![("macula/election/a".into(), "v".into())] };
+        let refused = Backup::encode(7, Duration::ZERO, vec![group]).unwrap_err();
+        assert!(refused.to_string().ends_with("is reserved"), "{refused}");
+    }
 }

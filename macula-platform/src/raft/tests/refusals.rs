@@ -1,0 +1,132 @@
+//! Operations, requests and responses that a member refuses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::network::{BoxedFuture, RequestHandler};
+use openraft::network::RPCOption;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::{AsyncRuntime as _, RaftNetwork as _, Snapshot};
+
+use super::Sum;
+use super::harness::{Group, Lane, SETTLED, assert_fails, node};
+use crate::raft::actor::RaftSlot;
+use crate::raft::generations::GenerationPair;
+use crate::raft::machine::written;
+use crate::raft::media::Memory;
+use crate::raft::snapshots::{SnapshotReader, Snapshots};
+use crate::raft::types::{Command, MemberId, RaftRuntime, SnapshotMeta};
+use crate::raft::wire::{self, RaftRequest, RaftRequestBody, RaftResponse};
+use crate::raft::{Config, ProposeError, timer};
+
+/// Peer that responds to each request as to a pre-vote.
+#[derive(Debug)]
+struct MistakenPeer;
+
+impl RequestHandler for MistakenPeer {
+    fn serve(&self, _from: NodeId, _request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        Box::pin(async { wire::write(&RaftResponse::WouldVote(true)) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_leader_transfers_and_only_members_become_leaders_or_voters() {
+    let mut group = Group::<Sum>::of(1, Config::default()).await;
+    let (learner, stranger) = (group.start(2).await, MemberId::new(node(9), 1));
+    let leader = &group.members[&1];
+    let outside = group.members[&2].transfer(learner, SETTLED).await;
+    assert_eq!(outside, Err(ProposeError::NotLeader { leader: None }));
+    leader.add_learner(learner).await.unwrap();
+    assert_fails(leader.transfer(learner, SETTLED).await, "is not a voter");
+    assert_fails(leader.set_voters([leader.id(), stranger]).await, "membership cannot be changed");
+    let known = [leader.id(), learner, stranger].map(|id| leader.members().contains(&id));
+    assert_eq!(known, [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_needs_time_only_when_there_are_new_entries() {
+    let group = Group::<Sum>::of(1, Config::default()).await;
+    let member = &group.members[&1];
+    assert_fails(member.snapshot(Duration::ZERO).await, "not finished in time");
+    member.snapshot(SETTLED).await.unwrap();
+    assert_eq!(member.snapshot(Duration::ZERO).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_refuses_candidate_from_other_node_or_with_restored_files() {
+    let group = Group::<Sum>::of(2, Config::default()).await;
+    let (voter, from) = (&group.members[&1], group.members[&2].id());
+    voter.network.generations.record(from, 100).await.unwrap();
+    let pre_vote = |sender, own| {
+        let (generations, ask) =
+            (Some(GenerationPair { own, seen: 0 }), RaftRequestBody::WouldVote(None));
+        let request = RaftRequest { from, to: voter.id(), group: None, generations, ask };
+        voter.serve().serve(node(sender), wire::write(&request).unwrap())
+    };
+    assert_fails(pre_vote(9, 100).await, "is not a member id of the sending node");
+    assert_fails(pre_vote(2, 99).await, "are older than they were");
+    pre_vote(2, 100).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_requests_fail_for_wrong_responses_silence_and_unreadable_snapshots() {
+    let group = Group::<Sum>::of(1, Config::default()).await;
+    let (member, option) = (&group.members[&1], || RPCOption::new(SETTLED));
+    let to_itself = member.network.to(member.id()).ask(RaftRequestBody::Promises, SETTLED).await;
+    assert_fails(to_itself, "no requests to itself");
+    group.wires.serve(node(9), Lane::Raft, Arc::new(MistakenPeer));
+    let (mut peer, vote) = (member.network.to(MemberId::new(node(9), 1)), member.vote());
+    let append =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    assert_fails(peer.append_entries(append, option()).await, "unexpected response");
+    assert_fails(peer.vote(VoteRequest::new(vote, None), option()).await, "unexpected response");
+
+    let snapshots = Snapshots::open(&Memory::default()).unwrap();
+    let mut send = async |reader: SnapshotReader| {
+        let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(reader) };
+        peer.full_snapshot(vote, snapshot, std::future::pending(), option())
+            .await
+            .map_err(|error| error.to_string())
+    };
+    assert_fails(send(snapshots.begin().end().unwrap()).await, "unexpected response");
+    let reader = written(&Sum(1, 1), &snapshots).unwrap();
+    let began = timer::now();
+    group.wires.one_way_cuts.lock().insert((node(9), node(1)));
+    assert_fails(send(reader.clone()).await, "no response");
+    assert_eq!((timer::now() - began).as_secs(), 60, "expected six attempts of 10 s");
+    snapshots.close();
+    assert_fails(send(reader).await, "snapshots.redb");
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_voter_founds_no_cluster_during_its_rebuild() {
+    let (mut group, slot) = (Group::<Sum>::new(Config::default()), RaftSlot::default());
+    group.start(1).await;
+    let (member, reached) = (&group.members[&1], 1 << 40);
+    slot.counters().reached(reached);
+    slot.counters().rebuilds(true);
+    assert_fails(slot.found(member).await, "founds no other cluster");
+    assert!(!member.has_begun());
+    slot.counters().rebuilds(false);
+    slot.found(member).await.unwrap();
+    assert!(*member.applied().borrow() > reached);
+}
+
+#[tokio::test(start_paused = true)]
+async fn runtime_does_not_extend_deadlines() {
+    let deadline = (timer::now() + SETTLED).into();
+    assert!(RaftRuntime::timeout_at(deadline, tokio::time::sleep(SETTLED * 2)).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn debug_output_names_member_and_omits_data() {
+    let mut group = Group::<Sum>::new(Config::default());
+    let id = group.start(1).await;
+    let member = &group.members[&1];
+    assert_eq!(format!("{member:?}"), format!("ConsensusNode {{ own: {id}, .. }}"));
+    assert_eq!(format!("{:?}", member.serve()), format!("RaftServer {{ member: {id}, .. }}"));
+    assert_eq!(format!("{:?}", member.network.log), format!("LogStore {{ member: {id}, .. }}"));
+    assert_eq!(format!("{:?}", Command("secret".into())), "Command(6 bytes)");
+}

@@ -56,7 +56,7 @@ type MachineActorTypes<M, E, C> = PhantomData<fn() -> (M, E, C)>;
 
 impl<M, E, C> Debug for MachineActor<M, E, C> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Shell")
+        f.write_str("MachineActor")
     }
 }
 

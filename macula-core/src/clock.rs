@@ -91,6 +91,7 @@ mod tests {
         assert!(TokioClock.since_epoch() >= before + year);
         let elsewhere = std::thread::spawn(|| TokioClock.since_epoch()).join().unwrap();
         assert!(elsewhere < before + year);
+        assert_eq!(format!("{clock:?}"), "RuntimeClock { .. }");
         drop(clock);
         assert!(TokioClock.since_epoch() < before + year);
     }

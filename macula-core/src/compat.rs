@@ -74,3 +74,21 @@ impl<M: Send + 'static> Handle<M> {
         self.timeout(timeout).call(request).await
     }
 }
+
+#[cfg(test)]
+#[expect(deprecated, reason = "programs of release 0.1.0 call these methods")]
+mod tests {
+    use super::{Keypair, Path};
+
+    #[test]
+    fn deprecated_derive_returns_same_secret() {
+        let key = Keypair::from_seed([1; 32]);
+        assert_eq!(key.derive("cookies"), *key.derive_secret("cookies"));
+    }
+
+    #[test]
+    fn deprecated_holds_accepts_child_and_refuses_parent() {
+        let [parent, child] = ["a", "a/b"].map(|text| Path::parse(text).unwrap());
+        assert!(parent.holds(&child) && !child.holds(&parent));
+    }
+}

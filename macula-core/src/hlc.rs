@@ -162,7 +162,7 @@ fn millis(time: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{Hlc, SKEW_MAX_DEFAULT, Skewed, Timestamp};
+    use super::{Hlc, ReplicaId, ReplicaTimestamp, SKEW_MAX_DEFAULT, Skewed, Timestamp};
     use proptest::prelude::*;
     use std::time::Duration;
 
@@ -268,5 +268,11 @@ mod tests {
                 prop_assert!(clock.last().wall_ms <= calendar + bound + events);
             }
         }
+    }
+
+    #[test]
+    fn replica_timestamp_prints_time_before_replica() {
+        let replica = ReplicaId { node: 3, incarnation: 4 };
+        assert_eq!(ReplicaTimestamp { at: at(1, 2), replica }.to_string(), "1+2@3.4");
     }
 }

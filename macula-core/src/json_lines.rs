@@ -143,7 +143,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::path::PathBuf;
 
-    use super::{Line, Writer};
+    use super::{JsonLines, Line, Writer, sync_channel};
 
     /// Folder that goes with its test.
     struct Folder(PathBuf);
@@ -203,5 +203,20 @@ mod tests {
         std::fs::write(folder.0.join("a"), "first\nhal").unwrap();
         assert!(folder.writer(1_000).write(&line("next")));
         assert_eq!(folder.read("a"), "first\nhal\nnext\n");
+    }
+
+    #[test]
+    fn json_lines_report_each_lost_line() {
+        let (folder, (lost, losses)) = (Folder::new("loss"), sync_channel(8));
+        std::fs::create_dir_all(folder.0.join("taken")).unwrap();
+        let lines =
+            JsonLines::open(folder.0.clone(), 1_000, move || lost.send(()).unwrap()).unwrap();
+        for file in ["taken", "a", "taken"] {
+            assert!(lines.append(file, &7));
+        }
+        drop(lines);
+        // The channel closes when the thread ends.
+        assert_eq!(losses.iter().count(), 2);
+        assert_eq!(folder.read("a"), "7\n");
     }
 }

@@ -270,4 +270,13 @@ mod tests {
         assert_eq!(Path::root().to_string(), "root");
         assert!(Path::parse("a//b").is_err());
     }
+
+    #[test]
+    fn child_id_is_checked_text_in_json() {
+        let id = ChildId::new("a-7").unwrap();
+        assert_eq!(serde_json::to_value(&id).unwrap(), "a-7");
+        assert_eq!(serde_json::from_value::<ChildId>("a-7".into()).unwrap(), id);
+        let refused = serde_json::from_value::<ChildId>("".into()).unwrap_err();
+        assert_eq!(refused.to_string(), InvalidId::Empty.to_string());
+    }
 }

@@ -92,4 +92,12 @@ mod tests {
         assert!((0..1000).all(|_| !entropy.gen_bool(0.0)));
         assert!((0..1000).all(|_| entropy.gen_bool(1.0)));
     }
+
+    #[test]
+    fn gen_range_has_no_bias_with_large_bound() {
+        // Without repeated draws, half of the results would be multiples of three.
+        let mut entropy = SeededRng::from_seed(3);
+        let multiples = (0..3000).filter(|_| entropy.gen_range(3 << 62).is_multiple_of(3)).count();
+        assert!((900..1100).contains(&multiples), "{multiples}");
+    }
 }

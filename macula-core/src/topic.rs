@@ -454,4 +454,10 @@ mod tests {
             assert_eq!(pattern_here(own), None, "{own}");
         }
     }
+
+    #[test]
+    fn pattern_is_exact_only_without_wildcards() {
+        let exact = ["a.b", "*.b", "a.**"].map(|text| Pattern::new(text).unwrap().is_exact());
+        assert_eq!(exact, [true, false, false]);
+    }
 }

@@ -265,3 +265,17 @@ async fn shell_stops_actor_when_machine_finishes() {
     stage.inbox.push_unbounded(Tell::Note(1000));
     assert_eq!(stage.inbox.len(), 1);
 }
+
+#[test]
+fn debug_of_driver_shows_machine_and_omits_inputs() {
+    let inbox = InputQueue::new(1);
+    inbox.try_push(Tell::Hush).unwrap();
+    let full = inbox.try_push(Tell::End).unwrap_err();
+    assert_eq!(format!("{full:?}"), "InputQueueFull { len_max: 1, .. }");
+    assert_eq!(format!("{inbox:?}"), "InputQueue { len: 1, .. }");
+    let toy = Toy { born: TokioClock.now(), due: None, said: VecDeque::new() };
+    let expected = format!("MachineParts {{ machine: {toy:?}, .. }}");
+    let ears = Ears { heard: Heard::default(), finished: false };
+    assert_eq!(format!("{:?}", MachineParts::new(toy, ears, TokioClock, inbox)), expected);
+    assert_eq!(format!("{:?}", MachineActor::<Toy, Ears, TokioClock>::default()), "MachineActor");
+}

@@ -160,4 +160,17 @@ HkkEVFjhLYs/f3eULbVHkqmnRhSgpPr4FbXMX2/yPndnqVMnl9Z9B2dN3mV+hR4P
             InvalidKey::Encryption
         );
     }
+
+    #[test]
+    fn encrypted_key_is_refused_with_pbes1() {
+        // The scheme is pbeWithSHA1AndDES-CBC, with a salt of 8 bytes and 2,048 iterations.
+        let scheme = "301b06092a864886f70d01050a300e0408010203040506070802020800";
+        let hex = format!("3027{scheme}04080000000000000000");
+        let der = data_encoding::HEXLOWER.decode(hex.as_bytes()).unwrap();
+        let text = pem::encode(&pem::Pem::new(ENCRYPTED_LABEL, der));
+        assert_eq!(
+            Keypair::from_encrypted_pem(&text, PASSPHRASE).unwrap_err(),
+            InvalidKey::Encryption
+        );
+    }
 }

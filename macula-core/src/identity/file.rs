@@ -341,3 +341,26 @@ fn text(path: &Path, file: File, max: u64) -> Result<String, FileError> {
         if is_pem { Ok(text) } else { Err(FileError::NotText { path: path.to_owned() }) }
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{FileError, KEY_MODE, Path, create, parent_dir, read_secret};
+    use crate::identity::tests::Folder;
+
+    #[test]
+    fn secret_written_in_place_is_private_and_never_overwritten() {
+        let folder = Folder::new();
+        let path = folder.0.join("node.key");
+        create(&path, b"first", KEY_MODE).unwrap();
+        assert!(matches!(create(&path, b"second", KEY_MODE), Err(FileError::Exists { .. })));
+        assert_eq!(*read_secret(&path).unwrap(), "first");
+        let failed = create(&folder.0.join("missing/node.key"), b"first", KEY_MODE);
+        assert!(matches!(failed, Err(FileError::Write { what: "create the file", .. })));
+    }
+
+    #[test]
+    fn parent_of_bare_file_name_is_current_folder() {
+        assert_eq!(parent_dir(Path::new("node.key")), Path::new("."));
+        assert_eq!(parent_dir(Path::new("keys/node.key")), Path::new("keys"));
+    }
+}

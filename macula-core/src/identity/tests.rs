@@ -28,10 +28,10 @@ fn authority() -> Authority {
     Authority::with_key("home", key(9), valid()).unwrap()
 }
 
-struct Folder(PathBuf);
+pub(super) struct Folder(pub(super) PathBuf);
 
 impl Folder {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("macula-identity-{}-{number}", std::process::id());
@@ -405,4 +405,47 @@ fn only_marked_realm_reserves_operations_and_mark_is_not_critical() {
     // A node cannot mark its realm.
     let issued = marked.issue(key(1).node_id(), valid(), &["operator"]).unwrap();
     assert!(!issued.reserves_operations());
+}
+
+#[test]
+fn debug_of_authority_shows_only_realm() {
+    assert_eq!(format!("{:?}", authority()), r#"Authority("home")"#);
+}
+
+#[test]
+fn identity_errors_keep_reason_of_library() {
+    let (issue, encrypt) = (rcgen::Error::InvalidCrlNextUpdate, pkcs8::Error::KeyMalformed);
+    let expected = format!("cannot create the certificate or list: {issue}");
+    assert_eq!(IssueError::from(issue).to_string(), expected);
+    let expected = format!("cannot encrypt the key: {encrypt}");
+    assert_eq!(EncryptKeyError::from(encrypt).to_string(), expected);
+}
+
+#[test]
+fn certificate_is_refused_above_maximum_length() {
+    assert_eq!(Certificate::from_der(vec![0; 65_536]).unwrap().der().len(), 65_536);
+    let refused = Certificate::from_der(vec![0; 65_537]).unwrap_err();
+    assert_eq!(refused.to_string(), "65537 bytes exceed the limit of 65536");
+}
+
+#[test]
+fn spki_pin_has_its_text_in_json_and_debug() {
+    let pin = SpkiPin::from(key(1).node_id());
+    assert_eq!(format!("{pin:?}"), pin.to_string());
+    let json = serde_json::to_value(pin).unwrap();
+    assert_eq!(json, pin.to_string());
+    assert_eq!(serde_json::from_value::<SpkiPin>(json).unwrap(), pin);
+    let refused = serde_json::from_value::<SpkiPin>("md5/x".into()).unwrap_err().to_string();
+    assert!(refused.starts_with(r#"invalid pin "md5/x""#), "{refused}");
+}
+
+#[test]
+fn node_id_is_read_from_array_only_with_valid_key() {
+    let read =
+        |array: &[u8]| from_body::<NodeId>(&to_body(array, 128).unwrap(), &Limits::default());
+    let node = key(1).node_id();
+    let bytes = node.as_bytes().as_slice();
+    assert_eq!(read(bytes), Ok(node));
+    assert_eq!(read(&[0; 32]).unwrap_err().to_string(), InvalidNodeId::Key.to_string());
+    assert!(read(&bytes[..31]).is_err() && read(&[bytes, &[0]].concat()).is_err());
 }

@@ -156,6 +156,9 @@ mod tests {
             told(Availability::Restarting),
             "the message was refused: the actor is restarting"
         );
+        assert!(told(Availability::Unborn).ends_with("the actor has not started yet"));
+        assert!(told(Availability::Up).ends_with("the actor is running"));
+        assert!(told(Availability::Down).ends_with("a request to its supervisor starts it again"));
         assert!(told(Availability::Gone).ends_with("is not started again"));
     }
 

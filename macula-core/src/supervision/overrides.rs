@@ -178,7 +178,10 @@ impl Overrides {
 mod tests {
     use std::time::Duration;
 
-    use super::{Backoff, BackoffOverride, ChildPolicy, Override, Overrides, Path, Restart};
+    use super::{
+        AutoShutdown, Backoff, BackoffOverride, ChildPolicy, Override, Overrides, Path, Restart,
+        Strategy,
+    };
 
     #[test]
     fn each_value_comes_from_the_most_specific_path_that_sets_it() {
@@ -215,5 +218,19 @@ mod tests {
         let said = BackoffOverride { initial: Some(second), ..BackoffOverride::default() };
         let backoff = said.apply(Backoff::NONE);
         assert_eq!((backoff.initial, backoff.max), (second, second));
+    }
+
+    #[test]
+    fn override_speaks_of_flags_with_any_field_of_supervisors() {
+        let child = Override { restart: Some(Restart::Transient), ..Override::default() };
+        assert!(!child.speaks_of_flags());
+        for flags in [
+            Override { strategy: Some(Strategy::OneForAll), ..child },
+            Override { intensity: Some(1), ..child },
+            Override { period: Some(Duration::from_secs(1)), ..child },
+            Override { auto_shutdown: Some(AutoShutdown::Never), ..child },
+        ] {
+            assert!(flags.speaks_of_flags(), "{flags:?}");
+        }
     }
 }

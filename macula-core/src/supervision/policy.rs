@@ -357,4 +357,9 @@ mod tests {
             prop_assert!((low - 1e-6..=high + 1e-6).contains(&got), "{got} not in {low}..={high}");
         }
     }
+
+    #[test]
+    fn default_backoff_has_no_delay() {
+        assert_eq!(Backoff::default().delay(9, &mut SeededRng::from_seed(0)), Duration::ZERO);
+    }
 }

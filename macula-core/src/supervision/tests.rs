@@ -1,5 +1,10 @@
 //! The supervisor as an actor: what its own parts must do together.
 
+mod compat;
+mod debug;
+mod supervisors;
+mod workers;
+
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +16,8 @@ use crate::path::{ChildId, Path};
 
 use super::guard::records_below;
 use super::{
-    Availability, Backoff, ExitReason, Init, Mailbox, Shutdown, Strategy, Supervisor,
-    TaskSupervisor, TreeOptions, WhileRestarting, Worker, WorkerPool,
+    Availability, Backoff, ChildSpec, ExitReason, Init, Mailbox, RunningTree, Shutdown, Strategy,
+    Supervisor, TaskSupervisor, TreeOptions, WhileRestarting, Worker, WorkerPool,
 };
 
 #[derive(Debug)]
@@ -46,6 +51,15 @@ impl Actor for Counter {
         }
         Ok(())
     }
+}
+
+fn counter() -> Worker<Counter> {
+    Worker::new("counter", || (Counter, 0)).unwrap()
+}
+
+/// Starts a tree with one child.
+async fn start(child: impl Into<ChildSpec>) -> RunningTree {
+    Supervisor::new("top").unwrap().child(child).start(TreeOptions::default()).await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,7 +139,7 @@ async fn dynamic_supervisor_keeps_ids_unique_beside_those_that_it_gives() {
 
 #[tokio::test(start_paused = true)]
 async fn start_condition_is_checked_at_start_and_restart() {
-    use super::{AdminError, ChildSpec, ExitReason};
+    use super::AdminError;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
     let may = Arc::new(AtomicBool::new(false));

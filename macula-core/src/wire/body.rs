@@ -263,3 +263,20 @@ fn reason(error: &rmp_serde::decode::Error) -> String {
     let plain = |c: char| if is_hidden(c) { char::REPLACEMENT_CHARACTER } else { c };
     error.to_string().chars().take(REASON_CHARS_MAX).map(plain).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::{BodySink, BytesMut};
+
+    #[test]
+    fn body_sink_takes_all_bytes_of_one_write() {
+        let (mut out, mut len) = (BytesMut::from("a"), 1);
+        for mut sink in [BodySink::Buffer(&mut out), BodySink::Count(&mut len)] {
+            assert_eq!(sink.write(b"bcd").unwrap(), 3);
+            sink.flush().unwrap();
+        }
+        assert_eq!((out, len), (BytesMut::from("abcd"), 4));
+    }
+}

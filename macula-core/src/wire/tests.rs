@@ -508,3 +508,27 @@ fn allocation_count_has_texts_blobs_and_containers_but_no_keys_or_numbers() {
         assert_eq!(count_allocations(body), expected);
     }
 }
+
+#[test]
+fn encoder_refuses_sequence_shorter_than_announced() {
+    struct Short;
+    impl Serialize for Short {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            serde::ser::SerializeSeq::end(serializer.serialize_seq(Some(2))?)
+        }
+    }
+    let refused = to_body(&("x".repeat(64), Short), 1024).unwrap_err();
+    assert_eq!(refused, EncodeError::Body("byte 68: 2 bytes are missing".to_owned()));
+}
+
+#[test]
+fn decoder_does_not_take_body_of_partial_frame_for_similar_frame() {
+    let inner = framed(1, b"abc");
+    let mut outer = Bytes::from(framed(2, &inner));
+    let mut decoder = FrameDecoder::new(Limits::default());
+    decoder.push(outer.split_to(HEADER_LEN));
+    decoder.push(outer);
+    assert!(decoder.next_frame_like((MessageKind(7), HeaderFlags(3), 1)).is_none());
+    assert_eq!(format!("{decoder:?}"), "FrameDecoder { buffered: 35, failed: None, .. }");
+    assert_eq!(decoder.next_frame().unwrap().unwrap().body, inner);
+}

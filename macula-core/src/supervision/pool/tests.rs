@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 
+use crate::clock::{Clock as _, TokioClock};
 use crate::supervision::{
-    ExitReason, PoolError, PoolHandle, RunningTree, Supervisor, TreeOptions, WorkerPool,
+    Backoff, ExitReason, PoolError, PoolHandle, RunningTree, Supervisor, TreeOptions, WorkerPool,
 };
 
 /// Job of the pools in these tests.
@@ -183,4 +185,24 @@ async fn blocking_pool_leaves_runtime_free_and_keeps_worker_until_job_has_return
     assert!(error.contains("divide by zero") && error.contains("tests.rs:"), "{error}");
     assert_eq!(pool.call(4).await, Ok(3));
     root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pool_restarts_workers_after_configured_backoff() {
+    let delay = Duration::from_secs(30);
+    let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(delay, delay) };
+    let stage = start(|pool| pool.backoff(backoff).retries(2)).await;
+    let begin = TokioClock.now();
+    assert_eq!(stage.pool.call(Job::Panic { times: 2 }).await, Ok(2));
+    assert_eq!((TokioClock.now() - begin).as_secs(), 30);
+    stage.root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn pool_skips_queued_job_of_dropped_call() {
+    let stage = start(|pool| pool).await;
+    drop(stage.call(Job::Echo(1)));
+    assert_eq!(stage.pool.call(Job::Echo(2)).await, Ok(2));
+    assert_eq!((stage.begun.load(Ordering::Relaxed), stage.pool.waiting()), (1, 0));
+    stage.root.stop().await;
 }

@@ -1,5 +1,6 @@
 //! The plan in a small fake world that does its worst, and the table of a child's states.
 
+mod ordering;
 mod restarts;
 mod script;
 mod table;

@@ -177,4 +177,10 @@ mod tests {
         assert_eq!(root.stop().await, ExitReason::Shutdown);
         assert_eq!(Arc::strong_count(&token), 2, "only the function itself is left");
     }
+
+    #[test]
+    fn debug_of_task_worker_omits_function() {
+        let worker = super::TaskWorker(Arc::new(|| Box::pin(std::future::pending())));
+        assert_eq!(format!("{worker:?}"), "TaskWorker");
+    }
 }

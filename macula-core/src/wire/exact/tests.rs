@@ -233,3 +233,9 @@ fn blob_is_not_read_as_struct_variant() {
         assert_eq!(decode::<Changed>(&bytes.unwrap()).unwrap(), point);
     }
 }
+
+#[test]
+fn adapter_names_expectation_of_its_visitor() {
+    let expected = |visitor: &dyn serde::de::Expected| visitor.to_string();
+    assert_eq!(expected(&Exact(IgnoredAny)), expected(&IgnoredAny));
+}

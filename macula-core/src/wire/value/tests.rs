@@ -146,3 +146,26 @@ fn number_is_not_read_as_another_one() {
     assert_eq!((read::<f32>(16_777_217), read::<f32>(1e300)), (None, None));
     assert_eq!((read::<f32>(0.1), read::<f32>(-16_777_216)), (Some(0.1), Some(-16_777_216.0)));
 }
+
+#[test]
+fn normal_form_keeps_order_of_tuple_structs_and_handwritten_sequences() {
+    use serde::ser::{SerializeSeq as _, Serializer};
+    struct Countdown;
+    impl Serialize for Countdown {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            let mut numbers = serializer.serialize_seq(None)?;
+            [2, 1].iter().try_for_each(|number| numbers.serialize_element(number))?;
+            numbers.end()
+        }
+    }
+    #[derive(Serialize)]
+    struct Meters(u8);
+    #[derive(Serialize)]
+    struct Launch(Countdown, Meters);
+    assert_eq!(normal_form(&Launch(Countdown, Meters(7))).unwrap(), [0x92, 0x92, 2, 1, 7]);
+}
+
+#[test]
+fn change_drops_unknown_fields_with_their_element() {
+    assert_eq!(changed(&json!([seat("ada", 1, true)]), Vec::<Seat>::clear), json!([]));
+}

@@ -266,9 +266,23 @@ pub(super) fn drawn(args: &TopArgs) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use macula_core::clock::{Clock as _, TokioClock};
     use serde_json::json;
 
-    use super::{draw_actors, screen, sum};
+    use super::{CounterRate, draw_actors, draw_rate, screen, sum};
+
+    #[test]
+    fn rate_is_growth_per_second_and_skips_reset_of_counter() {
+        let (mut rate, start) = (CounterRate::new("a", ("a_total", "")), TokioClock.now());
+        for (second, total) in [(0, 100), (2, 117), (3, 1), (3, 2), (5, 8)] {
+            rate.take(&format!("a_total {total}"), start + Duration::from_secs(second));
+        }
+        assert_eq!(rate.values, [3, 0, 9]);
+        let expected = "┌ a 3/s ┐\n│█      │\n│█      │\n│█ █    │\n└───────┘\n";
+        assert_eq!(screen::plain(&draw_rate(&rate, 9)), expected);
+    }
 
     #[test]
     fn actors_fold_many_siblings_and_keep_the_end_of_long_paths() {

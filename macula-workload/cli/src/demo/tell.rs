@@ -200,3 +200,33 @@ impl Narrator {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{DemoResult, Narrator};
+    use crate::output::capture::output_of;
+    use crate::term::{AnsiStyle, Color};
+
+    #[test]
+    fn narrator_reports_lost_events_and_bad_results() {
+        let narrator = Narrator::new(false, AnsiStyle::new(Color::Never));
+        assert_eq!(
+            output_of(false, || narrator.lost(3).unwrap()).trim(),
+            "(3 events were dropped)"
+        );
+        for (healed, judgement) in [(false, "NOT everything recovered"), (true, "a score is WRONG")]
+        {
+            let (tokens, kinds) = (Vec::new(), Vec::new());
+            let result = DemoResult {
+                healed,
+                scores_right: !healed,
+                tokens,
+                failures: 0,
+                kinds,
+                restarts: 0,
+            };
+            let printed = output_of(false, || narrator.verdict(&result).unwrap());
+            assert!(!result.is_good() && printed.contains(judgement), "{printed}");
+        }
+    }
+}

@@ -1,7 +1,12 @@
 //! Expectations of users of similar systems, tested with the command and nodes in processes of
 //! their own.
 
+mod files;
+mod follow;
+mod responses;
+mod scripted;
 mod streams;
+mod terminal;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Output, Stdio};

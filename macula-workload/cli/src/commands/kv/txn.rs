@@ -192,12 +192,21 @@ mod tests {
     }
 
     #[test]
+    fn txn_parses_creation_revision_of_key_with_escapes() {
+        let txn = parse(concat!(r#"create("a\t\"\\") = 7"#, "\n\nget a")).unwrap();
+        let KeyCondition { key, holds } = &txn.conditions[0];
+        assert_eq!((key.as_str(), holds), ("a\t\"\\", &KeyPredicate::Created(7)));
+    }
+
+    #[test]
     fn txn_error_names_invalid_line() {
         for (said, why) in [
             ("", "no operation"),
             ("mod(a) ~ 1\n\nget a", "line 1"),
             ("mod(a) = x\n\nget a", "is not a revision"),
+            ("mod(a) = 1 2\n\nget a", "is not a condition"),
             ("\nput a", "line 2"),
+            ("\nget \"a\\", "no closing"),
             ("\nget \"a", "no closing"),
             ("\nget a\n\nget a\n\nget a", "three parts"),
         ] {

@@ -518,3 +518,25 @@ impl RequestHandler for ClusterAdminServer {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use crate::kv::Error;
+    use crate::kv::tests::world::World;
+    use crate::raft::tests::harness::node;
+
+    #[tokio::test(start_paused = true)]
+    async fn response_without_capacity_leaves_read_not_done_and_write_unknown() {
+        let world = World::of(1, crate::raft::Config::default()).await;
+        let kv = world.client_at(9, false).timeout(Duration::from_millis(200));
+        kv.put("a", vec![0; 64 << 10]).await.unwrap();
+        let reserve = || world.services[&1].reserve(node(9), 16 << 10).ok();
+        let mut held: Vec<_> = std::iter::from_fn(reserve).collect();
+        drop(held.pop());
+        assert!(matches!(kv.get("a").await, Err(Error::NotDone(_))));
+        assert!(matches!(kv.delete("a").await, Err(Error::Unknown(_))));
+        assert_eq!(kv.get("a").await, Ok(None));
+    }
+}

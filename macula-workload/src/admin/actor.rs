@@ -51,10 +51,6 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// Time limit for a client to send its request.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
 
-/// The socket is closed, by whatever.
-#[derive(Debug)]
-pub(crate) struct AdminSocketClosed(String);
-
 /// The actor.
 #[derive(Debug)]
 pub(crate) struct AdminSocket;
@@ -97,22 +93,19 @@ impl Drop for State {
 }
 
 impl Actor for AdminSocket {
-    type Msg = AdminSocketClosed;
+    type Msg = ();
     type State = State;
     type Arguments = AdminSocketParts;
 
     async fn pre_start(
         &self,
-        myself: ActorRef<AdminSocketClosed>,
+        _myself: ActorRef<()>,
         AdminSocketParts { path, context }: AdminSocketParts,
     ) -> Result<State, ActorProcessingErr> {
         let mut listening = JoinSet::new();
         match Listener::bind(&path) {
             Ok(listener) => {
-                listening.spawn(async move {
-                    let why = listen(&listener, &context).await;
-                    drop(myself.cast(AdminSocketClosed(why.to_owned())));
-                });
+                listening.spawn(async move { listen(&listener, &context).await });
             }
             // A node is useful without it.
             Err(error) => {
@@ -125,27 +118,16 @@ impl Actor for AdminSocket {
         }
         Ok(State { path: Some(path), _listening: listening })
     }
-
-    async fn handle(
-        &self,
-        _myself: ActorRef<AdminSocketClosed>,
-        AdminSocketClosed(why): AdminSocketClosed,
-        _state: &mut State,
-    ) -> Result<(), ActorProcessingErr> {
-        Err(format!("the admin socket closed: {why}").into())
-    }
 }
 
-/// Serves clients until the semaphore of the connections is closed, and returns the reason.
-async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) -> &'static str {
+/// Serves clients until the future is dropped.
+async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) {
     let connections = Arc::new(Semaphore::new(CLIENTS_MAX));
     let queue = Arc::new(RequestQueue::new());
     let mut clients = JoinSet::new();
     let mut logged_at = None;
-    loop {
-        let Ok(permit) = Arc::clone(&connections).acquire_owned().await else {
-            return "the connection semaphore is closed";
-        };
+    // The semaphore is never closed.
+    while let Ok(permit) = Arc::clone(&connections).acquire_owned().await {
         let client = match listener.accept().await {
             Ok(client) => client,
             // The process has too many files open, for instance. That passes.

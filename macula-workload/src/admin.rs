@@ -24,6 +24,8 @@ mod operation;
 mod scope;
 mod stream;
 mod table;
+#[cfg(test)]
+mod tests;
 mod token_leases;
 #[doc(hidden)]
 pub mod txn;

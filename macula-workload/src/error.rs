@@ -249,4 +249,33 @@ mod tests {
     fn program_error_is_small_enough_for_results() {
         assert!(size_of::<Error>() <= 128, "{} bytes", size_of::<Error>());
     }
+
+    #[test]
+    fn program_error_keeps_code_and_text_of_its_cause() {
+        use macula_core::supervision::Availability;
+
+        use super::{ElectedChildError, ErrorCode, InvalidId, SendError, StopError, node};
+
+        let bound = std::time::Duration::from_secs(3);
+        let errors: [(Error, _, _); 6] = [
+            (node::Error::Workloads(2).into(), ErrorCode::Invalid, "2 were declared"),
+            (StopError::TooSlow { bound }.into(), ErrorCode::Failed, "within 3s"),
+            (ElectedChildError::Id(InvalidId::Empty).into(), ErrorCode::Invalid, "not be empty"),
+            (
+                SendError::Full { message: (), capacity: 4 }.into(),
+                ErrorCode::Overloaded,
+                "4 messages",
+            ),
+            (
+                SendError::Unavailable { message: (), presence: Availability::Restarting }.into(),
+                ErrorCode::Unavailable,
+                "is restarting",
+            ),
+            (crate::admin::Error::Wrong("no key".to_owned()).into(), ErrorCode::Invalid, "no key"),
+        ];
+        for (error, code, text) in errors {
+            assert_eq!(error.code(), code, "{error}");
+            crate::tests::assert_contains(error, text);
+        }
+    }
 }

@@ -371,3 +371,6 @@ fn certificates(path: &Path) -> Result<Vec<Certificate>, Error> {
     Certificate::read_pem_bundle(&text)
         .map_err(|source| Error::Malformed { path: path.to_owned(), source })
 }
+
+#[cfg(test)]
+mod tests;

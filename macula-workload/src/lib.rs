@@ -119,6 +119,8 @@ mod setting;
 pub mod telemetry;
 #[cfg(feature = "test-util")]
 pub mod test;
+#[cfg(test)]
+mod tests;
 
 pub use api::{
     access, bootstrap, consensus, contact, crdt, dht, election, kv, membership, mesh, names, nat,

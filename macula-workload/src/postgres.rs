@@ -242,3 +242,6 @@ impl EntityStore for PostgresStore {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

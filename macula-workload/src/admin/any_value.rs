@@ -111,3 +111,14 @@ impl<'de> Visitor<'de> for AnyVisitor {
         Ok(fields.into())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn optional_value_is_null_or_its_content() {
+        assert_eq!(AnyVisitor.visit_none::<serde_json::Error>().unwrap(), Value::Null);
+        assert_eq!(AnyVisitor.visit_some(Value::from(7)).unwrap(), 7);
+    }
+}

@@ -277,3 +277,6 @@ impl<'a> SocketClient<'a> {
         Error::NoAnswer { path: self.path.to_owned(), why }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -281,3 +281,6 @@ async fn listener(wanted: Option<SocketAddr>, reported: &ReportedFindings) -> Tc
         tokio::time::sleep(BIND_AGAIN).await;
     }
 }
+
+#[cfg(test)]
+mod tests;

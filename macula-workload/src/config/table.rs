@@ -403,6 +403,8 @@ mod tests {
         assert_eq!(example, Example { len: 5 });
         assert_eq!(table.resolve("length").unwrap().0, "len");
         assert_eq!(table.names(), ["len"]);
+        assert_eq!(table.to_schema(), Table::<Example>::declared().to_schema());
         assert_eq!(table.reference("", 20), "# Length in bytes.\n# Range: 1 to 9.\nlen = 4\n");
+        assert_eq!(table.inside::<Example>(|all| all).resolve("length").unwrap().0, "len");
     }
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod cart;
+mod encoding;
 mod stores;
 mod times;
 
@@ -15,6 +16,7 @@ use self::cart::{Add, Cart, CartOp, Items, carts};
 use super::{Entities, Entity, EntityContext, Error, Request};
 use crate::health::FindingKind;
 use crate::test::{self, LocalMesh};
+use crate::tests::{assert_contains, node_with, until};
 use crate::{Config, Node};
 
 #[test]
@@ -178,4 +180,33 @@ fn earlier_version_keeps_fields_that_it_does_not_know() -> test::Result {
         assert_eq!(cart.call(&Items).await?, ["tea"]);
         Ok(())
     })
+}
+
+#[tokio::test]
+async fn entity_context_has_the_clock_of_its_node_and_names_a_missing_value() {
+    let node = Node::start().await.unwrap();
+    let address = super::EntityAddress::new("cart", "ada").unwrap();
+    let cx = EntityContext::<Cart>::new(node.entities().clone(), address.clone(), [].into());
+    assert!([node.wall_clock(), cx.wall_clock(), node.wall_clock()].is_sorted());
+    assert_eq!(format!("{cx:?}"), format!("EntityContext {{ address: {address:?}, .. }}"));
+    let missing = "the kind \"cart\" has no u32: call `Entities::provide`";
+    assert_eq!(cx.provided::<u32>(), Err(Error::Invalid(missing.to_owned())));
+}
+
+#[tokio::test]
+async fn bootstrap_node_hosts_no_entities() {
+    let node = node_with("mesh.role = 'bootstrap'").await;
+    assert_contains(node.spawn_entities(carts()).await.unwrap_err(), "runs no workloads");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_entities_are_counted_in_one_finding() {
+    let node =
+        node_with("supervision.'workload/cart/*'.backoff = { initial = '1h', max = '1h' }").await;
+    node.spawn_entities(carts()).await.unwrap();
+    for id in ["ada", "ben", "eve"] {
+        node.entity::<Cart>(id).call(&CartOp::Panic).await.unwrap_err();
+    }
+    until(async || node.health().await.warnings().any(|of| of.reason.contains(" (and 2 more): ")))
+        .await;
 }

@@ -213,4 +213,11 @@ mod tests {
         assert!(!is_stalled());
         watching.abort();
     }
+
+    #[test]
+    fn folder_that_does_not_exist_yet_is_no_finding() {
+        let parent = crate::tests::TestFolder::new();
+        let missing = WatchedFolder { path: parent.0.join("missing"), ..folder(false) };
+        assert_eq!(examine(&missing, &[], |_| Err(io::Error::other("I/O"))), None);
+    }
 }

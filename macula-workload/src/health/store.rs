@@ -108,4 +108,12 @@ mod tests {
         assert_eq!(kinds(QUOTA / 8 * 7, 0), [Kind::StoreSizeLimit]);
         assert_eq!(kinds(0, LEASES_MAX / 8 * 7), [Kind::LeaseLimit]);
     }
+
+    #[test]
+    fn store_without_any_response_has_no_quorum() {
+        let finding = super::lost_voters(None).unwrap();
+        assert_eq!(finding.kind, Kind::StoreWithoutQuorum);
+        let expected = format!("{}: no voter of the key-value store responds", finding.subsystem);
+        assert_eq!(finding.to_string(), expected);
+    }
 }

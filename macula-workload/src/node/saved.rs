@@ -147,3 +147,21 @@ fn unsaved(error: &str) {
         "the routing table was not saved: set mesh.table_file to a path that the node may write to, or to \"none\""
     );
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::{in_own_process, logged};
+
+    #[test]
+    fn unsaved_routing_table_is_logged_once_until_a_write_succeeds() {
+        in_own_process(&[], async || {
+            let said = parking_lot::Mutex::default();
+            let lines =
+                [Some("full"), Some("full"), None, Some("full"), Some("gone")].map(|error| {
+                    super::say(&said, error.map(str::to_owned));
+                    logged("the routing table was not saved").len()
+                });
+            assert_eq!(lines, [1, 1, 1, 2, 3]);
+        });
+    }
+}

@@ -229,3 +229,16 @@ async fn stop_unattended_nodes(signal: StopSignal) {
     STATE.send_modify(|state| state.is_overdue = true);
     until(|state| (state.unattended == 0).then_some(())).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::StopSignal;
+
+    #[test]
+    fn exit_code_of_a_signal_is_that_of_a_shell() {
+        assert_eq!(
+            [StopSignal::Interrupt, StopSignal::Terminate].map(StopSignal::exit_code),
+            [130, 143]
+        );
+    }
+}

@@ -1,17 +1,43 @@
 //! Tests of the findings about a program's own work.
 
+mod deprecated;
 mod services;
+mod stop;
 mod streams;
+mod warnings;
 
 use std::time::Duration;
 
-use super::Node;
+use macula_core::clock::{Clock as _, TokioClock};
+
+use super::{AdminInterfaces, Node, RunningNode};
+use crate::admin::NodeContext;
 use crate::config::{Config, DataPath};
 use crate::health::FindingKind;
 use crate::identity::EphemeralRealm;
 
 /// Far longer than any finding takes.
 const WITHIN: Duration = Duration::from_secs(60);
+
+impl Node {
+    /// Returns the context in which admin operations run on this node.
+    pub(crate) fn admin_context(&self) -> NodeContext {
+        let RunningNode { config, platform, entities, health, drain, .. } = &*self.0;
+        let new = AdminInterfaces::new(config).connect(
+            config,
+            self.mesh(),
+            platform,
+            entities,
+            TokioClock.now(),
+        );
+        NodeContext {
+            tree: health.tree.clone(),
+            health: health.clone(),
+            drain: drain.clone(),
+            ..new
+        }
+    }
+}
 
 /// Repeats `cause` until a node has a finding, and checks that the node is ready all the same.
 async fn warns(node: &Node, kind: FindingKind, cause: impl AsyncFn()) {
@@ -69,4 +95,53 @@ async fn lasting_overload_is_a_warning_and_leaves_the_node_ready() {
     caller.shutdown().await.unwrap();
     provider.shutdown().await.unwrap();
     std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn lasting_limit_of_buckets_is_a_warning() {
+    let node = crate::tests::node_with("crdt.buckets_max = 1\nadmin.listen = '127.0.0.1:0'").await;
+    node.crdt().counter("data/a").increment(1).await.unwrap();
+    warns(&node, FindingKind::BucketLimit, async || ()).await;
+}
+
+#[test]
+fn full_dht_store_is_a_warning() -> crate::test::Result {
+    use macula_infra::dht::proto::node::Quorum;
+    use macula_infra::dht::proto::records::RecordCondition;
+
+    let mesh = crate::test::LocalMesh::loopback(2).config(|_, config| {
+        let limits = "dht.records = { count_max = 16, author_count_max = 16 }";
+        let set = crate::tests::config_of(&format!("{limits}\nadmin.listen = '127.0.0.1:0'"));
+        (config.dht, config.admin) = (set.dht, set.admin);
+    });
+    mesh.run(async |mesh| {
+        let (author, count) = (mesh.node(1), std::cell::Cell::new(0_u32));
+        warns(&mesh.node(0), FindingKind::DhtLimit, async || {
+            let (dht, name) = (author.mesh().dht(), count.replace(count.get() + 1).to_be_bytes());
+            drop(
+                dht.put(("any", &name), "a".into(), WITHIN, RecordCondition::Any, Quorum::One)
+                    .await,
+            );
+        })
+        .await;
+        Ok(())
+    })
+}
+
+#[tokio::test]
+async fn client_with_the_files_of_a_voter_is_a_warning() {
+    let folder = crate::tests::TestFolder::new();
+    let credentials = EphemeralRealm::new().unwrap().issue().unwrap();
+    let start = async |role: &str| {
+        let mut config =
+            crate::tests::config_of(&format!("consensus = {{ role = '{role}', ballast_kib = 0 }}"));
+        config.data_folder = DataPath::At(folder.0.clone());
+        Node::builder().config(config).credentials(credentials.clone()).start().await.unwrap()
+    };
+    let founder = start("founder").await;
+    founder.kv().timeout(WITHIN).put("a", "1").await.unwrap();
+    founder.stop().await.unwrap();
+    let client = start("client").await;
+    warns(&client, FindingKind::VoterUnconfigured, async || ()).await;
+    client.stop().await.unwrap();
 }

@@ -262,4 +262,22 @@ mod tests {
         let paths: Vec<_> = log.after(0).iter().map(|event| event.event["path"].clone()).collect();
         assert_eq!(paths, ["infrastructure/services/handlers/#2", "workload/task"]);
     }
+
+    #[tokio::test]
+    async fn event_log_counts_events_that_its_receivers_missed() {
+        let ((tree, events), (members, changes)) = (broadcast::channel(1), broadcast::channel(1));
+        let node = macula_core::identity::Keypair::from_seed([1; 32]).node_id();
+        for life in 0..3 {
+            let what = TreeEventKind::Life(LifecycleChange::Started);
+            tree.send(Event { at_ms: 1, path: Path::root(), incarnation: life, what }).unwrap();
+            members.send(super::membership::Event::Joined { node, life }).unwrap();
+        }
+        let log = EventLog::default();
+        tokio::join!(log.clone().record(events, changes, |_| None), async {
+            crate::tests::until(async || log.after(0).len() == 4).await;
+            drop(members);
+        });
+        let missed = log.after(0).into_iter().filter(|of| of.event["kind"] == "missed");
+        assert_eq!(missed.map(|of| of.event["events"].clone()).collect::<Vec<_>>(), [2, 2]);
+    }
 }

@@ -312,4 +312,25 @@ mod tests {
             assert!(!tracing::enabled!(target: "program", Level::ERROR));
         });
     }
+
+    #[test]
+    fn log_refuses_unknown_format() {
+        crate::tests::in_own_process(&[("MACULA_LOG_FORMAT", "xml")], async || {
+            let error = super::start_log("info").unwrap_err().to_string();
+            assert_eq!(error, "environment MACULA_LOG_FORMAT: \"xml\" is neither text nor json");
+        });
+    }
+
+    #[test]
+    fn log_writer_drops_lines_and_never_waits_at_a_full_queue() {
+        use std::io::Write as _;
+
+        let (lines, queue) = super::sync_channel(1);
+        let mut writer = super::LineWriter(lines);
+        writer.write_all(b"first").unwrap();
+        writer.write_all(b"second").unwrap();
+        writer.flush().unwrap();
+        let queued: Vec<_> = queue.try_iter().collect();
+        assert!(matches!(&queued[..], [super::LogEntry::Line(line)] if line == b"first"));
+    }
 }

@@ -7,6 +7,7 @@ use macula_infra::membership::update::MemberStatus;
 
 use super::{BoxError, Failure, LocalMesh};
 use crate::node::Node;
+use crate::tests::{TestFolder, assert_contains};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -218,4 +219,79 @@ fn paused_loopback_node_runs_no_task_until_it_resumes() -> Result<(), Failure> {
         assert_eq!(task.await?, 7);
         Ok(())
     })
+}
+
+#[test]
+fn mesh_and_its_parts_show_their_state() -> Result<(), Failure> {
+    use super::simulation::{SimulatedNetwork, SpinGuard};
+
+    let network = SimulatedNetwork::new(0, Duration::ZERO, 0.0, std::sync::Arc::default());
+    assert_eq!(format!("{network:?}"), "SimulatedNetwork { elapsed: 0ns, .. }");
+    assert_eq!(format!("{:?}", SpinGuard::new((), || ())), "SpinGuard { polls: 0, .. }");
+    let builder = LocalMesh::simulated(0).seed(7);
+    assert_contains(format!("{builder:?}"), "MeshSetup { nodes: 1, seed: 7, .. }");
+    builder.run(async |mesh| {
+        assert!(!mesh.is_empty());
+        assert_eq!(format!("{mesh:?}"), format!("[{:?}]", mesh.id(0)));
+        Ok(())
+    })
+}
+
+#[test]
+fn failure_names_program_that_panics_or_hangs() {
+    let mesh = || LocalMesh::simulated(1).wait_max(Duration::from_secs(5));
+    let panicking = mesh().program(async |_node| -> Result<(), BoxError> { panic!("out of tea") });
+    let hanging = mesh().program(|_node| std::future::pending::<Result<(), BoxError>>());
+    for (mesh, why) in [(panicking, "the program on it panicked"), (hanging, "took too long")] {
+        assert_contains(mesh.run(async |_mesh| Ok(())).unwrap_err(), why);
+    }
+}
+
+#[test]
+fn failure_names_loopback_node_that_cannot_start() {
+    let folder = TestFolder::new();
+    let data = crate::config::DataPath::At(folder.write("file", "").join("data"));
+    let mesh = LocalMesh::loopback(1).config(move |_, config| config.data_folder = data.clone());
+    let failure = mesh.run(async |_mesh| Ok(())).unwrap_err();
+    assert_contains(&failure, "node 0 did not start: node.data_folder: ");
+    assert_contains(&failure, " on loopback");
+}
+
+#[test]
+fn loopback_node_has_its_own_clock_and_loses_its_tasks_in_a_crash() -> Result<(), Failure> {
+    LocalMesh::loopback(1).run(async |mesh| {
+        let before = mesh.node(0).wall_clock();
+        mesh.set_clock(0, HOUR_MS).await;
+        // A second pause needs no second resumption.
+        mesh.pause(0).await;
+        mesh.pause(0).await;
+        mesh.resume(0).await;
+        let ahead = mesh.run_on(0, |node| async move { node.wall_clock() }).await?;
+        assert!(ahead >= before + Duration::from_secs(3_600));
+        let task = mesh.run_on(0, |_node| std::future::pending::<()>());
+        assert_eq!(tokio::join!(task, mesh.crash(0)).0, Err(super::NodeDown { index: 0 }));
+        Ok(())
+    })
+}
+
+#[test]
+#[should_panic(expected = "there is no node 1: the mesh has 1 nodes")]
+fn use_of_unknown_node_panics_in_test() {
+    drop(LocalMesh::simulated(1).run(async |mesh| Ok(mesh.id(1))));
+}
+
+#[test]
+#[should_panic(expected = "only a simulated network has faults of links")]
+fn link_fault_on_loopback_panics_in_test() {
+    drop(LocalMesh::loopback(1).run(async |mesh| {
+        mesh.cut(0, 0).await;
+        Ok(())
+    }));
+}
+
+#[test]
+#[should_panic(expected = "out of tea")]
+fn panic_of_a_task_on_a_node_reaches_the_test() {
+    let task = async |_node| -> u8 { panic!("out of tea") };
+    drop(LocalMesh::loopback(1).run(async move |mesh| Ok(mesh.run_on(0, task).await?)));
 }

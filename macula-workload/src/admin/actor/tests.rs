@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use super::{CLIENTS_MAX, LINE_LEN_MAX, Listener, QUEUED_MAX, RequestQueue, State, listen, serve};
+use crate::tests::until;
 
 /// A folder that goes with its test.
 struct Folder(PathBuf);
@@ -105,7 +106,8 @@ async fn admin_socket_is_private_and_replaces_stale_socket() {
     let path = folder.socket();
     // An ended process has left a socket behind.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    assert!(UnixStream::connect(&path).await.is_err());
+    // A process that another test starts has a copy of the socket until its `exec`.
+    until(async || UnixStream::connect(&path).await.is_err()).await;
     // Others were killed before they renamed theirs, one of them with the id of this process.
     for id in [std::process::id(), 7] {
         let beside = folder.0.join(format!("admin.sock.{id}.new"));
@@ -188,5 +190,22 @@ async fn admin_socket_keeps_existing_file_and_active_socket() {
     assert!(UnixStream::connect(&path).await.is_ok(), "it still listens");
     // The file of the socket is left, and no process listens there.
     drop(listener);
-    assert!(Listener::bind(&path).is_ok());
+    until(async || Listener::bind(&path).is_ok()).await;
+}
+
+#[tokio::test]
+async fn admin_socket_ends_a_stream_at_its_end_or_first_failure() {
+    let failure = Err(super::RequestFailure::invalid("no"));
+    for (events, expected) in [
+        (vec![Ok(2.into())], "{\"ok\":1}\n{\"ok\":2}\n"),
+        (vec![failure, Ok(2.into())], "{\"ok\":1}\n{\"wrong\":\"no\"}\n"),
+    ] {
+        let (mut client, server) = UnixStream::pair().unwrap();
+        let ((read, write), mut lines) = (server.into_split(), String::new());
+        super::follow(read, write, 1.into(), Box::pin(futures_util::stream::iter(events)))
+            .await
+            .unwrap();
+        client.read_to_string(&mut lines).await.unwrap();
+        assert_eq!(lines, expected);
+    }
 }

@@ -315,3 +315,20 @@ impl Handler for DhtTable {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{RequestFailure, expect_mesh};
+    use crate::tests::{node_with, until};
+
+    #[tokio::test(start_paused = true)]
+    async fn empty_dht_result_counts_only_if_the_mesh_is_known() {
+        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let seed = silent.local_addr().unwrap();
+        let joining = node_with(&format!("nat.tcp = false\nmesh.seeds = ['{seed}']")).await;
+        let why = "this node has not found its mesh yet: try again";
+        assert_eq!(expect_mesh(joining.mesh()), Err(RequestFailure::unavailable(why)));
+        let alone = node_with("").await;
+        until(async || expect_mesh(alone.mesh()).is_ok()).await;
+    }
+}

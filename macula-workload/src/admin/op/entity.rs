@@ -326,3 +326,15 @@ impl Handler for EntityCopy {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{ErrorCode, to_json};
+
+    #[test]
+    fn entity_value_with_an_extension_type_fails_with_the_given_code() {
+        let failure = to_json(&[0xd4, 1, 2], ErrorCode::Undecodable).unwrap_err();
+        assert_eq!(failure.code, ErrorCode::Undecodable);
+        assert!(failure.message.starts_with("the value has no form in JSON: "), "{failure:?}");
+    }
+}

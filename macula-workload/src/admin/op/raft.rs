@@ -434,3 +434,16 @@ impl Handler for RaftRecover {
         self.confirmed
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{ErrorCode, status_after_change};
+
+    #[tokio::test(start_paused = true)]
+    async fn raft_change_without_status_is_reported_as_made() {
+        let node = crate::tests::node_with("consensus.role = 'client'").await;
+        let failure = status_after_change(&node.admin_context(), None).await.err().unwrap();
+        assert_eq!(failure.code, ErrorCode::Failed);
+        assert!(failure.message.starts_with("the change was made, but"), "{failure:?}");
+    }
+}

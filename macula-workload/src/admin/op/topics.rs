@@ -363,3 +363,28 @@ impl EventSource for Subscription {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delivery_fails_with_lost_copies_or_unknown_subscribers() {
+        let report = |expired| DeliveryReport {
+            accepted: 2 + expired,
+            delivered: 2,
+            expired,
+            dropped: [].into(),
+        };
+        let failed = |why| Err(RequestFailure::new(ErrorCode::Failed, why));
+        assert_eq!(check_delivery(&report(0), None), Ok(()));
+        assert_eq!(
+            check_delivery(&report(1), None),
+            failed("2 of 3 copies were delivered, 1 expired")
+        );
+        assert_eq!(
+            check_delivery(&report(0), Some(SubscriberUncertainty::Unsearched)),
+            failed("2 copies were delivered, but the lookup of subscribers has not finished yet")
+        );
+    }
+}

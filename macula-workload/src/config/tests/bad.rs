@@ -255,3 +255,26 @@ fn missing_file_is_reported() {
     let error = Config::load(Some(path), [], &[]).unwrap_err();
     insta::assert_snapshot!("file_missing", error);
 }
+
+#[test]
+fn config_names_the_expected_and_the_found_value() {
+    let long_name = format!("node.name = '{}'", "x".repeat(999));
+    let many_tokens = format!("admin.tokens = [{}]", "{},".repeat(257));
+    for (text, why) in [
+        ("pool.jitter = true", "must be a number, found true"),
+        ("pool.jitter = 0x1", "must be a number, found the whole number 0x1"),
+        ("pool.jitter = 2026-01-02", "found the date 2026-01-02"),
+        ("pool.jitter = []", "found an array"),
+        ("nat.tcp_ports = 443", "must be a list of ports"),
+        ("admin.certificate = 'a.pem'", "set together with admin.key"),
+        ("admin.key = 'a.key'", "set together with admin.certificate"),
+        ("crdt.durable = ['scores']", "folder"),
+        ("access.rules = [{ effect = 'deny', names = ['a.#'] }]", "write \"a.**\""),
+        (&long_name, "bytes, found 999"),
+        (&many_tokens, "has 257 entries, at most 256 are allowed"),
+    ] {
+        crate::tests::assert_contains(Config::parse("macula.toml", text).unwrap_err(), why);
+    }
+    let [whole, float] = ["pool.jitter = 0", "pool.jitter = 0.0"].map(crate::tests::config_of);
+    assert!(whole.same_values(&float));
+}

@@ -48,3 +48,22 @@ pub(crate) fn allocate(mut file: File, len: u64) -> io::Result<()> {
     }
     io::copy(&mut io::Read::take(io::repeat(1), len), &mut file).map(drop)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allocation_writes_the_bytes_if_the_file_cannot_reserve_them() {
+        let (read, write) = io::pipe().unwrap();
+        allocate(std::os::fd::OwnedFd::from(write).into(), 3).unwrap();
+        assert_eq!(io::read_to_string(read).unwrap().len(), 3);
+    }
+
+    #[test]
+    fn temporary_file_reports_a_missing_folder() {
+        let folder = crate::tests::TestFolder::new();
+        let error = temporary_file(&folder.0.join("missing"), "probe").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
+    }
+}

@@ -203,6 +203,15 @@ mod tests {
 
     /// Returns what is logged about an event with this text in all of its parts.
     fn logged(format: Format) -> String {
+        let work = || {
+            let span = tracing::info_span!("span", peer = HOSTILE, debug = ?HOSTILE);
+            let _inside = span.entered();
+            tracing::info!(name = HOSTILE, display = %HOSTILE, error = ?HOSTILE, "failed: {HOSTILE}");
+        };
+        log_of(format, work)
+    }
+
+    fn log_of(format: Format, work: fn()) -> String {
         let _only = SUBSCRIBER.lock();
         let written = Written::default();
         let writer = written.clone();
@@ -210,11 +219,6 @@ mod tests {
             .with_writer(move || writer.clone())
             .with_ansi(false)
             .event_format(format);
-        let work = || {
-            let span = tracing::info_span!("span", peer = HOSTILE, debug = ?HOSTILE);
-            let _inside = span.entered();
-            tracing::info!(name = HOSTILE, display = %HOSTILE, error = ?HOSTILE, "failed: {HOSTILE}");
-        };
         let registry = tracing_subscriber::registry();
         match format {
             Format::Text { .. } => tracing::subscriber::with_default(registry.with(layer), work),
@@ -236,5 +240,26 @@ mod tests {
         }
         let line: Value = serde_json::from_str(&logged(Format::Json)).unwrap();
         assert_eq!(line["fields"]["name"], HOSTILE);
+    }
+
+    #[test]
+    fn json_log_keeps_the_types_of_fields() {
+        let line = log_of(Format::Json, || tracing::info!(skew = -3, share = 0.5, leads = true));
+        let line: Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(line["fields"], serde_json::json!({ "skew": -3, "share": 0.5, "leads": true }));
+    }
+
+    #[test]
+    fn colored_log_has_a_color_for_each_level() {
+        let log = log_of(Format::Text { is_colored: true }, || {
+            tracing::error!("a");
+            tracing::warn!("a");
+            tracing::info!("a");
+            tracing::debug!("a");
+            tracing::trace!("a");
+        });
+        for level in ["31mERROR", "33m WARN", "32m INFO", "34mDEBUG", "35mTRACE"] {
+            crate::tests::assert_contains(&log, &format!("\u{1b}[{level}\u{1b}[0m a\n"));
+        }
     }
 }

@@ -217,3 +217,22 @@ async fn leases_of_keys(kv: &Kv) -> Result<LeaseListPage, RequestFailure> {
         next_after: None,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    #[tokio::test]
+    async fn lease_list_for_earlier_voters_has_only_leases_with_keys() {
+        let node = crate::Node::start().await.unwrap();
+        let (kv, ttl) = (node.kv(), Duration::from_secs(600));
+        kv.put("plain", "1").await.unwrap();
+        kv.grant(ttl).await.unwrap();
+        let lease = kv.put_with_ttl_if("leased".into(), "1".into(), ttl, None).await.unwrap().lease;
+        let leases = json!([{ "lease": lease, "keys": ["leased"] }]);
+        let expected = json!({ "leases": leases, "has_more": false, "complete": false });
+        assert_eq!(json!(super::leases_of_keys(kv).await.unwrap()), expected);
+    }
+}

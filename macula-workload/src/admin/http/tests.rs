@@ -1,0 +1,166 @@
+//! Refusals of the admin endpoint, and failures of its listener.
+
+use axum::body::Body;
+use http_body_util::BodyExt as _;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::{Keypair, Validity, self_signed};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::token::{BearerDigest, BearerToken};
+use super::*;
+use crate::Node;
+use crate::admin::AdminScope;
+use crate::admin::scope::Grant;
+use crate::tests::{
+    TestFolder, assert_contains, in_own_process, log_line, logged, node_with, until,
+};
+
+fn activity() -> Arc<ClientActivity> {
+    let mut activity = None;
+    ClientTable::default().spawn(|new| {
+        activity = Some(new);
+        async {}
+    });
+    activity.unwrap()
+}
+
+/// Routes without a listener.
+struct Routes {
+    node: Arc<OnceLock<NodeContext>>,
+    limits: AdminLimits,
+    router: Router,
+}
+
+impl Routes {
+    const LOCAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
+
+    fn new(grant: Grant) -> Self {
+        let token = BearerToken { digest: BearerDigest::new("secret"), grant, name: None };
+        let guard = Guard::new(Self::LOCAL.into(), vec![token], PublicAccess::Probes);
+        let (node, limits) = (Arc::default(), AdminLimits::new(32, 1));
+        Self { router: routes::router(Arc::clone(&node), guard, limits.clone()), node, limits }
+    }
+
+    /// Asserts the status of the response, and a part of its headers or body.
+    async fn expect(&self, line: &str, body: impl Into<Body>, status: u16, part: &str) {
+        let (method, path) = line.split_once(' ').unwrap();
+        let request = http::Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "localhost")
+            .header("authorization", "Bearer secret")
+            .extension(HttpClient { address: Self::LOCAL.into(), activity: activity() })
+            .body(body.into())
+            .unwrap();
+        let response = TowerToHyperService::new(self.router.clone()).call(request).await;
+        let (head, body) = response.unwrap().into_parts();
+        let body = body.collect().await.unwrap().to_bytes();
+        assert_contains(format!("{:?} {body:?}", head.headers), part);
+        assert_eq!(head.status, status, "{line}");
+    }
+}
+
+#[tokio::test]
+async fn endpoint_explains_requests_that_it_does_not_serve() {
+    let routes = Routes::new(Grant::All);
+    for (line, body, status, part) in [
+        ("GET /", "", 307, r#""location": "/console""#),
+        ("POST /console", "", 405, r#""allow": "GET,HEAD""#),
+        ("POST /api/v1/status", "", 405, "this path has other methods"),
+        ("GET /readyz", "", 503, "the node is starting"),
+        ("PUT /api/v1/kv/a", "[]", 400, "the body is not a JSON object"),
+        ("PUT /api/v1/kv/a?value=1", "", 400, "does not belong in the query"),
+        ("PUT /api/v1/kv/a", r#"{"key":"b"}"#, 400, "does not belong in the body"),
+    ] {
+        routes.expect(line, body, status, part).await;
+    }
+    let _busy: Vec<_> = std::iter::from_fn(|| routes.limits.http_request(false).ok()).collect();
+    routes.expect("GET /api/v1/kv/a", "", 429, "too many concurrent requests").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoint_refuses_incomplete_body() {
+    let routes = Routes::new(Grant::All);
+    let stalled = Body::from_stream(futures_util::stream::pending::<Result<String, String>>());
+    routes.expect("PUT /api/v1/kv/a", stalled, 408, "incomplete after 10 s").await;
+    let broken = Body::from_stream(futures_util::stream::iter([Ok("{"), Err("reset")]));
+    routes.expect("PUT /api/v1/kv/a", broken, 400, "cannot read the request body: reset").await;
+}
+
+#[test]
+fn endpoint_serves_no_metrics_without_scope_or_recorder() {
+    in_own_process(&[], async || {
+        let node = Node::start().await.unwrap();
+        for (scope, status, why) in [
+            (AdminScope::Data, 403, "the token lacks the scope"),
+            (AdminScope::Read, 501, "has not called telemetry::install"),
+        ] {
+            let routes = Routes::new(Grant::Limited {
+                scopes: vec![scope],
+                roles: Vec::new(),
+                leases: Arc::default(),
+            });
+            routes.node.set(node.admin_context()).unwrap();
+            routes.expect("GET /metrics", "", status, why).await;
+        }
+    });
+}
+
+#[test]
+fn endpoint_warns_once_and_listens_when_its_port_is_free() {
+    in_own_process(&[], async || {
+        tokio::time::pause();
+        let taken = TcpListener::bind(Routes::LOCAL).unwrap();
+        let address = taken.local_addr().unwrap();
+        let node = node_with(&format!("admin.listen = '{address}'")).await;
+        let is_down = async || {
+            node.health()
+                .await
+                .findings()
+                .iter()
+                .any(|of| of.kind == FindingKind::AdminEndpointDown)
+        };
+        tokio::time::sleep(3 * BIND_AGAIN).await;
+        assert!(is_down().await);
+        assert_eq!(logged("admin endpoint cannot listen and retries").len(), 1);
+        drop(taken);
+        until(async || !is_down().await).await;
+        assert_contains(log_line("admin endpoint is listening").await, &address.to_string());
+    });
+}
+
+#[tokio::test]
+async fn endpoint_with_certificate_closes_plain_and_silent_connections() {
+    let (folder, key) = (TestFolder::new(), Keypair::from_seed([1; 32]));
+    let valid = Validity::from_now(TokioClock.since_epoch(), Duration::from_secs(3_600));
+    let chain = folder.write("chain.pem", &self_signed(&key, valid).unwrap().to_pem());
+    let tls = TcpAcceptor::open(&chain, &folder.write("key.pem", &key.to_pem())).unwrap();
+    let listener = tokio::net::TcpListener::bind(Routes::LOCAL).await.unwrap();
+    for request in ["GET /healthz HTTP/1.0\r\n\r\n", ""] {
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(request.as_bytes()).await.unwrap();
+        let (stream, from) = listener.accept().await.unwrap();
+        if request.is_empty() {
+            tokio::time::pause();
+        }
+        connection(stream, from, Some(tls.clone()), Router::new(), activity()).await;
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        // An alert of TLS has the content type 21.
+        assert_eq!(response.first(), (!request.is_empty()).then_some(&21));
+    }
+}
+
+#[test]
+fn token_files_that_are_equal_or_unusable_are_logged() {
+    in_own_process(&[], async || {
+        let folder = TestFolder::new();
+        let files = [folder.write("copy.token", "secret"), folder.0.join("missing/lost.token")];
+        let limited = files.map(|file| AdminToken { file: Some(file), ..AdminToken::default() });
+        let tokens = token::load_all(Some(&folder.write("admin.token", "secret")), &limited);
+        let grants: Vec<_> = tokens.iter().map(|token| &token.grant).collect();
+        assert!(matches!(grants[..], [Grant::Limited { .. }, Grant::All]), "{grants:?}");
+        assert_eq!(logged("two admin tokens are equal").len(), 1);
+        assert_contains(log_line("no admin token in this file").await, "lost.token");
+    });
+}

@@ -1,0 +1,35 @@
+//! Credentials without a realm, and folders without an identity.
+
+use super::*;
+use crate::tests::{TestFolder, assert_contains, in_own_process, log_line};
+
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+
+#[test]
+fn join_token_is_trimmed_and_read_again_at_a_reload() {
+    let folder = TestFolder::new();
+    let file = folder.write("token", &format!("{TOKEN}\n"));
+    let tls =
+        Tls { trust: TrustMode::NodeId, join_token_file: Some(file.clone()), ..Tls::default() };
+    assert!(tls.token().unwrap().unwrap().matches(TOKEN));
+    let credentials = tls.credentials().unwrap();
+    assert_ne!(credentials.node(), tls.credentials().unwrap().node());
+    let changes = credentials.changes();
+    folder.write("token", "short");
+    assert!(matches!(tls.reload(&credentials), Err(Error::JoinToken { path, .. }) if path == file));
+    assert!(!changes.has_changed().unwrap());
+    folder.write("token", &TOKEN.to_uppercase());
+    tls.reload(&credentials).unwrap();
+    assert!(changes.has_changed().unwrap());
+}
+
+#[test]
+fn missing_identity_folder_has_no_realm_and_no_lock() {
+    in_own_process(&[], async || {
+        let folder = TestFolder::new();
+        let tls = Tls { directory: Some(folder.0.join("missing")), ..Tls::default() };
+        assert_eq!(tls.realm_name().unwrap(), None);
+        assert!(tls.lock().unwrap().unwrap().files.is_empty());
+        assert_contains(log_line("cannot lock the node's identity").await, "missing");
+    });
+}

@@ -178,14 +178,18 @@ impl OpenBucket {
         let (done, mut waiting) = oneshot::channel();
         let input = Input { wall: TokioClock.since_epoch(), event };
         self.handle(TokioClock.now(), input, Some((ticket, done)));
-        if let Ok(result) = waiting.try_recv() {
-            return Ok(result?);
+        let closed = || self.look(|_| ()).err().unwrap_or(Error::NoAnswer);
+        match waiting.try_recv() {
+            Ok(result) => return Ok(result?),
+            // Awaiting the receiver after this result would panic.
+            Err(oneshot::error::TryRecvError::Closed) => return Err(closed()),
+            Err(oneshot::error::TryRecvError::Empty) => {}
         }
         let _cancel = CancelGuard { bucket: self, ticket };
         // The replica reports a timeout itself, unless no actor wakes it.
         match tokio::time::timeout(within.saturating_add(PATIENCE), waiting).await {
             Ok(Ok(result)) => Ok(result?),
-            Ok(Err(_gone)) => Err(self.look(|_| ()).err().unwrap_or(Error::NoAnswer)),
+            Ok(Err(_gone)) => Err(closed()),
             Err(_late) => Err(self.disk_full().unwrap_or(Error::NoAnswer)),
         }
     }

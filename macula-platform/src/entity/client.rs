@@ -102,11 +102,12 @@ impl EntityRuntime {
         mut deadline: Instant,
     ) -> Result<Bytes, Error> {
         let (mut view, mut failures) = (self.0.directory.subscribe(), 0);
+        let margin = RESPONSE_MARGIN.min(deadline.saturating_duration_since(began) / 10);
         loop {
             let (sent, owner) =
                 (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
             let response = match owner {
-                Ok(claim) => self.attempt(&attempt, claim, &mut view, deadline).await,
+                Ok(claim) => self.attempt(&attempt, claim, &mut view, deadline, margin).await,
                 Err(Error::Unavailable(why)) => Response::Retry { why, may_have_run: false },
                 Err(error) => Response::Refused(error),
             };
@@ -132,7 +133,7 @@ impl EntityRuntime {
             drop(timeout_at(resume.min(deadline).into(), view.changed()).await);
             let now = TokioClock.now();
             // Without time for its response, a further attempt could only have an unknown outcome.
-            if now + response_margin(deadline.saturating_duration_since(began)) >= deadline {
+            if now + margin >= deadline {
                 let why = format!(
                     "no reply from {} within {}: {why}",
                     attempt.to,
@@ -157,9 +158,10 @@ impl EntityRuntime {
         claim: ShardClaim,
         view: &mut watch::Receiver<TableView>,
         deadline: Instant,
+        margin: Duration,
     ) -> Response {
         let left = deadline.saturating_duration_since(TokioClock.now());
-        let timeout_ms = millis(left - response_margin(left));
+        let timeout_ms = millis(left.saturating_sub(margin));
         let request = Request::Call(CallAttempt { timeout_ms, ..attempt.clone() });
         let silence = async {
             while TokioClock.now() + REFRESH_DELAY < deadline {
@@ -186,8 +188,4 @@ impl EntityRuntime {
             may_have_run: true,
         }
     }
-}
-
-fn response_margin(timeout: Duration) -> Duration {
-    RESPONSE_MARGIN.min(timeout / 10)
 }

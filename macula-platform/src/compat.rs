@@ -209,3 +209,6 @@ impl RaftCounters {
         self.next_incarnation()
     }
 }
+
+#[cfg(test)]
+mod tests;

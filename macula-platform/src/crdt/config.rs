@@ -231,4 +231,17 @@ mod tests {
             ReplicationConfig { durable: vec!["*".to_owned()], ..ReplicationConfig::default() };
         assert!(durable.is_durable("any") && !ReplicationConfig::default().is_durable("any"));
     }
+
+    #[test]
+    fn crdt_config_error_names_its_key() {
+        let key = |change: fn(&mut ReplicationConfig)| {
+            let mut config = ReplicationConfig::default();
+            change(&mut config);
+            config.check().unwrap_err().key()
+        };
+        assert_eq!(key(|config| config.bucket.limits.keys_max = 0), "limits");
+        assert_eq!(key(|config| config.bucket.step_ms = 0), "bucket");
+        assert_eq!(key(|config| config.hold.push(String::new())), "hold");
+        assert_eq!(key(|config| config.durable.push("a".to_owned())), "durable");
+    }
 }

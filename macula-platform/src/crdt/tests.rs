@@ -2,6 +2,7 @@
 
 pub(crate) mod audited;
 mod buckets;
+mod clients;
 mod deploys;
 mod values;
 

@@ -5,6 +5,7 @@ mod addresses;
 mod balance;
 mod cluster;
 mod failures;
+mod host;
 mod limits;
 mod moves;
 mod stores;

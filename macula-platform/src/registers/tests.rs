@@ -346,3 +346,29 @@ async fn register_update_keeps_fields_that_its_type_does_not_know() {
     assert_eq!(alone.registers.get("profile").await.unwrap(), Some(profile("ben")));
     alone.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn subscription_stream_skips_keys_of_other_types() {
+    let alone = Shared::alone().await;
+    let changes = alone.registers.subscribe("").await.unwrap().into_stream();
+    alone.node.crdts.counter("registers/sum").increment(1).await.unwrap();
+    alone.registers.put("a", &1).await.unwrap();
+    alone.node.crdts.leave_bucket(super::BUCKET, ConsistencyLevel::Local, SECOND).await.unwrap();
+    let events: Vec<_> = futures_util::StreamExt::collect(changes).await;
+    assert_eq!(events.iter().map(|event| &*event.change.key).collect::<Vec<_>>(), ["a"]);
+    alone.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn register_request_is_refused_when_too_many_wait() {
+    let mut mesh = Mesh::default();
+    let mut settings = ReplicationConfig { within_ms: 60_000, ..settings() };
+    // Reads wait for the bucket until the absent nodes were asked often enough.
+    (settings.bucket.greet_ms, settings.bucket.greet_ms_max, settings.bucket.step_ms) =
+        (60_000, 60_000, 60_000);
+    let alone = Shared::start(&mut mesh, 1, settings).await;
+    let reads = (0..1_025).map(|_| Box::pin(alone.registers.read("a")));
+    let (first, ..) = futures_util::future::select_all(reads).await;
+    let busy = Types::Failed(crate::crdt::UpdateFailure::Busy { waits_max: 1_024 });
+    assert_eq!(first, Err(busy.into()));
+}

@@ -1,6 +1,7 @@
 //! Singletons on nodes that are killed, cut off and stopped, with children that do not want to stop.
 
 mod child;
+mod starts;
 mod storms;
 
 use std::convert::Infallible;

@@ -364,4 +364,26 @@ mod tests {
         assert_eq!(disk.full(), None);
         assert_eq!(disk.load("bucket").unwrap().records.len(), 3);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn checkpoint_removes_rows_of_its_own_bucket_only() {
+        let disk = BucketFile::open(&Faulty::new(1)).unwrap();
+        for (bucket, anew, key, row, expected) in [
+            ("b", false, "x", Some("9"), "9"),
+            ("a", false, "x", Some("1"), "1"),
+            ("a", false, "y", Some("2"), "12"),
+            ("a", false, "x", None, "2"),
+            ("a", true, "z", Some("3"), "3"),
+            ("b", false, "y", None, "9"),
+        ] {
+            let rows = vec![(key.into(), row.map(Vec::from))];
+            let checkpoint = Some(super::Checkpoint { anew, rows, context: Vec::new() });
+            let batch =
+                BucketWriteBatch { ticket: 1, group: None, checkpoint, records: Vec::new() };
+            let (done, written) = oneshot::channel();
+            disk.submit(&bucket.into(), batch, Box::new(|result| drop(done.send(result))));
+            written.await.unwrap().unwrap();
+            assert_eq!(disk.load(bucket).unwrap().rows.concat(), expected.as_bytes());
+        }
+    }
 }

@@ -165,3 +165,23 @@ impl ReplicaOutputs {
         );
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{ReplicaOutputs, SKEW_WARN_EVERY, SKEWS_MAX, Skew};
+
+    #[tokio::test(start_paused = true)]
+    async fn skew_warnings_are_limited_in_number_and_rate() {
+        let outputs = ReplicaOutputs::default();
+        let warn = |node| {
+            outputs.warn_of_skew(Skew { node, is_own: false, ahead_ms: 2 }, 1);
+            outputs.skews.lock().get(&(false, node)).copied()
+        };
+        let first = warn(0).unwrap();
+        tokio::time::advance(SKEW_WARN_EVERY / 2).await;
+        assert_eq!(warn(0), Some(first));
+        assert_eq!((0..100).filter_map(warn).count(), SKEWS_MAX);
+        tokio::time::advance(SKEW_WARN_EVERY / 2).await;
+        assert_eq!(warn(0), Some(first + SKEW_WARN_EVERY));
+    }
+}

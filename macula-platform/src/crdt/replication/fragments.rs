@@ -170,4 +170,27 @@ mod tests {
         assert_eq!(Fragments::default().take(&frames[0], BOUNDS), Err(InvalidCrdtFrame));
         assert_eq!(Fragments::default().take(&Bytes::new(), BOUNDS), Err(InvalidCrdtFrame));
     }
+
+    #[test]
+    fn fragments_reject_damaged_or_slightly_oversized_message() {
+        let mut damaged = split(&[7; 100], BOUNDS.0);
+        damaged[0].truncate(40);
+        for frames in [damaged, split(&[7; BOUNDS.1 + 1], BOUNDS.0)] {
+            let (mut fragments, (last, others)) =
+                (Fragments::default(), frames.split_last().unwrap());
+            assert!(others.iter().all(|frame| fragments.take(frame, BOUNDS) == Ok(None)));
+            assert_eq!(fragments.take(last, BOUNDS), Err(InvalidCrdtFrame));
+            assert!(fragments.partial.is_empty());
+        }
+    }
+
+    #[test]
+    fn fragments_drop_oldest_of_too_many_partial_messages() {
+        let mut fragments = Fragments::default();
+        let mut completes = |byte, part: usize| {
+            fragments.take(&split(&[byte; 80], BOUNDS.0)[part], BOUNDS).unwrap().is_some()
+        };
+        assert_eq!([0, 1, 2, 3].map(|byte| completes(byte, 0)), [false; 4]);
+        assert_eq!([3, 2, 1, 0].map(|byte| completes(byte, 1)), [true, true, true, false]);
+    }
 }

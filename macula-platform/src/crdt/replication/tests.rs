@@ -12,6 +12,7 @@ mod overtaken;
 mod reports;
 mod restored;
 mod returning;
+mod scripted;
 mod storms;
 pub(crate) mod world;
 

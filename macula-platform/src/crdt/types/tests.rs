@@ -1,5 +1,7 @@
 //! Tests beyond the laws: limits, clocks, and the removal of unneeded data.
 
+mod states;
+
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,6 +6,7 @@ use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use proptest::prelude::*;
 
+use crate::election::LeaderDeposed;
 use crate::election::bug::ElectionDefect;
 use crate::election::leadership::{FencingToken, LossReason, Replaced};
 use crate::election::proto::{
@@ -353,5 +354,77 @@ proptest! {
         judge.see(one.now(), told);
         prop_assert!(one.candidate.is_idle());
         prop_assert_eq!(one.candidate.poll_timeout(), None);
+    }
+}
+
+const WON: Input = Input::Claimed { serial: 2, lease: 95, outcome: ClaimOutcome::Won(ME) };
+
+/// Returns a candidate that has requested a lease.
+fn granting() -> One {
+    let mut one = One::new(None, 1);
+    one.tell(Input::Campaign);
+    one.tell(Input::Seen(90, None));
+    assert_eq!(one.wait(), [Output::Grant { serial: 1 }]);
+    one
+}
+
+/// Returns a candidate that has claimed the key with the lease 95.
+fn claiming() -> One {
+    let mut one = granting();
+    one.tell(Input::Granted { serial: 1, lease: Some(95) });
+    one
+}
+
+#[test]
+fn candidate_ignores_responses_to_earlier_requests() {
+    let mut one = claiming();
+    assert_eq!(one.tell(Input::Granted { serial: 0, lease: None }), []);
+    for (serial, lease) in [(1, 95), (2, 94)] {
+        assert_eq!(one.tell(Input::Claimed { serial, lease, outcome: ClaimOutcome::Won(ME) }), []);
+    }
+    assert!(matches!(one.tell(WON)[..], [Output::Elected { token: ME, .. }]));
+}
+
+#[test]
+fn candidate_follows_changes_of_key_that_overtake_its_won_claim() {
+    for holder in [None, Some(Holder { token: FencingToken(110), is_asked: false })] {
+        let mut one = claiming();
+        one.tell(Input::Seen(110, holder));
+        assert_eq!(one.tell(WON), [Output::Release(95)]);
+    }
+    let mut one = claiming();
+    one.tell(Input::Seen(110, Some(Holder { token: ME, is_asked: true })));
+    assert_eq!(one.tell(WON)[1..], [Output::Deposed { token: ME, why: LossReason::Asked }]);
+}
+
+#[test]
+fn candidate_abandons_requests_when_cluster_is_replaced() {
+    let by = Replaced { used: MemberId::from(1), found: MemberId::from(2) };
+    for mut one in [granting(), claiming()] {
+        assert_eq!(one.tell(Input::Replaced(by)), []);
+        assert_eq!(one.tell(WON), []);
+        assert_eq!(one.candidate.poll_timeout(), None);
+        one.tell(Input::Seen(5, None));
+        assert!(matches!(one.wait()[..], [Output::Grant { .. }]));
+    }
+}
+
+#[test]
+fn loss_reasons_have_label_and_explanation() {
+    let by = Replaced { used: MemberId::from(1), found: MemberId::from(2) };
+    for (why, label, text) in [
+        (LossReason::Resigned, "resigned", "the leader has resigned"),
+        (LossReason::Asked, "asked", "an operator has requested its resignation"),
+        (LossReason::Lost, "lost", "its lease does not exist any more"),
+        (LossReason::Interrupted, "interrupted", "the candidacy on this node is restarting"),
+        (
+            LossReason::ClusterReplaced(by),
+            "cluster_replaced",
+            "another cluster has replaced the one that elected it",
+        ),
+    ] {
+        let error = LeaderDeposed { token: ME, why }.to_string();
+        assert_eq!(error, format!("the leadership with token 100 has ended: {text}"));
+        assert_eq!(why.word(), label);
     }
 }

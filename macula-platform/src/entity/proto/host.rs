@@ -30,6 +30,8 @@ use activation::Activation;
 use commits::CommitQueue;
 use wakeups::WakeQueue;
 
+#[cfg(test)]
+pub(in crate::entity) use messages::RangePurpose;
 pub(in crate::entity) use messages::{
     ActivationId, ActorEvent, CallResponder, Input, KindReport, Output,
 };

@@ -8,9 +8,12 @@ use tokio::time::sleep;
 
 use super::account::{AccountOp, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
+use crate::entity::limits::{MESSAGES_MAX, REQUEST_LEN_MAX};
 use crate::entity::record::EntityRecord;
 use crate::entity::store::rows;
-use crate::entity::{Config, EntityRequest, Error, KindOptions};
+use crate::entity::wire::{Request, Response};
+use crate::entity::{Config, EntityMessage, EntityRequest, Error, JobActions, KindOptions};
+use crate::raft::tests::harness::node;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -293,6 +296,51 @@ async fn call_names_the_failing_store_whenever_its_time_ends() {
     call(&cluster.caller, "a", AccountOp::Read).await.unwrap();
     cluster.rates.lock().store = 1.0;
     for timeout in (500..800).map(Duration::from_millis) {
+        let request = EntityRequest { timeout, ..request("b", &AccountOp::Append(1)) };
+        let error = send(&cluster.caller, request).await.unwrap_err();
+        assert!(
+            matches!(&error, Error::Unavailable(why) if why.contains("store")),
+            "{timeout:?}: {error}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_host_is_no_owner_and_refuses_invalid_requests() {
+    let cluster = AccountCluster::of(0).await;
+    let service = cluster.caller.service();
+    let waiters = wire::encode(&Request::Waiters(address("a"))).unwrap();
+    let response = service.serve(node(1), waiters).await.unwrap();
+    assert_eq!(wire::decode::<Response>(&response).unwrap(), Response::NotOwner);
+    service.serve(node(1), "invalid".into()).await.unwrap_err();
+}
+
+#[test]
+fn actions_refuse_zero_period_and_too_many_messages() {
+    let message = |len| EntityMessage { name: "Op".to_owned(), body: vec![0; len].into() };
+    let refused = JobActions::default().remind("tick", SECOND, Some(Duration::ZERO), message(0));
+    assert_eq!(refused.unwrap_err().to_string(), r#"the period of the reminder "tick" is zero"#);
+    for (count, len) in [(MESSAGES_MAX, 0), (2, REQUEST_LEN_MAX / 2)] {
+        let mut actions = JobActions::default();
+        (0..count).for_each(|_| actions.tell(address("a"), message(len)).unwrap());
+        assert!(matches!(actions.tell(address("a"), message(1)), Err(Error::Invalid(_))));
+    }
+}
+
+#[test]
+fn missing_right_to_the_store_is_not_reported_as_outage() {
+    let error = Error::from(crate::kv::Error::Forbidden("no rule".to_owned()));
+    assert_eq!(error, Error::Forbidden("no rule".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_names_the_failing_store_of_a_distant_owner() {
+    let cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "a", AccountOp::Read).await.unwrap();
+    let (owner, latency) = (cluster.owner("b").await, Duration::from_millis(20));
+    cluster.world.group.wires.slow_pair(super::cluster::CALLER, owner, latency, 1 << 30);
+    cluster.rates.lock().store = 1.0;
+    for timeout in (500..800).step_by(3).map(Duration::from_millis) {
         let request = EntityRequest { timeout, ..request("b", &AccountOp::Append(1)) };
         let error = send(&cluster.caller, request).await.unwrap_err();
         assert!(

@@ -7,7 +7,10 @@ use tokio::time::sleep;
 use super::account::{AccountOp, call};
 use super::cluster::{AccountCluster, ClusterSetup};
 use super::moves::SteadyLoad;
-use crate::entity::Error;
+use crate::entity::table::{COPY_KEY, StoreMarker};
+use crate::entity::{Error, directory};
+use crate::kv::limits::{ENTITIES, PLACEMENT};
+use crate::kv::tests::world::soon;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -109,4 +112,71 @@ async fn backup_is_restored_into_a_new_cluster_whose_hosts_run() {
     sleep(10 * SECOND).await;
     assert_eq!(new.stored("a").await.fired, 1);
     assert_eq!(call(&new.caller, "a", AccountOp::Read).await, Ok((1, Some(1))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_splits_pages_that_exceed_a_transaction() {
+    let cluster = AccountCluster::of(1).await;
+    let rows = (0..3).map(|id| (format!("state/account/{id}"), vec![0; 750_000].into()));
+    cluster.memory.rows.lock().extend(rows);
+    assert_eq!(cluster.caller.copy_to("kv", false).await.unwrap().entities, 3);
+    let kv = cluster.world.client_at(99, false);
+    for id in 0..3 {
+        assert!(kv.get(format!("{ENTITIES}state/account/{id}")).await.unwrap().is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_that_loses_its_lease_keeps_the_old_store() {
+    for has_written in [false, true] {
+        let mut cluster = embedded(1).await;
+        let kv = cluster.world.client();
+        for id in 0..300 {
+            kv.put(format!("{ENTITIES}state/account/{id}"), "").await.unwrap();
+        }
+        let mut copy = Box::pin(cluster.caller.copy_to("memory", false));
+        let reached = async {
+            while kv.get(COPY_KEY).await.unwrap().is_none() {}
+            soon(|| !has_written || !cluster.memory.rows.lock().is_empty()).await;
+        };
+        // The copy is suspended from here until its lease has ended.
+        tokio::select! {
+            copied = &mut copy => panic!("{copied:?}"),
+            () = reached => {}
+        }
+        let lease = kv.get(COPY_KEY).await.unwrap().unwrap().lease.unwrap();
+        kv.revoke(lease).await.unwrap();
+        let error = copy.await.unwrap_err();
+        assert!(error.to_string().starts_with("the copy has lost its lease"), "{error}");
+        assert_eq!(cluster.caller.placement().await.unwrap().store.unwrap(), "kv");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_with_another_id_is_refused() {
+    let cluster = AccountCluster::of(0).await;
+    let marker = StoreMarker { name: "memory".to_owned(), id: "other".to_owned() };
+    let error = cluster.caller.0.parts.stores.marked(&marker).await.unwrap_err();
+    let expected = "the id other, and this node reaches the one with the id memory";
+    assert!(matches!(&error, Error::Conflict(why) if why.contains(expected)), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn placement_of_several_pages_includes_changes_during_the_read() {
+    let mut cluster = AccountCluster::of(0).await;
+    let (writer, reader) = (cluster.world.client(), cluster.world.client_at(99, false));
+    for key in 0..3 {
+        writer.put(format!("{PLACEMENT}unknown/{key}"), vec![0; 600_000]).await.unwrap();
+    }
+    // The transfer of the first page outlasts the write.
+    for voter in 1..=3 {
+        cluster.world.group.wires.slow_pair(99, voter, Duration::ZERO, 2_000_000);
+    }
+    let write = async {
+        sleep(SECOND / 5).await;
+        writer.put(COPY_KEY, "").await.unwrap()
+    };
+    let (read, revision) = tokio::join!(directory::read(&reader), write);
+    let (table, _) = read.unwrap();
+    assert!(table.is_copying && table.revision >= revision);
 }

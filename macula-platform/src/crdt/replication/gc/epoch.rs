@@ -288,4 +288,12 @@ mod tests {
         assert_eq!(GroupAncestry::decode(&mut from).unwrap(), all);
         from.finish().unwrap();
     }
+
+    #[test]
+    fn group_with_two_lineages_learns_that_one_was_left() {
+        let crossing = Crossing { left: epoch(1, 1), came: epoch(2, 2) };
+        let mut own = GroupAncestry(BTreeMap::from([(1, None), (2, None)]));
+        assert!(own.join(&GroupAncestry(BTreeMap::from([(1, Some(crossing))]))));
+        assert_eq!(own.name(), Some(2));
+    }
 }

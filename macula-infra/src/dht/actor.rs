@@ -1,7 +1,6 @@
 //! Supervised actor of the DHT: runs the state machine, and executes its outputs.
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -158,12 +157,6 @@ pub(crate) struct DhtEffects {
     /// Tasks that end with the actor.
     _tasks: JoinSet<()>,
     _attached: AttachGuard<Input>,
-}
-
-impl Debug for DhtEffects {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DhtEffects").field("dht", &self.dht).finish_non_exhaustive()
-    }
 }
 
 impl DhtEffects {

@@ -1,7 +1,6 @@
 //! The supervised actor of pub/sub: runs the state machine, and carries out its outputs.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -182,12 +181,6 @@ pub(crate) struct PubSubEffects {
     /// Limit of concurrent lookups that count subscribers.
     counts: Arc<Semaphore>,
     _attached: AttachGuard<Input>,
-}
-
-impl Debug for PubSubEffects {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PubSubEffects").field("shared", &self.shared).finish_non_exhaustive()
-    }
 }
 
 /// Returns the lane of a flow.

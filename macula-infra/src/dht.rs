@@ -29,3 +29,6 @@ pub use client::Dht;
 pub use error::{Error, MembersUnknown};
 pub(crate) use session::DhtService;
 pub(crate) use store_access::{ACTOR, PROCEDURE, RELAY};
+
+#[cfg(test)]
+mod tests;

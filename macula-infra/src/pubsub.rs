@@ -124,3 +124,6 @@ pub(crate) use session::PubSubService;
 pub use shared::DEAD_LETTERS_MAX;
 pub(crate) use shared::SubscriberHost;
 pub use subscription::{ActorSubscription, Subscription};
+
+#[cfg(test)]
+mod tests;

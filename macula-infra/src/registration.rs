@@ -139,3 +139,6 @@ impl RegisteredNames {
         drop(progress.wait_for(|at| at.changes >= changes && is_reached(&at.unannounced)).await);
     }
 }
+
+#[cfg(test)]
+mod tests;

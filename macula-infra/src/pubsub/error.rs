@@ -103,4 +103,12 @@ mod tests {
         let error = PublishError::from(EncodeError::Body("the time is too early".to_owned()));
         assert_eq!(error.to_string(), "the payload cannot be encoded: the time is too early");
     }
+
+    #[test]
+    fn publish_error_names_exceeded_limit_of_encoding() {
+        let long = PublishError::from(EncodeError::TooLong { len: 9, max: 8 });
+        assert_eq!(long, PublishError::TooLarge { len: 9 });
+        let deep = EncodeError::TooDeep { max: 8 };
+        assert_eq!(PublishError::Encode(deep.to_string()), deep.into());
+    }
 }

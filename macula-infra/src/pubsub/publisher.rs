@@ -486,8 +486,12 @@ impl TopicPublishers {
 #[cfg(test)]
 mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
+    use macula_core::driver::InputQueue;
 
-    use super::{DeliveryReport, PastReports, TOPICS_MAX, Topic, UNUSED_MAX};
+    use super::{
+        ActorSender, Arc, Archive, DeliveryReport, PastReports, TOPICS_MAX, Topic, TopicPublishers,
+        TryPublishError, UNUSED_MAX,
+    };
 
     #[test]
     fn past_reports_keep_latest_topics() {
@@ -502,5 +506,17 @@ mod tests {
         assert_eq!(past.take(&topic(TOPICS_MAX + 1)), report);
         assert_eq!(past.pop_expired(now + UNUSED_MAX / 2), None);
         assert_eq!(past.pop_expired(now + UNUSED_MAX).as_ref(), Some(&report));
+    }
+
+    #[test]
+    fn topic_limit_closes_idle_topics_and_refuses_when_all_are_in_use() {
+        let actor = ActorSender::default();
+        let _attached = actor.attach(&InputQueue::new(usize::MAX));
+        let publishers = TopicPublishers::new(actor, Arc::new(Archive::new(<_>::default()).into()));
+        let open = |number: usize| publishers.open(&number.to_string().parse().unwrap());
+        let mut used: Vec<_> = (0..TOPICS_MAX).map(|number| open(number).unwrap()).collect();
+        assert_eq!(open(TOPICS_MAX).err(), Some(TryPublishError::Full));
+        used.pop();
+        assert_eq!(open(TOPICS_MAX).err(), None);
     }
 }

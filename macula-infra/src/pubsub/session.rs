@@ -293,10 +293,17 @@ impl ConnectionHandler for PubSubLinkHandler {
 mod tests {
     use std::mem::size_of;
 
-    use super::size;
+    use macula_core::identity::Keypair;
+
+    use super::{Action, about, size};
     use crate::pubsub::message::{Priority, Qos};
+    use crate::pubsub::proto::broadcast::TreeInvite;
     use crate::pubsub::proto::ids::{FlowId, SubId};
-    use crate::pubsub::proto::message::{FlowBatch, FlowEntry, SessionMessage};
+    use crate::pubsub::proto::message::{
+        FlowBatch, FlowEntry, InterestEntry, InterestKey, InterestState, InterestUpdate,
+        ReplayRequest, RoutedMessage, SessionMessage,
+    };
+    use crate::pubsub::proto::retained::{ReplicaMessage, RetainedValue};
 
     #[test]
     fn message_size_has_overhead_of_short_messages() {
@@ -306,5 +313,67 @@ mod tests {
         assert_eq!(size(&batch, 600), 600 + 512 * size_of::<FlowEntry>());
         assert_eq!(size(&SessionMessage::Bye, 100), 400);
         assert_eq!(size(&SessionMessage::Bye, usize::MAX), usize::MAX);
+    }
+
+    #[test]
+    fn audit_names_topic_of_refused_publisher() {
+        let topic = || "a.b".parse().unwrap();
+        let (more, target, version, trace, is_forbidden) = <_>::default();
+        let message = RoutedMessage {
+            topic: topic(),
+            sequence: 1,
+            payload: "x".into(),
+            more,
+            target,
+            version,
+            trace,
+            is_forbidden,
+        };
+        let entries = vec![FlowEntry::ReplayEnd(SubId(1)), FlowEntry::Message(message)];
+        let (number, incarnation, from, lost, contacts) = <_>::default();
+        let invite =
+            TreeInvite { number, incarnation, topic: topic(), from, lost, contacts, is_forbidden };
+        let (at, payload, qos, priority, left_ms, withheld, is_offered) = <_>::default();
+        let by = Keypair::from_seed([1; 32]).node_id();
+        let value = RetainedValue {
+            topic: topic(),
+            at,
+            by,
+            payload,
+            qos,
+            priority,
+            left_ms,
+            withheld,
+            is_offered,
+            is_forbidden,
+        };
+        let flow = FlowId::of(priority, qos);
+        for message in [
+            SessionMessage::Ask { prefixes: vec!["a.b".into(), "c".into()] },
+            SessionMessage::TreeInvite(invite),
+            SessionMessage::Batch(FlowBatch { flow, first: 0, known: 0, entries }),
+            SessionMessage::Forbidden { patterns: vec!["a.b".parse().unwrap()] },
+            SessionMessage::Retained(ReplicaMessage::Value(value)),
+        ] {
+            assert_eq!(about(&message), (Action::Publish, "a.b"), "{message:?}");
+        }
+    }
+
+    #[test]
+    fn audit_names_pattern_of_refused_subscriber() {
+        let pattern = || "a.b".parse().unwrap();
+        let key = InterestKey { pattern: pattern(), group: None };
+        let entries = vec![InterestEntry::new(key, InterestState::Open)];
+        let (version, replaced, has_more, forbidden) = <_>::default();
+        let update = InterestUpdate { version, replaced, entries, has_more, forbidden };
+        let topics = vec!["a.b".parse().unwrap()];
+        for message in [
+            SessionMessage::Interest(update),
+            SessionMessage::Replay(ReplayRequest::new(SubId(1), pattern(), <_>::default(), 1)),
+            SessionMessage::Retained(ReplicaMessage::Want { topics, forbidden: Vec::new() }),
+        ] {
+            assert_eq!(about(&message), (Action::Subscribe, "a.b"), "{message:?}");
+        }
+        assert_eq!(about(&SessionMessage::Reset), (Action::Subscribe, ""));
     }
 }

@@ -267,3 +267,39 @@ proptest! {
         drop(Request::decode(&good));
     }
 }
+
+#[test]
+fn words_of_later_releases_round_trip() {
+    let word = || "later".to_owned();
+    let request = Request { ops: vec![KademliaRpc::Unknown { word: word() }] };
+    assert_eq!(Request::decode(&request.encode().unwrap()), Ok(request));
+    let refused = OpResult::Refused(DhtRejectReason::Other { code: word() });
+    let reply = DhtReply { results: vec![OpResult::Unknown { word: word() }, refused] };
+    assert_eq!(DhtReply::decode(&reply.encode().unwrap()), Ok(reply));
+}
+
+#[test]
+fn rejected_entry_is_refused_with_its_reason() {
+    use macula_core::wire::BodyError::TooDeep;
+
+    use crate::dht::proto::providers::ProvideOutcome;
+    use crate::dht::proto::records::PutOutcome;
+    use crate::dht::signed::ContentRejected::{
+        Invalid, Malformed, SequenceTooHigh, TooManyAddresses, WrongKey,
+    };
+
+    let [belongs, asked] = [[1; 32], [2; 32]].map(KademliaId::from_bytes);
+    let cases: [(OpResult, &str); 7] = [
+        (Malformed(TooDeep { offset: 1, max: 8 }).into(), "malformed: byte 1: nested deeper"),
+        (TooManyAddresses { len: 99 }.into(), "malformed: too many addresses: 99"),
+        (WrongKey { belongs, asked }.into(), "under another key"),
+        (Invalid("odd".into()).into(), "not valid in its key space: odd"),
+        (SequenceTooHigh { sequence: 9, max: 7 }.into(), "must be at most 7 now"),
+        (PutOutcome::Expired.into(), "has expired"),
+        (ProvideOutcome::Expired.into(), "has expired"),
+    ];
+    for (result, text) in cases {
+        let OpResult::Refused(reason) = result else { panic!("{result:?}") };
+        assert!(reason.to_string().contains(text), "{reason}");
+    }
+}

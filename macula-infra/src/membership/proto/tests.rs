@@ -6,6 +6,7 @@ mod healing;
 mod heartbeats;
 mod mesh;
 mod model;
+mod responses;
 mod storm;
 mod traffic;
 mod unverified;

@@ -160,4 +160,10 @@ mod tests {
         table.extend((0..10_000).map(|id| (SubId(id), id)));
         assert!((0..10_000).all(|id| table.get(&SubId(id)) == Some(&id)));
     }
+
+    #[test]
+    fn id_hasher_distinguishes_order_of_bytes() {
+        let build = BuildHasherDefault::<IdHasher>::default();
+        assert_ne!(build.hash_one("ab"), build.hash_one("ba"));
+    }
 }

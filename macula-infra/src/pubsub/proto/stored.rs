@@ -272,4 +272,9 @@ mod tests {
         assert_eq!((run.fitting(9, two), run.fitting(9, two + 1)), (2, 3));
         assert_eq!(run.fitting(0, 0), 1);
     }
+
+    #[test]
+    fn following_payloads_show_only_their_range() {
+        assert_eq!(format!("{:?}", run(3).front(2).more()), r#"[b"\0\0"]"#);
+    }
 }

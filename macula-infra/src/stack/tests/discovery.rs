@@ -1,5 +1,7 @@
 //! Nodes that know one address find one another, and what is put.
 
+mod peers;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -107,3 +107,16 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn cache_retain_removes_rejected_values_and_keeps_absences() {
+    let (mut cache, now) = (cache(), begin());
+    assert!(cache.is_empty());
+    cache.keep(now, 1, value(7, 100));
+    cache.keep(now, 2, value(8, 100));
+    cache.keep(now, 3, SearchOutcome::Nothing);
+    cache.retain(|value| *value == 8);
+    let expected = [CachedAnswer::Search, CachedAnswer::Known(Some(8)), CachedAnswer::Known(None)];
+    assert_eq!([1, 2, 3].map(|key| cache.get(now, key, 0)), expected);
+    assert_eq!((cache.is_empty(), cache.bytes()), (false, 10));
+}

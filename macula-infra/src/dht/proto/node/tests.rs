@@ -1,9 +1,12 @@
 //! Tests of whole nodes: records survive departures, invalid ones are refused, and all commands
 //! end.
 
+mod failures;
 mod handover;
 mod liars;
 pub(crate) mod mesh;
+mod scripted;
+mod signatures;
 mod upkeep;
 
 pub(super) use liars::Lies;

@@ -275,4 +275,11 @@ mod tests {
             ));
         }
     }
+
+    #[test]
+    fn batch_signature_rejects_batch_beyond_limit() {
+        let batch = batch(1, BATCH_MAX + 1);
+        let proof = signed_batch(&key(1), &batch).remove(0);
+        assert!(!SignatureVerifier::default().verify(tree(), (1, None), &batch[0].1, &proof));
+    }
 }

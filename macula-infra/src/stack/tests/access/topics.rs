@@ -298,3 +298,23 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
     assert!(!refused(&strict, Some(&publisher), "publish").is_empty());
     stop([publisher, fan, strict]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forbidden_subscriber_gets_no_stored_or_retained_message() {
+    let rules = vec![rule(RuleEffect::Deny, Action::Subscribe, &[], "secret")];
+    let publisher = ruled(1, &[], None, RuleSet { rules, ..RuleSet::default() }).await;
+    for topic in ["secret", "public"] {
+        publisher.infra.mesh.pubsub().send(topic, &1).keep().retain().await.unwrap();
+    }
+    let reader = ruled(2, &[], Some(&publisher), RuleSet::default()).await;
+    has_members(&reader, 1).await;
+    let replay = |pattern| reader.infra.mesh.pubsub().receive(pattern).last(1).retained();
+    let mut secret = replay("secret").await.unwrap();
+    let refusal = tokio::time::timeout(WITHIN, secret.next()).await.unwrap();
+    assert_eq!(refusal, Some(Event::Refused { publisher: publisher.infra.mesh.node() }));
+    // Replays arrive in the order of their requests.
+    let mut public = replay("public").await.unwrap();
+    assert_eq!(tokio::time::timeout(WITHIN, public.next_value()).await, Ok(Some(1)));
+    assert_eq!(secret.try_next(), None);
+    stop([publisher, reader]).await;
+}

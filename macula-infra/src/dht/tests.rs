@@ -1,0 +1,78 @@
+//! The handle of the DHT, with an actor that is played by the test.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::driver::InputQueue;
+use macula_core::settings::MINUTE;
+
+use super::key::RealmId;
+use super::proto::node::{CommandId, DhtQueryResult, Quorum};
+use super::signed::ContentRejected;
+use super::validation::{RecordPolicy, space};
+use super::{Dht, Error};
+use crate::contact::Contact;
+use crate::stack::tests::{authority, credentials};
+
+fn dht() -> (Dht, Contact) {
+    let credentials = credentials(&authority(), 1);
+    let (own, rules) =
+        (Contact::new(credentials.node(), []), RecordPolicy::new(RealmId::named("home")));
+    (Dht::new(credentials, own.clone(), rules, <_>::default(), <_>::default(), MINUTE), own)
+}
+
+#[tokio::test(start_paused = true)]
+async fn dht_fails_command_whose_result_is_of_another_kind() {
+    let (dht, _) = dht();
+    let _attached = dht.actor().attach(&InputQueue::new(9));
+    let answer = |id| dht.done(CommandId(id), Ok(DhtQueryResult::Left { unconfirmed: 0 }));
+    let (lookup, get, any, find, stop, ()) = tokio::join!(
+        dht.lookup(dht.key(space::ANY, b"a")),
+        dht.get(space::ANY, b"a", true),
+        dht.get_any(space::ANY, b"a"),
+        dht.list_providers(space::ANY, b"a", 1),
+        dht.stop_providing((space::ANY, b"a"), Quorum::One),
+        async { (1..=5).for_each(answer) },
+    );
+    for error in [lookup.err(), get.err(), any.err(), find.err(), stop.err()] {
+        assert_eq!(error, Some(Error::Restarting));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dht_keeps_refused_provider_only_if_rules_may_allow_it_later() {
+    for (refusal, kept) in
+        [(ContentRejected::Invalid("no".into()), 0), (ContentRejected::Forbidden("no".into()), 1)]
+    {
+        let (dht, _) = dht();
+        let _attached = dht.actor().attach(&InputQueue::new(9));
+        let provide = dht.start_providing((space::ANY, b"a"), Bytes::new(), MINUTE, Quorum::One);
+        let refuse = async { dht.done(CommandId(1), Err(refusal.clone().into())) };
+        let (provided, ()) = tokio::join!(provide, refuse);
+        assert_eq!((provided, dht.published().len()), (Err(Error::Failed(refusal.into())), kept));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dht_leave_waits_five_seconds_for_handover() {
+    let ((dht, _), began) = (dht(), TokioClock.now());
+    let _attached = dht.actor().attach(&InputQueue::new(9));
+    dht.leave().await;
+    assert_eq!(TokioClock.now() - began, Duration::from_secs(5));
+}
+
+#[test]
+fn dht_rejects_long_key_space() {
+    let error = dht().0.checked_key(&"x".repeat(65), b"a").unwrap_err();
+    assert_eq!(error.to_string(), "key space length is 65 bytes, and must be at most 64");
+}
+
+#[test]
+fn debug_output_shows_own_contact_and_all_digits_of_distance() {
+    let (dht, own) = dht();
+    assert_eq!(format!("{dht:?}"), format!("Dht {{ own: {own:?}, .. }}"));
+    let key = dht.key(space::ANY, b"a");
+    let distance = key.distance(&key.with_flipped(7).with_flipped(254));
+    assert_eq!(format!("{distance:?}"), format!("01{}2", "0".repeat(61)));
+}

@@ -1,0 +1,185 @@
+//! A node that receives messages, replays and retained values at the limits of the protocol.
+
+use macula_core::identity::NodeId;
+
+use super::super::Config;
+use super::super::api::{Input, Output, UnsentMessage};
+use super::super::config::ArchiveLimits;
+use super::super::ids::{SessionId, SubId};
+use super::super::message::{BATCH_ENTRIES_MAX, DeliveryTarget, SessionMessage};
+use super::super::retained::{ReplicaMessage, RetainedValue};
+use super::scripted::{FIRST, SECOND, Scripted, interest, peer, routed};
+use super::world::ms;
+use crate::pubsub::message::{Event, PAYLOAD_LEN_MAX, PublishOptions, Replay};
+
+const LAST: Replay = Replay { last: Some(9), within: None, retained: false };
+const RETAINED: Replay = Replay { last: None, within: None, retained: true };
+
+fn retaining(len: usize) -> Scripted {
+    let mut node = Scripted::new();
+    node.publish_long(1, len, PublishOptions { retain: true, ..<_>::default() });
+    node
+}
+
+fn want(node: &mut Scripted, times: usize) -> Vec<SessionMessage> {
+    let (topics, forbidden) = (vec!["feed".parse().unwrap(); times], Vec::new());
+    node.receive(peer(1), SessionMessage::Retained(ReplicaMessage::Want { topics, forbidden }));
+    node.take_sent(peer(1))
+}
+
+fn many_nodes(count: usize) -> impl Iterator<Item = NodeId> {
+    let id = |number: u32| {
+        NodeId::from_bytes(std::array::from_fn(|at| number.to_le_bytes()[at % 4])).ok()
+    };
+    (1..).filter_map(id).take(count)
+}
+
+#[test]
+fn subscriber_rejects_batch_beyond_its_credit() {
+    let mut node = Scripted::with(Config { credit_messages: 1, ..Config::default() });
+    node.subscribe(1, interest("feed", None), 1_000, Replay::default());
+    node.hello(peer(1), FIRST);
+    let entries = || (1..).map(|sequence| routed("feed", sequence, DeliveryTarget::PLAIN));
+    node.batch(peer(1), entries().take(BATCH_ENTRIES_MAX + 2).collect());
+    assert_eq!(node.events, []);
+    node.batch(peer(1), entries().take(BATCH_ENTRIES_MAX + 1).collect());
+    assert_eq!(node.events.len(), BATCH_ENTRIES_MAX + 1);
+    assert_eq!(node.offences, [(peer(1), "sent more than its credit")]);
+}
+
+#[test]
+fn subscriber_at_session_limit_welcomes_publisher_after_bye_of_another() {
+    let mut node = Scripted::new();
+    node.hello(peer(1), FIRST);
+    many_nodes(8_191).for_each(|from| node.hello(from, FIRST));
+    node.hello(peer(2), FIRST);
+    assert_eq!(node.take_sent(peer(2)), []);
+    node.receive(peer(1), SessionMessage::Bye);
+    node.hello(peer(2), FIRST);
+    assert!(matches!(node.take_sent(peer(2))[0], SessionMessage::Welcome { .. }));
+}
+
+#[test]
+fn node_limits_remembered_departures() {
+    let mut node = Scripted::new();
+    many_nodes(4_100).for_each(|left| node.tell(Input::Left { node: left }));
+    assert_eq!(node.state.peer_entries(), 4_096);
+}
+
+#[test]
+fn subscriber_reports_restart_of_publisher_for_limited_topics() {
+    let mut node = Scripted::new();
+    node.subscribe(1, interest("t.*", None), 9_000, Replay::default());
+    node.hello(peer(1), FIRST);
+    let entry = |number| routed(&format!("t.{number}"), number, DeliveryTarget::PLAIN);
+    node.batch(peer(1), (1..1_100).map(entry).collect());
+    node.hello(peer(1), SECOND);
+    assert_eq!(node.events.iter().filter(|event| matches!(event, Event::Gap(_))).count(), 1_024);
+}
+
+#[test]
+fn draining_member_passes_on_job_of_stopped_publisher_only_for_single_group() {
+    for (groups, orphans) in [(vec!["a".into()], 1), (vec!["a".into(), "b".into()], 0)] {
+        let mut node = Scripted::new();
+        node.subscribe(1, interest("feed", Some("a")), 9, Replay::default());
+        node.hello(peer(1), FIRST);
+        node.batch(peer(1), vec![routed("feed", 1, DeliveryTarget { groups, ..<_>::default() })]);
+        node.tell(Input::Draining { is_draining: true });
+        node.others.clear();
+        node.tell(Input::Left { node: peer(1) });
+        assert!(matches!(node.others[..], [Output::Recall { from: SubId(1), .. }]));
+        node.tell(Input::Unsubscribe { id: SubId(1) });
+        assert_eq!(
+            node.others.iter().filter(|of| matches!(of, Output::Orphan(_))).count(),
+            orphans
+        );
+    }
+}
+
+#[test]
+fn replay_of_restarted_publisher_may_have_lower_sequence_numbers() {
+    let mut node = Scripted::new();
+    node.subscribe(1, interest("feed", None), 9, LAST);
+    for (incarnation, sequence) in [(FIRST, 7), (SECOND, 1)] {
+        node.hello(peer(1), incarnation);
+        node.batch(peer(1), vec![routed("feed", sequence, DeliveryTarget::one(SubId(1)))]);
+    }
+    assert_eq!(node.delivered(), [Ok(7), Ok(1)]);
+}
+
+#[test]
+fn replay_is_limited_by_bytes_of_topic_and_of_subscription() {
+    let kept = ArchiveLimits { topic_len_max: 2_000_000, ..<_>::default() };
+    let mut node = Scripted::with(Config { kept, ..Config::default() });
+    for _ in 0..5 {
+        node.publish_long(
+            1,
+            600_000,
+            PublishOptions { keep: true, ..PublishOptions::at_least_once() },
+        );
+    }
+    node.subscribe(1, interest("feed", None), 9, LAST);
+    assert_eq!(node.delivered()[..2], [Ok(3), Ok(4)]);
+    assert!(!node.delivered().contains(&Ok(5)));
+}
+
+#[test]
+fn retained_value_without_version_ranks_below_any_other() {
+    for (mut node, latest) in [(Scripted::new(), 7), (retaining(5), 1)] {
+        node.subscribe(1, interest("feed", None), 9, RETAINED);
+        node.hello(peer(1), FIRST);
+        node.batch(peer(1), vec![routed("feed", 7, DeliveryTarget::one(SubId(1)))]);
+        node.wait(ms(1_000));
+        assert_eq!(node.delivered(), [Ok(latest)]);
+    }
+}
+
+#[test]
+fn replica_ignores_value_that_sender_may_not_publish() {
+    let Some(SessionMessage::Retained(ReplicaMessage::Value(value))) =
+        want(&mut retaining(5), 1).pop()
+    else {
+        panic!("no value")
+    };
+    for (is_forbidden, stored) in [(true, 0), (false, 1)] {
+        let mut node = Scripted::new();
+        let value = RetainedValue { is_offered: true, is_forbidden, ..value.clone() };
+        node.receive(peer(2), SessionMessage::Retained(ReplicaMessage::Value(value)));
+        assert_eq!(want(&mut node, 1).len(), stored);
+    }
+}
+
+#[test]
+fn replica_limits_bytes_of_one_response() {
+    assert_eq!(want(&mut retaining(PAYLOAD_LEN_MAX), 20).len(), 16);
+}
+
+#[test]
+fn replica_compares_values_again_after_failed_send() {
+    let mut node = retaining(5);
+    let responses = |node: &mut Scripted| {
+        node.receive(
+            peer(1),
+            SessionMessage::Retained(ReplicaMessage::Announce { at: <_>::default() }),
+        );
+        node.take_sent(peer(1)).len()
+    };
+    assert_eq!((responses(&mut node), responses(&mut node)), (1, 0));
+    node.tell(Input::Unsent {
+        to: peer(1),
+        session: SessionId::NONE,
+        kind: UnsentMessage::Retained,
+    });
+    assert_eq!(responses(&mut node), 1);
+}
+
+#[test]
+fn drain_ends_after_five_seconds_when_no_peer_takes_retained_values() {
+    let mut node = retaining(5);
+    node.tell(Input::Connected { node: peer(1) });
+    node.tell(Input::Draining { is_draining: true });
+    node.wait(ms(4_999));
+    assert!(node.state.holds_drain());
+    node.wait(ms(1));
+    assert!(!node.state.holds_drain());
+}

@@ -53,8 +53,7 @@ impl BenchConnections {
             let config = Config { listen, admission, ..Config::default() };
             let (acceptor, arrivals) = endpoint(config.clone(), acceptor).await?;
             let address = *acceptor.listening().first().ok_or("the acceptor does not listen")?;
-            let (dialler, _none) =
-                endpoint(Config { listen: Vec::new(), ..config }, dialler).await?;
+            let (dialler, _none) = endpoint(config, dialler).await?;
             let root =
                 Supervisor::dynamic("peers", 1_000_000)?.start(TreeOptions::default()).await?;
             Ok(Self {
@@ -122,3 +121,6 @@ async fn endpoint(
     };
     Ok(Endpoint::start(config, sockets, me).await?)
 }
+
+#[cfg(test)]
+mod tests;

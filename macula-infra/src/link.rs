@@ -22,3 +22,6 @@ pub(crate) use actor::child;
 pub use connection::{ConnId, ConnectionGuard, PeerConnection};
 pub(crate) use session::unsupported;
 pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers};
+
+#[cfg(test)]
+pub(crate) mod tests;

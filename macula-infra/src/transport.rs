@@ -62,3 +62,6 @@ pub use peer::PeerHandle;
 pub use sockets::Sockets;
 pub(crate) use tunnel::TunnelConfig;
 pub use wire::{EmptyBody, Goodbye, TWIN_HINT, Twin, UNSUPPORTED, Unsupported, kind};
+
+#[cfg(test)]
+pub(crate) mod tests;

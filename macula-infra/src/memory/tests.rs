@@ -87,3 +87,11 @@ fn decoded_length_has_overhead_of_small_elements() {
     let numbers = [&[0xdc, 0x10, 0x00][..], &[0x07; 4_096]].concat();
     assert!(decoded_len(&numbers) < 4_200);
 }
+
+#[test]
+fn empty_body_is_admitted_when_memory_is_used_up() {
+    let [one, ..] = connections();
+    let _held = one.try_take(MemoryPurpose::Body, 4 * MIB).unwrap();
+    let _empty = one.try_take(MemoryPurpose::Body, 0).unwrap();
+    assert_eq!(one.used(), 4 * MIB);
+}

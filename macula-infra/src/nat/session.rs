@@ -210,3 +210,6 @@ impl ConnectionHandler for NatConnection {
         self
     }
 }
+
+#[cfg(test)]
+mod tests;

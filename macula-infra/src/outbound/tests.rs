@@ -15,6 +15,7 @@ use crate::dht::proto::records::RecordCondition;
 use crate::dht::record::Record;
 use crate::dht::validation::space;
 use crate::dht::wire::{KademliaRpc, Request};
+use crate::link::tests::{linked, lone_node};
 use crate::pool::tests::{Counts, pool};
 use crate::stack::tests::{Node, one_link, pair};
 use crate::transport::lane::Lane;
@@ -165,4 +166,20 @@ async fn frame_sender_limits_frames_per_peer_and_number_of_peers() {
     // The queue accepts frames again.
     post.send(&nowhere(node(1_000)), unsent.parcel(vec![KademliaRpc::Ping]));
     assert_eq!((post.waiting.lock().len(), unsent.count()), (1, all));
+}
+
+#[tokio::test]
+async fn long_frame_is_reported_unsent_on_closed_connection() {
+    let node = lone_node().await;
+    let (mut peer, link) = linked(&node, 2).await;
+    let in_flight = link.acquire().unwrap();
+    link.lost();
+    peer.closed().await;
+    let (report, reported) = tokio::sync::oneshot::channel();
+    let (body, unsent) = (vec![0; 100_000].into(), Box::new(move || report.send(()).unwrap()));
+    let frame = OutgoingFrame { lane: Lane::Rpc, kind: REQUEST, id: 3, body, unsent };
+    assert_eq!(format!("{frame:?}"), format!("OutgoingFrame {{ kind: {REQUEST:?}, id: 3 }}"));
+    frame.send_on(in_flight, &post_of(&node).long_bodies);
+    assert_eq!(reported.await, Ok(()));
+    node.root.stop().await;
 }

@@ -237,3 +237,6 @@ const fn label(why: CloseReason) -> &'static str {
         CloseReason::Stopping => "stopping",
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use macula_core::driver::InputQueue;
 use macula_core::identity::{Authority, Keypair, NodeId, Validity};
@@ -14,7 +15,7 @@ use macula_core::wire::{Frame, Limits};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::proto::{AcquireId, Input, ProtectReason};
+use super::proto::{AcquireError, AcquireId, Input, ProtectReason};
 use super::{AddressBook, ConnectError, ConnectionPoolParts, Pool};
 use crate::link::{
     ConnectionHandler, ConnectionLimits, PeerConnection, ProtocolHandler, ProtocolHandlers,
@@ -191,4 +192,42 @@ async fn protected_peers_survive_policy_restart() {
     assert_eq!(first.len(), 3);
     pool.0.registry.attach(&second);
     assert_eq!(second.len(), 1);
+}
+
+#[tokio::test]
+async fn acquire_explains_denial_of_policy() {
+    for (denial, text) in [
+        (AcquireError::Stopping, "the node is stopping"),
+        (AcquireError::Unverified, "too many nodes that are known only from reports are dialled"),
+    ] {
+        let pool = pool(node(1), &Counts::default());
+        pool.0.registry.attach(&InputQueue::new(1));
+        let mut acquire = std::pin::pin!(pool.link(node(2)));
+        assert!(acquire.as_mut().now_or_never().is_none());
+        pool.0.registry.take_caller(AcquireId(1)).unwrap().send(Err(denial)).unwrap();
+        assert_eq!(acquire.await.unwrap_err(), ConnectError::NotReady(text));
+    }
+}
+
+#[tokio::test]
+async fn acquire_fails_at_once_when_too_many_wait() {
+    for (queue_len, accepted, text) in [
+        (2, 2, "the queue of the connection pool is full"),
+        (70_000, 65_536, "too many callers wait for connections"),
+    ] {
+        let (pool, peer) = (pool(node(1), &Counts::default()), node(2));
+        pool.0.registry.attach(&InputQueue::new(queue_len));
+        for ticket in (100..).take(accepted).map(AcquireId) {
+            let want = Input::Want { ticket, peer, addresses: Vec::new(), is_unverified: false };
+            drop(pool.0.registry.request(ticket, want).await.unwrap());
+        }
+        let refused = pool.link(peer).now_or_never().unwrap();
+        assert_eq!(refused.unwrap_err(), ConnectError::NotReady(text));
+    }
+}
+
+#[test]
+fn pool_debug_output_names_node() {
+    let pool = pool(node(1), &Counts::default());
+    assert_eq!(format!("{pool:?}"), format!("Pool {{ node: {:?}, .. }}", node(1)));
 }

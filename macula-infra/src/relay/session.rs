@@ -245,3 +245,6 @@ impl ConnectionHandler for RelayConnection {
         self
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -214,3 +214,6 @@ impl Bindings {
         self.udp.iter().find(|binding| binding.role.reaches(to))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -257,3 +257,6 @@ struct NoStats;
 impl Stats for NoStats {
     fn publish<P: EndpointPublisher>(&mut self, _publisher: &mut P) {}
 }
+
+#[cfg(test)]
+mod tests;

@@ -38,3 +38,6 @@ pub(super) use join_token::{ChannelBinding, JoinContext, JoinCredential};
 pub(super) use name::DialName;
 pub use rustls_glue::{ALPN, ALPN_JOIN_PROOF};
 pub(super) use rustls_glue::{client_config, proved_node, server_config};
+
+#[cfg(test)]
+mod tests;

@@ -198,3 +198,21 @@ async fn seed_lookup_uses_system_resolver_without_name_server() {
     let found = resolved(&seeds, None).await;
     assert!(found.iter().any(|(_, address)| address.ip().is_loopback() && address.port() == 7));
 }
+
+#[tokio::test]
+async fn seed_has_one_lookup_at_a_time_and_another_after_failed_task() {
+    let (mut lookups, seeds) = (Lookups::default(), ["127.0.0.1:7".parse::<Seed>().unwrap()]);
+    lookups.begin(&seeds, None);
+    lookups.begin(&seeds, None);
+    assert_eq!(lookups.pending().count(), 1);
+    lookups.tasks.abort_all();
+    assert!(lookups.next().await.is_none());
+    lookups.begin(&seeds, None);
+    assert_eq!(lookups.next().await.unwrap().0, seeds[0]);
+}
+
+#[test]
+fn stub_resolver_needs_name_server() {
+    let error = StubResolver::with_config(None, &resolv_conf::Config::new()).unwrap_err();
+    assert!(error.to_string().ends_with(": it names none"), "{error}");
+}

@@ -1,6 +1,7 @@
 //! The policy alone: directed scenarios, random inputs, and several of them in a faulty world.
 
 mod addresses;
+mod changes;
 mod directed;
 mod model;
 mod shares;

@@ -208,3 +208,36 @@ fn number_of_reservations_converges_after_random_failures() {
         assert_eq!(kept, reserver.held().into_iter().collect(), "seed {seed}");
     }
 }
+
+#[test]
+fn surplus_reservations_are_released_and_not_renewed() {
+    let now = TokioClock.now();
+    let (mut reserver, _) = settled(now);
+    outputs(&mut reserver);
+    let held = reserver.held();
+    reserver.handle(now, Input::Want(1));
+    let expected = [Output::LetGo(held[1]), Output::LetGo(held[2]), Output::Publish(vec![held[0]])];
+    assert_eq!(outputs(&mut reserver), expected);
+    reserver.handle_timeout(now + RENEW_MAX);
+    assert_eq!(outputs(&mut reserver), [Output::Reserve(held[0])]);
+}
+
+#[test]
+fn relay_reported_gone_is_asked_again_after_pause_or_network_change() {
+    let (now, relay) = (TokioClock.now(), node(1));
+    let mut reserver = ReservationManager::new(now, 1, SeededRng::from_seed(1));
+    reserver.handle(now, Input::Offered(relay));
+    reserver.handle(now, Input::Reserved { relay, lifetime: LIFETIME });
+    outputs(&mut reserver);
+    // The report may concern an earlier incarnation, and the DHT may not have the new one yet.
+    reserver.handle(now, Input::Lost { relay });
+    reserver.handle(now, Input::Found(Vec::new()));
+    let now = now + AVOIDED_MIN;
+    reserver.handle_timeout(now);
+    assert_eq!(asked(&outputs(&mut reserver)), [relay]);
+
+    reserver.handle(now, Input::Lost { relay });
+    assert_eq!(asked(&outputs(&mut reserver)), []);
+    reserver.handle(now, Input::NetworkChanged);
+    assert_eq!(asked(&outputs(&mut reserver)), [relay]);
+}

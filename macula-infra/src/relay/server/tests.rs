@@ -282,3 +282,23 @@ fn reservation_table_matches_model() {
         }
     }
 }
+
+#[test]
+fn forward_error_has_same_name_in_metrics_and_frames() {
+    use ForwardError::{Absent, Circuits, Quota, RealmQuota, Time};
+    use macula_core::wire::to_body;
+
+    for error in [Absent, Circuits, Time, Quota, RealmQuota] {
+        assert_eq!(to_body(&error.as_str(), 64).unwrap(), to_body(&error, 64).unwrap());
+    }
+}
+
+#[test]
+fn circuit_lifetime_is_ten_seconds_to_thirty_days() {
+    for (seconds, is_valid) in [(9, false), (10, true), (2_592_000, true), (2_592_001, false)] {
+        let config =
+            Config { circuit_lifetime: Some(Duration::from_secs(seconds)), ..Config::default() };
+        let key = config.check().err().map(|error| error.key);
+        assert_eq!(key, (!is_valid).then_some("circuit_lifetime"), "{seconds} s");
+    }
+}

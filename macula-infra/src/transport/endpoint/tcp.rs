@@ -208,3 +208,6 @@ async fn connect(
     }
     None
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,7 @@
 //! Join tokens between nodes of this release and test doubles of release 546fc10.
 
+mod malformed;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

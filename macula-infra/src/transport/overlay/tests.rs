@@ -7,10 +7,13 @@ use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use tokio::sync::mpsc;
 
-use super::{DIAL, Datagram, LISTEN, Overlay, is_overlay};
+use super::{DIAL, Datagram, LISTEN, NODES_MAX, Overlay, is_overlay};
 use crate::stack::tests::{authority, credentials};
 use crate::transport::datagrams::{DatagramAddresses, DatagramSocket as _};
-use crate::transport::{Config, Endpoint, IncomingConnection, LocalNode, Side, Sockets};
+use crate::transport::tests::{frame_of, framed, local_node};
+use crate::transport::{
+    Config, Congestion, Endpoint, IncomingConnection, LocalNode, Side, Sockets, kind,
+};
 
 fn node(number: u8) -> NodeId {
     Keypair::from_seed([number; 32]).node_id()
@@ -115,4 +118,45 @@ async fn overlay_dial_fails_without_relay() {
     let (endpoint, _none) = Endpoint::start(config, Arc::new(sockets), me).await.unwrap();
     let dialled = endpoint.dial(Overlay::address_of(node(2)), Some(node(2))).await;
     assert!(dialled.is_err(), "{dialled:?}");
+}
+
+#[test]
+fn overlay_debug_output_names_own_address() {
+    let text = format!("{:?}", Overlay::new(node(1)));
+    assert_eq!(text, "Overlay { own: fd6d:6163:756c:e4ea:2b0a:fe2f:d477:d121, .. }");
+}
+
+#[test]
+fn full_overlay_forgets_its_nodes_only_for_new_one() {
+    let (overlay, known) = (Overlay::new(node(1)), node(2));
+    for number in (0_u128..).take(NODES_MAX - 1) {
+        overlay.0.nodes.insert(number.into(), known);
+    }
+    for (node, len) in [(known, NODES_MAX), (known, NODES_MAX), (node(3), 1)] {
+        overlay.know(node);
+        assert_eq!(overlay.0.nodes.len(), len);
+    }
+}
+
+#[tokio::test]
+async fn bbr_delivers_stream_despite_lost_packets() {
+    let (one, two) = (Overlay::new(node(1)), Overlay::new(node(2)));
+    wire(&one, node(1), &two, 20);
+    wire(&two, node(2), &one, 20);
+    let start = |seed, overlay| {
+        let config = Config { congestion: Congestion::Bbr, ..Config::default() };
+        let sockets = Sockets::bind(&config).unwrap();
+        sockets.attach(overlay, true);
+        Endpoint::start(config, Arc::new(sockets), local_node(seed, 1))
+    };
+    let (dialler, _none) = start(1, one).await.unwrap();
+    let (_listener, mut arrivals) = start(2, two).await.unwrap();
+    let dialled = dialler.dial(Overlay::address_of(node(2)), Some(node(2))).await.unwrap();
+    let (_handle, _streams, _control, mut out) = dialled.into_parts();
+    let (_handle, _streams, mut control, _out) = arrivals.recv().await.unwrap().into_parts();
+    for number in 0..10 {
+        let body = vec![number; 50_000];
+        out.send(framed(&[], kind::PING, &body)).await.unwrap();
+        assert_eq!(frame_of(&mut control, kind::PING).await.body, body);
+    }
 }

@@ -1,0 +1,71 @@
+//! Requests to a relay, and its responses, over real connections.
+
+use macula_core::driver::InputQueue;
+
+use super::*;
+use crate::link::tests::{linked, lone_node};
+use crate::relay::server::{Config, GRACE, ReservationTable};
+use crate::relay::wire::Reserve;
+use crate::stack::tests::one_link;
+use crate::transport::tests::{BarePeer, completes, message_of};
+use crate::transport::{UNSUPPORTED, Unsupported};
+
+#[tokio::test]
+async fn reservation_is_denied_by_node_that_is_no_relay() {
+    let node = lone_node().await;
+    let (mut peer, _link) = linked(&node, 2).await;
+    peer.send(RESERVE, &Reserve {}).await;
+    let Denied { why } = message_of(&mut peer.lane(Lane::Relay).await, DENIED).await;
+    assert_eq!(why, ReservationRefused::Off);
+    assert_eq!(format!("{:?}", node.infra.mesh.relay()), "Relay { relays: 0, .. }");
+    node.root.stop().await;
+}
+
+#[tokio::test]
+async fn reservation_manager_learns_only_of_unsupported_reservation() {
+    let (node, inbox) = (lone_node().await, InputQueue::new(8));
+    let (mut peer, _link) = linked(&node, 2).await;
+    let _attached = node.infra.mesh.relay().0.actor.attach(&inbox);
+    for (kind, inputs) in [(REACHED, 0), (RESERVE, 1)] {
+        peer.send(UNSUPPORTED, &Unsupported { kind: kind.0 }).await;
+        peer.ping().await;
+        assert_eq!(inbox.len(), inputs);
+    }
+    node.root.stop().await;
+}
+
+#[tokio::test]
+async fn reservation_is_granted_only_to_trusted_peer() {
+    let node = lone_node().await;
+    let ((_peer, link), relay) = (linked(&node, 2).await, node.infra.mesh.relay());
+    *relay.0.reservations.lock() =
+        ReservationTable::new(Config { serve: true, ..Config::default() });
+    let trusted: &RelayConnection = link.session(FIRST_KIND).unwrap();
+    let notices = Mutex::new(*trusted.notices.lock());
+    let untrusted = RelayConnection { relay: relay.clone(), is_trusted: false, notices };
+    for (session, reservations) in [(&untrusted, 0), (trusted, 1)] {
+        let frame =
+            Frame { kind: RESERVE, flags: HeaderFlags::default(), id: 0, body: Bytes::new() };
+        session.frame(&link, Lane::Relay, frame);
+        assert_eq!(relay.carried().reservations, reservations);
+    }
+    node.root.stop().await;
+}
+
+#[tokio::test]
+async fn reservation_of_restarted_node_does_not_lapse_with_earlier_incarnation() {
+    let node = lone_node().await;
+    let ((_peer, earlier), relay) = (linked(&node, 2).await, node.infra.mesh.relay());
+    *relay.0.reservations.lock() =
+        ReservationTable::new(Config { serve: true, ..Config::default() });
+    let mut restarted = BarePeer::dial(2, 2, node.infra.mesh.listening()[0]).await;
+    restarted.send(RESERVE, &Reserve {}).await;
+    restarted.ping().await;
+    completes(one_link(&node)).await;
+
+    earlier.session::<RelayConnection>(FIRST_KIND).unwrap().closed(&earlier, &Closed::Silent);
+    relay.gone(earlier.node());
+    relay.0.reservations.lock().expire(TokioClock.now() + GRACE * 2);
+    assert_eq!(relay.carried().reservations, 1);
+    node.root.stop().await;
+}

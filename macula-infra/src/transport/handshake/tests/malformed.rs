@@ -1,0 +1,38 @@
+//! Acceptors that do not respond with a welcome.
+
+use bytes::Bytes;
+use s2n_quic::Server;
+use s2n_quic::provider::tls::rustls as quic_tls;
+
+use crate::transport::lane::Lane;
+use crate::transport::tests::{completes, endpoint, framed, local_node};
+use crate::transport::tls::server_config;
+use crate::transport::{CloseCode, Closed, DialError, IncomingStreams, kind};
+
+#[tokio::test]
+async fn dialler_closes_connection_with_malformed_welcome() {
+    let (dialler, _) = endpoint(1, 1).await;
+    let tls = server_config(&local_node(2, 1).credentials).unwrap();
+    let server = Server::builder().with_tls(quic_tls::Server::from(tls)).unwrap();
+    let mut server = server.with_io("127.0.0.1:0").unwrap().start().unwrap();
+    let (address, control) = (server.local_addr().unwrap(), Lane::Control.number());
+    for (bytes, what) in [
+        (Bytes::from(vec![0x3f]), "unknown type of stream: 0x3f"),
+        (Bytes::from(vec![Lane::Rpc.number()]), "the first stream is not the control lane"),
+        (Bytes::from(vec![control]), "the control lane has ended"),
+        (framed(&[control], kind::PING, &[]), "frame of kind 0x06 instead of a welcome"),
+    ] {
+        let respond = async {
+            let (connection, acceptor) = server.accept().await.unwrap().split();
+            let mut streams = IncomingStreams { acceptor, connection };
+            let _hello = streams.next().await.unwrap();
+            let mut stream = streams.connection.open_send_stream().await.unwrap();
+            stream.send(bytes).await.unwrap();
+            stream.finish().unwrap();
+            streams.next().await.unwrap_err()
+        };
+        let (dialled, closed) = tokio::join!(dialler.dial(address, None), completes(respond));
+        assert_eq!(dialled.unwrap_err(), DialError::Protocol { address, what: what.to_owned() });
+        assert_eq!(closed, Closed::There(CloseCode::Protocol));
+    }
+}

@@ -1,0 +1,66 @@
+//! Sockets that are full or broken.
+
+use futures_util::FutureExt as _;
+use macula_core::identity::Keypair;
+use parking_lot::Mutex;
+use s2n_quic_core::io::tx::{Queue as _, Tx as _};
+
+use super::*;
+use crate::transport::Side;
+use crate::transport::connection_ids::IdKey;
+use crate::transport::datagrams::OnDatagram;
+use crate::transport::shared_socket::SharedSocket;
+
+/// Socket that records each send, is full for the first two, and cannot receive.
+#[derive(Clone, Default)]
+struct CongestedSocket(Arc<Mutex<Vec<Vec<u8>>>>);
+
+impl DatagramSocket for CongestedSocket {
+    fn local(&self) -> io::Result<SocketAddr> {
+        Ok(([127, 0, 0, 1], 1).into())
+    }
+
+    fn poll_readable(&self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()))
+    }
+
+    fn receive(&self, _: &mut Vec<u8>, _: OnDatagram<'_>) -> bool {
+        panic!("a broken socket was read")
+    }
+
+    fn send(&self, segments: Segments<'_>) -> bool {
+        let mut sends = self.0.lock();
+        sends.push(segments.bytes.to_vec());
+        sends.len() > 2
+    }
+}
+
+fn shared(socket: CongestedSocket) -> Arc<SharedSocket> {
+    SharedSocket::new(Box::new(socket), IdKey::new(&Keypair::from_seed([1; 32])), true)
+}
+
+#[test]
+fn send_queue_repeats_packet_until_socket_takes_it() {
+    let socket = CongestedSocket::default();
+    let path =
+        DatagramPath::from_remote_address(SocketAddress::from(socket.local().unwrap()).into());
+    let mut sending = Sending::new(shared(socket.clone()).side(Side::Dialler), 1_500);
+    sending.push((path, b"one")).unwrap();
+    assert!(matches!(sending.push((path, b"two")), Err(tx::Error::AtCapacity)));
+    assert_eq!(std::future::poll_fn(|cx| sending.poll_ready(cx)).now_or_never(), Some(Ok(())));
+    sending.push((path, b"two")).unwrap();
+    assert_eq!(*socket.0.lock(), [b"one", b"one", b"one", b"two"]);
+}
+
+#[test]
+fn receive_loop_ends_with_broken_socket() {
+    assert_eq!(shared(CongestedSocket::default()).run(|_, _| {}).now_or_never(), Some(()));
+}
+
+#[test]
+fn datagram_io_rejects_mtu_below_minimum_of_quic() {
+    let error = |mtu| {
+        DatagramIo::new(Arc::new(CongestedSocket::default()), mtu).err().map(|error| error.kind())
+    };
+    assert_eq!([error(1_227), error(1_228)], [Some(io::ErrorKind::InvalidInput), None]);
+}

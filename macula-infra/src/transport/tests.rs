@@ -1,0 +1,135 @@
+//! Endpoints on the loopback interface, and a peer whose frames a test writes by hand.
+
+mod baseline;
+mod bodies;
+mod close;
+mod sockets;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use macula_core::identity::{Keypair, NodeId};
+use macula_core::wire::{Frame, HeaderFlags, Limits, MessageKind, encode_raw, from_body, to_body};
+use s2n_quic::stream::SendStream;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::mpsc::Receiver;
+
+use super::lane::{BULK, FrameReader, Lane, TypedStream};
+use super::{
+    Closed, Config, Connection, EmptyBody, Endpoint, IncomingStreams, LocalNode, PeerHandle,
+    Sockets, kind,
+};
+use crate::stack::tests::{authority, credentials};
+
+pub(crate) fn node_id(seed: u8) -> NodeId {
+    Keypair::from_seed([seed; 32]).node_id()
+}
+
+/// Fails the test if the future hangs.
+pub(crate) async fn completes<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(60), future).await.expect("the test hangs")
+}
+
+pub(super) fn local_node(seed: u8, incarnation: u64) -> LocalNode {
+    let credentials = credentials(&authority(), seed);
+    LocalNode { credentials, incarnation, listen: Vec::new(), realm: [0; 32], seed: None }
+}
+
+pub(super) async fn endpoint(seed: u8, incarnation: u64) -> (Endpoint, Receiver<Connection>) {
+    let config = Config { handshake_timeout: Duration::from_secs(60), ..Config::default() };
+    let sockets = Arc::new(Sockets::bind(&config).unwrap());
+    let me = LocalNode { listen: sockets.listening(), ..local_node(seed, incarnation) };
+    Endpoint::start(config, sockets, me).await.unwrap()
+}
+
+/// Returns the prefix, followed by a frame with the id 7.
+pub(crate) fn framed(prefix: &[u8], kind: MessageKind, body: &[u8]) -> Bytes {
+    let mut bytes = BytesMut::from(prefix);
+    encode_raw(&mut bytes, kind, HeaderFlags::default(), 7, body, &Limits::default()).unwrap();
+    bytes.freeze()
+}
+
+/// Skips frames up to one of this kind.
+pub(crate) async fn frame_of(lane: &mut FrameReader, kind: MessageKind) -> Frame {
+    loop {
+        let frame = completes(lane.next()).await.unwrap().unwrap();
+        if frame.kind == kind {
+            return frame;
+        }
+    }
+}
+
+pub(crate) async fn message_of<T: DeserializeOwned>(
+    lane: &mut FrameReader,
+    kind: MessageKind,
+) -> T {
+    from_body(&frame_of(lane, kind).await.body, &Limits::default()).unwrap()
+}
+
+/// Verified connection without services.
+pub(crate) struct BarePeer {
+    pub(crate) control: FrameReader,
+    control_out: SendStream,
+    handle: Arc<PeerHandle>,
+    streams: IncomingStreams,
+    _endpoint: Endpoint,
+}
+
+impl BarePeer {
+    pub(crate) async fn dial(seed: u8, incarnation: u64, address: SocketAddr) -> Self {
+        let (endpoint, _) = endpoint(seed, incarnation).await;
+        let (handle, streams, control, control_out) =
+            endpoint.dial(address, None).await.unwrap().into_parts();
+        Self { control, control_out, handle, streams, _endpoint: endpoint }
+    }
+
+    /// Writes to the control lane.
+    pub(crate) async fn write(&mut self, bytes: Bytes) {
+        self.control_out.send(bytes).await.unwrap();
+    }
+
+    pub(crate) async fn send(&mut self, kind: MessageKind, body: &impl Serialize) {
+        self.write(framed(&[], kind, &to_body(body, 4_096).unwrap())).await;
+    }
+
+    /// Waits until the node has handled all earlier frames of the control lane.
+    pub(crate) async fn ping(&mut self) {
+        self.send(kind::PING, &EmptyBody {}).await;
+        assert_eq!(frame_of(&mut self.control, kind::PONG).await.id, 7);
+    }
+
+    /// Opens a stream with these bytes. The stream ends when it is dropped.
+    pub(crate) async fn open(&self, bytes: Bytes) -> SendStream {
+        let mut stream = self.handle.open().await.unwrap();
+        stream.send(bytes).await.unwrap();
+        stream
+    }
+
+    /// Sends a body until the node stops its stream.
+    pub(crate) async fn send_endless_body(&self, kind: MessageKind) {
+        let mut stream = self.open(framed(&[BULK], kind, &[])).await;
+        completes(async { while stream.send(vec![0; 8_192].into()).await.is_ok() {} }).await;
+    }
+
+    /// Waits until the node opens this lane.
+    pub(crate) async fn lane(&mut self, lane: Lane) -> FrameReader {
+        loop {
+            let stream = completes(self.streams.next()).await.unwrap();
+            match stream.named(Limits::default()).await.unwrap() {
+                TypedStream::Lane(found, reader) if found == lane => return reader,
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) async fn closed(&mut self) -> Closed {
+        loop {
+            if let Err(closed) = completes(self.streams.next()).await {
+                return closed;
+            }
+        }
+    }
+}

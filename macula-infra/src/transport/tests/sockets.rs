@@ -1,0 +1,80 @@
+//! Datagrams on UDP sockets and in tunnels.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UdpSocket;
+
+use super::completes;
+use crate::transport::datagrams::{DatagramAddresses, DatagramSocket as _, Segments};
+use crate::transport::tunnel::Tunnels;
+use crate::transport::{Config, Sockets};
+
+fn loopback(port: u16) -> SocketAddr {
+    ([127, 0, 0, 1], port).into()
+}
+
+async fn received(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
+    let mut buffer = [0; 64];
+    let (len, from) = completes(socket.recv_from(&mut buffer)).await.unwrap();
+    (buffer[..len].to_vec(), from)
+}
+
+#[tokio::test]
+async fn sockets_send_datagram_only_from_listening_address() {
+    let sockets = Sockets::bind(&Config::default()).unwrap();
+    let receiver = UdpSocket::bind(loopback(0)).await.unwrap();
+    let to = receiver.local_addr().unwrap();
+    for index in [1, 9] {
+        assert_eq!(
+            sockets.send_datagram(index, to, b"no").unwrap_err().kind(),
+            ErrorKind::NotFound
+        );
+    }
+    assert_eq!(sockets.send_datagram(0, to, b"yes").unwrap(), 3);
+    assert_eq!(received(&receiver).await, (b"yes".to_vec(), sockets.listening()[0]));
+}
+
+#[tokio::test]
+async fn udp_socket_keeps_offload_after_datagrams_for_port_zero() {
+    let sockets = Sockets::bind(&Config::default()).unwrap();
+    let (socket, role) = sockets.open().await.unwrap().remove(0);
+    let (segments_max, envelope) = (socket.segments_max(), DatagramAddresses::of(loopback(0)));
+    assert!(socket.send(Segments { envelope, bytes: b"lost", segment_len: 2 }));
+    assert_eq!(socket.segments_max(), segments_max);
+
+    let receiver = UdpSocket::bind(loopback(0)).await.unwrap();
+    completes(socket.writable()).await;
+    socket.send_one(DatagramAddresses::of(receiver.local_addr().unwrap()), b"next");
+    assert_eq!(received(&receiver).await, (b"next".to_vec(), role.address));
+}
+
+#[test]
+fn tunnel_occupies_its_address_until_it_ends() {
+    let (tunnels, address) = (Tunnels::default(), loopback(1));
+    let tunnel = tunnels.add(address).unwrap();
+    assert!(tunnels.add(address).is_none());
+    assert_eq!(tunnels.ended(address).now_or_never(), None);
+    drop(tunnel);
+    assert_eq!(tunnels.ended(address).now_or_never(), Some(()));
+    assert!(tunnels.add(address).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn tunnel_drops_stale_packets_except_the_last() {
+    for (age_ms, expected) in [(249, &b"\0\x01a\0\x01b"[..]), (250, b"\0\x01b")] {
+        let (tunnels, to) = (Tunnels::default(), DatagramAddresses::of(loopback(1)));
+        let tunnel = tunnels.add(to.remote).unwrap();
+        tunnels.send_one(to, b"a");
+        // A tunnel has no hop limit.
+        tunnels.send_near(to, b"b", 1);
+        tokio::time::advance(Duration::from_millis(age_ms)).await;
+        let ((near, mut far), mut written) = (tokio::io::duplex(64), Vec::new());
+        tunnel.run(near, Duration::from_secs(1)).await;
+        far.read_to_end(&mut written).await.unwrap();
+        assert_eq!(written, expected);
+    }
+}

@@ -258,6 +258,7 @@ impl CallError {
             Self::Refused(CallRefusal::Forbidden(text)) => (code::FORBIDDEN, text.clone()),
             Self::Failed(text) => (code::FAILED, text.clone()),
             Self::Unavailable(Unavailability::NotServed(name)) => (code::NOT_SERVED, name.clone()),
+            Self::Unavailable(Unavailability::Absent(why)) => (code::ABSENT, why.clone()),
             Self::Unavailable(other) => (code::ABSENT, other.to_string()),
             Self::TimedOut { .. } => (code::EXPIRED, String::new()),
             Self::RemotePanic => (code::PANIC, String::new()),
@@ -315,6 +316,7 @@ mod tests {
             CallError::Refused(CallRefusal::Forbidden("no role".to_owned())),
             CallError::Failed("no such player".to_owned()),
             CallError::Unavailable(Unavailability::NotServed("a/b".to_owned())),
+            CallError::Unavailable(Unavailability::Absent("not running".to_owned())),
             CallError::TimedOut { within },
             CallError::Interrupted(Interruption::Dropped),
             CallError::Interrupted(Interruption::Unsent),
@@ -327,7 +329,7 @@ mod tests {
         for error in told {
             assert_eq!(CallError::from_wire(error.to_wire(), within), error);
         }
-        let absent = CallError::Unavailable(Unavailability::Absent("down".to_owned()));
+        let absent = CallError::Unavailable(Unavailability::Stopped);
         let told = CallError::from_wire(absent.to_wire(), within);
         assert!(matches!(told, CallError::Unavailable(Unavailability::Absent(_))), "{told:?}");
     }

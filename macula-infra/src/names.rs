@@ -346,9 +346,14 @@ impl Resolver {
     }
 
     /// Removes a node that has left the mesh from the cache and from the load balancer.
-    pub(crate) fn gone(&self, node: NodeId) {
+    ///
+    /// After a quick restart, a later incarnation can be connected already. The node then stays in the cache.
+    pub(crate) fn gone(&self, node: NodeId, incarnation: u64) {
         self.0.balancer.lock().gone(node);
-        self.0.found.lock().gone(node);
+        let links = self.0.calling.pool.links();
+        if !links.iter().any(|link| link.node() == node && link.peer().incarnation > incarnation) {
+            self.0.found.lock().gone(node);
+        }
     }
 
     /// Returns true if a node has left the mesh and not returned.

@@ -30,7 +30,7 @@ pub(super) struct MeshServices {
 }
 
 /// Returns the listener that passes membership events to the other services.
-fn on_members(mesh: &Mesh) -> membership::Listener {
+pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
     let Mesh {
         calling: CallContext { pool, membership, .. }, dht, names, pubsub, relay, nat, ..
     } = mesh.clone();
@@ -54,7 +54,7 @@ fn on_members(mesh: &Mesh) -> membership::Listener {
                 pubsub.left(*node);
             }
             dht.gone(*node);
-            names.gone(*node);
+            names.gone(*node, *life);
             pubsub.gone(*node);
             relay.gone(*node);
         }
@@ -169,3 +169,6 @@ fn contacts_of(membership: Membership) -> Box<dyn Fn() -> Vec<Contact> + Send + 
         members.map(|member| member.contact.without_relayed()).collect()
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -80,8 +80,33 @@ impl<I> Drop for AttachGuard<I> {
 
 #[cfg(test)]
 mod tests {
+    use std::thread::JoinHandle;
+    use std::time::Duration;
+
     use super::{ActorSender, TrySendError};
     use macula_core::driver::InputQueue;
+
+    impl<I: Send + 'static> ActorSender<I> {
+        /// Blocks each thread that sends an input or attaches an inbox, until a state lasts. The result is false if
+        /// the state is not reached.
+        pub(crate) fn block_until(
+            &self,
+            holds: impl Fn() -> bool + Send + 'static,
+        ) -> JoinHandle<bool> {
+            let (sender, (locked, is_locked)) = (self.clone(), std::sync::mpsc::sync_channel(1));
+            let thread = std::thread::spawn(move || {
+                let _inbox = sender.0.write();
+                locked.send(()).unwrap();
+                let sample = |_| {
+                    std::thread::sleep(Duration::from_millis(1));
+                    holds()
+                };
+                (0..30_000).any(|_| (0..3).all(sample))
+            });
+            is_locked.recv().unwrap();
+            thread
+        }
+    }
 
     #[test]
     fn actor_sender_delivers_to_current_incarnation() {

@@ -283,4 +283,17 @@ mod tests {
         );
         assert!(changes.starts_with("{\"at\":\"") && changes.ends_with(&rest), "{changes}");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn audit_stores_changes_beyond_rate_limit_of_log() {
+        let audit = Audit::default();
+        for node in [None, Some(1), Some(2)] {
+            audit.record_denial(denial(node, 0));
+        }
+        for number in 0..200 {
+            let (origin, name) = (RequestOrigin::Operator("uid 0".to_owned()), number.to_string());
+            audit.record(RequestedChange { origin, action: "raft_remove", name, refusal: None });
+        }
+        assert_eq!(format!("{audit:?}"), "Audit { denials: 3, changes: 200 }");
+    }
 }

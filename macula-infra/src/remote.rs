@@ -48,4 +48,4 @@ pub(crate) use session::RemoteService;
 pub(crate) use wire::CallFailure;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

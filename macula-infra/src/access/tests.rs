@@ -3,7 +3,7 @@
 use macula_core::identity::{Keypair, NodeId};
 use proptest::prelude::*;
 
-use super::rules::DenyReason;
+use super::rules::{DenyReason, names_part_of};
 use super::{Action, PermissionRule, Principal, ProtectedResource, RuleEffect, RuleSet};
 
 fn node(number: u8) -> NodeId {
@@ -107,6 +107,21 @@ fn rule_set_denies_pattern_that_overlaps_denied_topics() {
     assert_eq!(subscribe("game.one.chat"), Ok(()));
     for pattern in ["game.**", "game.*.*", "*.one.chat", "game.one.chat.**"] {
         assert_eq!(subscribe(pattern), Err(DenyReason::Default), "{pattern}");
+    }
+}
+
+#[test]
+fn pattern_names_part_only_with_segment_below_service() {
+    let cases = [
+        ("macula.kv.a", true),
+        ("*.kv.*", true),
+        ("macula.crdt.a", false),
+        ("macula.kv.**", false),
+        ("macula", false),
+    ];
+    for (pattern, is_part) in cases {
+        let service = ProtectedResource::Dotted("macula.kv");
+        assert_eq!(names_part_of(&pattern.parse().unwrap(), service), is_part, "{pattern}");
     }
 }
 

@@ -151,4 +151,14 @@ mod tests {
         assert_ne!(of("192.0.2.1:7"), of("192.0.2.2:7"));
         assert_eq!(of("unknown"), EntrySource::Other);
     }
+
+    #[test]
+    fn audit_ring_forgets_source_with_its_last_entry() {
+        let now = TokioClock.now();
+        let mut ring = AuditRing::new(now);
+        for number in (0_u32..).take(AUDITED_MAX + 5) {
+            ring.push(now, EntrySource::Network(number.to_be_bytes().into()), number);
+        }
+        assert_eq!((ring.sources.len(), ring.iter().next()), (AUDITED_MAX, Some(&5)));
+    }
 }

@@ -390,7 +390,7 @@ impl<'a> ProviderSearch<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::{CallError, Unavailability};
+    use super::{AttemptResult, CallError, Interruption, Unavailability, classify};
 
     #[test]
     fn call_reports_error_of_attempt_that_may_have_run() {
@@ -408,5 +408,21 @@ mod tests {
         let unsupported = || CallError::Unsupported("unknown variant".to_owned());
         let missing = CallError::Unavailable(Unavailability::NotServed("a".to_owned()));
         assert_eq!(missing.or_earlier(Some(unsupported())), unsupported());
+    }
+
+    #[test]
+    fn attempt_counts_against_provider_only_when_provider_is_at_fault() {
+        let no_address = || CallError::Unavailable(Unavailability::NoAddress);
+        let fault = AttemptResult::Failed { may_have_run: true, is_fault: true };
+        let cases = [
+            (no_address(), false, AttemptResult::Lost { may_have_run: false }),
+            (no_address(), true, AttemptResult::Skipped { is_temporary: true }),
+            (CallError::Interrupted(Interruption::Unsent), false, fault),
+            (CallError::Unavailable(Unavailability::Stopped), false, AttemptResult::Final),
+            (CallError::NotUnderstood(String::new()), false, AttemptResult::Final),
+        ];
+        for (error, has_gone, result) in cases {
+            assert_eq!(classify(Some(&error), || has_gone), result, "{error:?}");
+        }
     }
 }

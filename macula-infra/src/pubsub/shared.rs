@@ -267,3 +267,6 @@ impl Shared {
         prefixes.iter().map(|(prefix, of)| (Arc::clone(prefix), of.depth)).collect()
     }
 }
+
+#[cfg(test)]
+mod tests;

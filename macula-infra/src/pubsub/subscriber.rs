@@ -303,3 +303,6 @@ fn copy_payloads(events: &mut [EventRun]) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

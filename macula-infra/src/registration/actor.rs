@@ -102,3 +102,6 @@ impl Effects<RegistrationSync> for RegistrationEffects {
         self.announced.0.progress.send_replace(Progress { changes: sync.changes, unannounced });
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,10 @@
 //! Calls between two tiers in one process, over real QUIC on the loopback interface.
 
 mod bodies;
-mod peers;
+mod invalid_frames;
+mod monitors;
+pub(crate) mod peers;
+mod replies;
 
 use std::time::Duration;
 
@@ -18,14 +21,14 @@ use crate::stack::tests::{Node, authority, credentials, node_with, pair};
 use crate::transport;
 
 /// Longer than any test takes: where it passes, something hangs.
-const LONG: Duration = Duration::from_secs(60);
+pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-const MIB: usize = 1024 * 1024;
+pub(crate) const MIB: usize = 1024 * 1024;
 
 /// Actor that runs the jobs it receives.
 struct Hands;
 
-type Job = Box<dyn FnOnce() + Send>;
+pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 impl Actor for Hands {
     type Msg = Job;
@@ -48,7 +51,7 @@ impl Actor for Hands {
 }
 
 /// Starts an actor that runs the jobs it receives.
-async fn hands(node: &Node) -> Handle<Job> {
+pub(crate) async fn hands(node: &Node) -> Handle<Job> {
     let worker = Worker::new("hands", || (Hands, ())).unwrap();
     let worker = worker.mailbox(Mailbox { capacity: 100_000, ..Mailbox::default() });
     let (worker, hands) = worker.split();
@@ -77,7 +80,7 @@ async fn serve_zeros(node: &Node) {
 }
 
 /// Waits until something is so.
-async fn until(mut so: impl FnMut() -> bool) {
+pub(crate) async fn until(mut so: impl FnMut() -> bool) {
     let becomes = async {
         while !so() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -93,6 +96,20 @@ fn zeros(len: usize) -> ByteBuf {
 async fn stop(nodes: [Node; 2]) {
     for node in nodes {
         node.root.stop().await;
+    }
+}
+
+/// Starts a node without peers.
+pub(crate) async fn single() -> Node {
+    node_with(&authority(), 1, transport::Config::default()).await
+}
+
+/// Value whose encoding fails.
+pub(crate) struct Unencodable;
+
+impl Serialize for Unencodable {
+    fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+        Err(serde::ser::Error::custom("on purpose"))
     }
 }
 

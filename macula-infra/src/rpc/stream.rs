@@ -331,3 +331,6 @@ async fn request(
     send_frame(&link, (OPEN, HeaderFlags::default(), id), &request).await?;
     Ok(halves)
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,8 @@
 //! Whole tiers, two in one process, over real QUIC on the loopback interface.
 
 mod access;
+mod compat;
+mod debug;
 mod discovery;
 mod liveness;
 mod memory;

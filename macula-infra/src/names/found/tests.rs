@@ -191,3 +191,12 @@ fn list_of_too_many_providers_says_that_it_is_incomplete() {
     let lookup_error = cache.get(now, "!more", ANY).known.lookup_error;
     assert_eq!(lookup_error, Some(LocateError::TooMany("more".to_owned())));
 }
+
+#[test]
+fn resolver_cache_expires_nodes_that_later_lookups_do_not_find() {
+    let (mut cache, now) = cache();
+    ask(&mut cache, now, "a", &[node(1)]);
+    assert_eq!(ask(&mut cache, now + REFRESH_AFTER, "a", &[]), (vec![node(1)], true));
+    assert_eq!(ask(&mut cache, now + TTL - ms(1), "a", &[]).0, [node(1)]);
+    assert_eq!(ask(&mut cache, now + TTL, "a", &[]).0, []);
+}

@@ -440,3 +440,22 @@ impl SelectError {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::{UNUSED_AFTER, make_room};
+
+    #[test]
+    fn load_balancer_evicts_least_recently_used_entry_only_for_new_key_in_full_table() {
+        let now = TokioClock.now();
+        for (len_max, key, left) in [(3, 'c', "ab"), (2, 'a', "ab"), (2, 'c', "a")] {
+            let mut table = BTreeMap::from([('a', now + UNUSED_AFTER), ('b', now)]);
+            make_room(&mut table, len_max, &key, |used| *used);
+            assert_eq!(table.keys().collect::<String>(), left, "{len_max} {key}");
+        }
+    }
+}

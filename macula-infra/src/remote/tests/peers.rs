@@ -28,13 +28,13 @@ use crate::transport::{
 };
 
 /// A peer that speaks as it likes.
-struct Peer {
-    node: NodeId,
+pub(crate) struct Peer {
+    pub(crate) node: NodeId,
     _endpoint: Endpoint,
-    rpc: FrameWriter,
-    bulks: BodyStreams,
-    control: FrameReader,
-    control_out: FrameWriter,
+    pub(crate) rpc: FrameWriter,
+    pub(crate) bulks: BodyStreams,
+    pub(crate) control: FrameReader,
+    pub(crate) control_out: FrameWriter,
     streams: IncomingStreams,
 }
 
@@ -69,7 +69,7 @@ impl Peer {
         Self { node: node_id, _endpoint: endpoint, rpc, bulks, control, control_out, streams }
     }
 
-    fn ask<Q: Serialize>(&self, id: u64, to: &str, question: &Q) {
+    pub(crate) fn ask<Q: Serialize>(&self, id: u64, to: &str, question: &Q) {
         let body = to_body(question, 1024).unwrap();
         let body = serde_bytes::Bytes::new(&body);
         let call =
@@ -77,14 +77,62 @@ impl Peer {
         self.rpc.send((CALL, HeaderFlags::default(), id), &call).unwrap();
     }
 
+    pub(crate) fn send<T: Serialize>(&self, kind: MessageKind, id: u64, body: &T) {
+        self.rpc.send((kind, HeaderFlags::default(), id), body).unwrap();
+    }
+
+    /// Sends a frame and a body on a stream of their own.
+    pub(crate) async fn send_long<T: Serialize>(
+        &self,
+        kind: MessageKind,
+        id: u64,
+        about: &T,
+        body: &'static [u8],
+    ) {
+        let stream = self.bulks.open().await.unwrap();
+        // The node need not read the body.
+        drop(stream.send((kind, BULK, id), about, body.into(), &Limits::default()).await);
+    }
+
     /// The frames on the node's lane for calls.
-    async fn answers(&mut self) -> FrameReader {
+    pub(crate) async fn answers(&mut self) -> FrameReader {
         let stream = self.streams.next().await.unwrap();
         match stream.named(Limits::default()).await.unwrap() {
             TypedStream::Lane(Lane::Rpc, reader) => reader,
             other => panic!("{other:?}"),
         }
     }
+}
+
+/// Starts a node, and a peer that is connected to it.
+pub(crate) async fn with_peer() -> (Node, Peer) {
+    let config = transport::Config {
+        // The default depends on the machine.
+        memory_mib_max: 4_096,
+        send_buffer: 64 * 1024,
+        ..transport::Config::default()
+    };
+    let node = node_with(&authority(), 1, config).await;
+    let peer = Peer::dial(&authority(), &node).await;
+    until(|| node.infra.mesh.paths().contains_key(&peer.node)).await;
+    (node, peer)
+}
+
+/// Returns the next frame of a kind, and skips others.
+pub(crate) async fn next(frames: &mut FrameReader, kind: MessageKind) -> Frame {
+    loop {
+        let frame = tokio::time::timeout(LONG, frames.next()).await.unwrap().unwrap().unwrap();
+        if frame.kind == kind {
+            return frame;
+        }
+    }
+}
+
+/// Returns the next failure, which has to be that of the request `id`.
+pub(super) async fn failure(frames: &mut FrameReader, id: u64) -> CallError {
+    let frame = next(frames, FAILURE).await;
+    assert_eq!(frame.id, id);
+    CallError::from_wire(from_body(&frame.body, &Limits::default()).unwrap(), LONG)
 }
 
 /// Returns the error of a call from `node` to a new peer, which drops the connection when it gets

@@ -216,6 +216,16 @@ mod tests {
         assert_eq!(limit.leave('a'), Some(('a', 3)));
     }
 
+    #[test]
+    fn caller_loses_its_turn_when_all_its_queued_tasks_have_expired() {
+        let mut limit = ConcurrencyLimit::new(1, 16);
+        for (caller, task) in [('c', 0), ('a', 1), ('b', 2)] {
+            limit.enter(caller, task, never);
+        }
+        assert_eq!(limit.enter('a', 3, |task| *task == 1), (Waits, vec![1]));
+        assert_eq!((limit.leave('c'), limit.leave('b')), (Some(('b', 2)), Some(('a', 3))));
+    }
+
     proptest! {
         #[test]
         fn concurrency_limit_holds_and_loses_no_work_for_random_arrivals(

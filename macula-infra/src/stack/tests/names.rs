@@ -1,5 +1,9 @@
 //! Actors are found by name in a mesh, on whichever node.
 
+pub(super) mod directory;
+mod restarts;
+mod services;
+
 use std::sync::Arc;
 use std::time::Duration;
 

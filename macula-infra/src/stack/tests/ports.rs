@@ -15,12 +15,12 @@ use super::names::{stop, three};
 use super::{Node, authority, credentials, credentials_with, node_of};
 use crate::access::{Action, PermissionRule, RuleEffect, RuleSet};
 use crate::names::LocateError;
-use crate::remote::ServeError;
+use crate::remote::{CallError, ServeError};
 use crate::stack::Config;
 
 /// Port that returns the caller and the request, refuses, panics, or never answers.
 #[derive(Debug)]
-struct Echo;
+pub(super) struct Echo;
 
 impl RequestHandler for Echo {
     fn serve(&self, from: NodeId, question: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
@@ -162,4 +162,18 @@ async fn port_applies_rules_for_parts_to_roles_of_caller() {
     }
     nodes.push(strict);
     stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn port_refuses_request_that_is_too_long_or_of_another_type() {
+    let mut config = Config::new(credentials(&authority(), 1), 1);
+    config.transport.body_len_max = 1 << 16;
+    let node = node_of(config).await;
+    let mesh = &node.infra.mesh;
+    mesh.serve_port("macula/echo", Arc::new(Echo)).unwrap().keep();
+    let long = ask(&node, mesh.node(), vec![0; 1 << 17]).await;
+    assert!(matches!(long, Err(RequestClientError::Refused(_))), "{long:?}");
+    let number = mesh.remote(mesh.node()).handle::<u64, Bytes>("~macula/echo").call(&1).await;
+    assert!(matches!(number, Err(CallError::Unsupported(_))), "{number:?}");
+    node.root.stop().await;
 }

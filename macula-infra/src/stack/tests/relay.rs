@@ -18,13 +18,13 @@ use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
 use crate::transport::overlay::is_overlay;
 use crate::transport::tls::Credentials;
 
-fn seeds(through: Option<&Node>) -> Vec<Seed> {
+pub(super) fn seeds(through: Option<&Node>) -> Vec<Seed> {
     let address = through.and_then(|other| other.infra.mesh.listening().first().copied());
     address.into_iter().map(Seed::Address).collect()
 }
 
 /// A node that joins through another; it relays, or it cannot be dialled.
-async fn joined(seed: u8, seeds: Vec<Seed>, serves: bool) -> Node {
+pub(super) async fn joined(seed: u8, seeds: Vec<Seed>, serves: bool) -> Node {
     joined_as(credentials(&authority(), seed), seeds, serves).await
 }
 

@@ -3,6 +3,7 @@
 mod drain;
 mod following;
 mod options;
+mod refusals;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -9,11 +9,12 @@ use macula_core::network::AnnouncedProvider;
 use super::super::discovery::{WITHIN, finds, has_members, joining};
 use super::super::{Node, authority, credentials_with, node_of};
 use super::{refused, rule, ruled, stop};
-use crate::access::{Action, RuleEffect, RuleSet};
+use crate::access::{Action, ProtectedResource, RuleEffect, RuleSet};
 use crate::dht::proto::node::{DhtStoreStatus, Quorum};
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
 use crate::dht::wire::DhtRejectReason;
+use crate::entitlement::may_provide;
 use crate::stack::Config;
 use crate::{relay, transport};
 
@@ -109,4 +110,24 @@ async fn node_reserves_only_at_relays_that_may_advertise() {
     tokio::time::timeout(WITHIN, decided).await.expect("it finds both");
     assert_eq!(places(), [good.infra.mesh.node()]);
     stop([good, other, hidden]).await;
+}
+
+#[tokio::test]
+async fn provider_with_unknown_roles_is_dialled_for_its_entitlement() {
+    let client =
+        ruled(1, &[], None, reserved(Action::Advertise, "voter", "macula.consensus")).await;
+    let (mesh, name) = (&client.infra.mesh, ProtectedResource::Path("macula/consensus"));
+    let voter = ruled(2, &["voter"], None, RuleSet::default()).await;
+    let is_entitled =
+        || may_provide(mesh.access(), &mesh.calling.pool, voter.infra.mesh.node(), name);
+    assert!(!is_entitled().await, "an unreachable node has proved no role");
+    mesh.add_address(voter.infra.mesh.node(), voter.infra.mesh.listening());
+    // On a slow machine, the handshake outlasts one check.
+    let entitled = async {
+        while !is_entitled().await {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(WITHIN, entitled).await.unwrap();
+    stop([client, voter]).await;
 }

@@ -1,0 +1,94 @@
+//! Calls that no handler gets.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use macula_core::path::ChildId;
+use macula_core::supervision::TaskSupervisor;
+use tokio::task::JoinHandle;
+
+use super::super::discovery::WITHIN;
+use super::super::names::stop;
+use super::super::{Node, authority, node, pair};
+use super::drain::until;
+use crate::remote::{CallError, CallRefusal, HEADERS_LEN_MAX, Headers, Unavailability};
+use crate::rpc::{CallOptions, Rpc};
+
+fn hang((): ()) -> std::future::Pending<Result<(), Infallible>> {
+    std::future::pending()
+}
+
+/// Begins a call of `hang`, and waits until the provider has counted it.
+async fn begin(caller: &Node, provider: &Node, within: Duration) -> JoinHandle<CallError> {
+    let provider = &provider.infra.mesh;
+    let calls = || provider.served().iter().map(|name| name.calls).sum::<u64>();
+    let handle = caller.infra.mesh.remote(provider.node()).handle::<(), ()>("!hang");
+    let before = calls();
+    let call = tokio::spawn(async move { handle.timeout(within).call(&()).await.unwrap_err() });
+    until(|| calls() > before).await;
+    call
+}
+
+fn overloaded(why: &str) -> CallError {
+    CallError::Refused(CallRefusal::Overloaded(why.to_owned()))
+}
+
+#[tokio::test]
+async fn procedure_refuses_queued_call_of_greedy_caller_for_another_caller() {
+    let (other, node) = pair().await;
+    node.infra.mesh.rpc().serve("hang", hang).concurrency_max(1).queue_max(2).await.unwrap();
+    let older = [begin(&node, &node, WITHIN).await, begin(&node, &node, WITHIN).await];
+    let newest = begin(&node, &node, WITHIN).await;
+    let _queued = begin(&other, &node, WITHIN).await;
+    let why = "the queue is full, and the caller has more than its share of it";
+    assert_eq!(newest.await.unwrap(), overloaded(why));
+    older.iter().for_each(JoinHandle::abort);
+    stop([other, node]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn procedure_queues_call_in_place_of_expired_one() {
+    let node = node(&authority(), 1).await;
+    node.infra.mesh.rpc().serve("hang", hang).concurrency_max(1).queue_max(1).await.unwrap();
+    let (running, within) = (begin(&node, &node, WITHIN).await, Duration::from_secs(1));
+    for _ in 0..3 {
+        let queued = begin(&node, &node, within).await;
+        assert_eq!(node.infra.mesh.open_calls(), 2);
+        assert_eq!(queued.await.unwrap(), CallError::TimedOut { within });
+    }
+    running.abort();
+    node.root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn procedure_refuses_call_when_its_task_cannot_start() {
+    let node = node(&authority(), 1).await;
+    let (supervisor, tasks) = TaskSupervisor::new("tasks", 1).unwrap().split();
+    node.root.handle().start_child(supervisor).await.unwrap();
+    Rpc::new(node.infra.mesh.names.clone(), tasks).serve("hang", hang).await.unwrap();
+    let _running = begin(&node, &node, WITHIN).await;
+    let why =
+        "the node cannot start another handler: the supervisor has reached its limit of 1 children";
+    assert_eq!(begin(&node, &node, WITHIN).await.await.unwrap(), overloaded(why));
+    node.root.handle().terminate_child(ChildId::new("tasks").unwrap()).await.unwrap();
+    let error = begin(&node, &node, WITHIN).await.await.unwrap();
+    assert!(matches!(error, CallError::Unavailable(Unavailability::Absent(_))), "{error:?}");
+    node.root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_is_not_sent_when_merged_headers_are_too_long() {
+    let node = node(&authority(), 1).await;
+    let (rpc, half) = (node.infra.mesh.rpc(), "x".repeat(HEADERS_LEN_MAX / 2));
+    let with = |name: &str| CallOptions {
+        headers: Headers::default().with(name, half.as_str()).unwrap(),
+        ..CallOptions::default()
+    };
+    let why = with("a").headers.with("b", half.as_str()).unwrap_err().to_string();
+    let refused = Some(CallError::Unsupported(why));
+    let request = rpc.request::<_, ()>("any", &()).options(with("a")).options(with("b"));
+    assert_eq!(request.await.err(), refused);
+    let stream = rpc.stream::<(), ()>("any").options(with("a")).options(with("b"));
+    assert_eq!(stream.await.err(), refused);
+    node.root.stop().await;
+}

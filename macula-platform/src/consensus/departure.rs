@@ -19,9 +19,9 @@ use crate::kv::command::{Compare, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
 use crate::kv::server::permissions::JOIN_CLUSTER;
 use crate::kv::state::{State, after_prefix};
-use crate::kv::wire::report::report_of;
+use crate::kv::wire::report::{NoReport, report_of};
 use crate::kv::{Error, Kv};
-use crate::raft::ConsensusNode;
+use crate::raft::{ConsensusNode, timer};
 
 /// Number of voters that remain if no number is expected. Fewer tolerate no failure.
 const VOTERS_MIN: usize = 3;
@@ -38,9 +38,9 @@ pub(super) const RETURN_WITHIN: Duration = Duration::from_secs(600);
 /// Progress of another voter's orderly stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeparturePhase {
-    /// The voter drains, or is silent while its key cannot be read.
+    /// The voter drains, or its node responds without a report.
     Stopping,
-    /// The voter has its key, and is silent.
+    /// The voter is silent.
     Stopped,
 }
 
@@ -89,17 +89,24 @@ impl Departures {
         let mut departed: BTreeMap<_, _> =
             phases.filter_map(|(node, phase)| Some((node, phase?))).collect();
         departed.insert(self.node, DeparturePhase::Stopping);
-        let removals = async {
-            // The leader removes stopped voters too, but in a quick deploy no leader lasts long enough.
-            for (node, phase) in &departed {
-                if *phase == DeparturePhase::Stopped {
-                    drop(self.release_if_useful(*node, &departed).await);
-                }
-            }
-            self.release_if_useful(self.node, &departed).await
-        };
-        let removal = tokio::time::timeout(REMOVAL_WITHIN, removals).await;
+        let until = timer::now() + REMOVAL_WITHIN;
+        drop(tokio::time::timeout(REMOVAL_WITHIN / 2, self.release_stopped(&departed)).await);
+        let removal = self.release_if_useful(self.node, &departed);
+        let removal = tokio::time::timeout_at(until.into(), removal).await;
         removal.unwrap_or_else(|_elapsed| Err(Error::Unknown("no response in time".to_owned())))
+    }
+
+    /// Removes the voters that have stopped. The leader does that too, but in a quick deploy no leader lasts long enough.
+    async fn release_stopped(&self, departed: &BTreeMap<NodeId, DeparturePhase>) {
+        for (node, phase) in departed {
+            // A voter that has returned and deleted its key meanwhile would not join again.
+            if *phase == DeparturePhase::Stopped
+                && matches!(self.client().get(departed_key(*node)).await, Ok(Some(_)))
+                && let Err(error) = self.release_if_useful(*node, departed).await
+            {
+                tracing::debug!(%node, %error, "failed to remove a voter that has stopped");
+            }
+        }
     }
 
     /// Removes a voter if the cluster, as it is now, needs fewer votes without the departed ones.
@@ -111,9 +118,8 @@ impl Departures {
         let operator = self.kv.operator();
         let voters = operator.status(None).await?.members.voters;
         let nodes = voters.iter().filter_map(|voter| voter.node().ok());
-        if self
-            .lowers_quorum(voters.len(), nodes.filter(|node| departed.contains_key(node)).count())
-        {
+        let nodes: Vec<_> = nodes.filter(|node| departed.contains_key(node)).collect();
+        if nodes.contains(&node) && self.lowers_quorum(voters.len(), nodes.len()) {
             operator.release(node).await?;
         }
         Ok(())
@@ -121,11 +127,13 @@ impl Departures {
 
     /// Returns `None` for a voter that stays. The key of a voter outlasts its return by some seconds.
     async fn phase_of(&self, voter: NodeId) -> Option<DeparturePhase> {
-        let has_key = self.client().get(departed_key(voter)).await.transpose()?.is_ok();
+        if matches!(self.client().get(departed_key(voter)).await, Ok(None)) {
+            return None;
+        }
         match report_of(&*self.call, voter, KEY_WITHIN).await {
             Ok(report) => report.is_draining.then_some(DeparturePhase::Stopping),
-            Err(_silent) if has_key => Some(DeparturePhase::Stopped),
-            Err(_silent) => Some(DeparturePhase::Stopping),
+            Err(NoReport::Silent) => Some(DeparturePhase::Stopped),
+            Err(NoReport::NoVoter) => Some(DeparturePhase::Stopping),
         }
     }
 

@@ -346,12 +346,10 @@ impl Resolver {
     }
 
     /// Removes a node that has left the mesh from the cache and from the load balancer.
-    ///
-    /// After a quick restart, a later incarnation can be connected already. The node then stays in the cache.
-    pub(crate) fn gone(&self, node: NodeId, incarnation: u64) {
+    /// A node that has restarted stays in the cache.
+    pub(crate) fn gone(&self, node: NodeId, has_restarted: bool) {
         self.0.balancer.lock().gone(node);
-        let links = self.0.calling.pool.links();
-        if !links.iter().any(|link| link.node() == node && link.peer().incarnation > incarnation) {
+        if !has_restarted {
             self.0.found.lock().gone(node);
         }
     }

@@ -53,8 +53,14 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
             } else {
                 pubsub.left(*node);
             }
-            dht.gone(*node);
-            names.gone(*node, *life);
+            // After a quick restart, a later incarnation can be connected already.
+            let links = pool.links();
+            let has_restarted =
+                links.iter().any(|link| link.node() == *node && link.peer().incarnation > *life);
+            if !has_restarted {
+                dht.gone(*node);
+            }
+            names.gone(*node, has_restarted);
             pubsub.gone(*node);
             relay.gone(*node);
         }

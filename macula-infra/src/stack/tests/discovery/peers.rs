@@ -12,8 +12,10 @@ use crate::dht::proto::lookup::DhtStopReason;
 use crate::dht::proto::node::{self as dht, Quorum};
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
+use crate::membership::event::{DepartureKind, Event};
 use crate::outbound::{FrameSender, OutgoingFrame};
 use crate::stack::Config;
+use crate::stack::services::on_members;
 use crate::transport::lane::Lane;
 use crate::transport::{UNSUPPORTED, Unsupported};
 
@@ -67,6 +69,10 @@ async fn dht_finds_restarted_node_after_late_departure_of_earlier_incarnation() 
     one.infra.services.restart_child(service).await.unwrap();
     until("the departure", || departure.is_cancelled()).await;
     finds(&one, 1).await;
+    let gone = Event::Gone { node: two.infra.mesh.node(), life: 1, how: DepartureKind::Crashed };
+    on_members(mesh)(&gone, None);
+    let found = mesh.dht().lookup(mesh.dht().key(space::ANY, b"a")).await.unwrap();
+    assert_eq!(found.closest.len(), 1);
     one.root.stop().await;
     two.root.stop().await;
 }

@@ -188,6 +188,8 @@ async fn full_embedded_store_deletes_states_that_are_smaller_than_a_stored_reply
     assert!(matches!(cart.call(&tea).await, Err(Error::Full(_))));
     cart.call(&CartOp::Expire(Duration::ZERO)).await.unwrap();
     assert_eq!(cart.call(&Items).await, Ok(Vec::new()));
-    assert!(matches!(node.entity::<Cart>("ben").call(&tea).await, Err(Error::Full(_))));
+    let new = node.entity::<Cart>("ben");
+    assert!(matches!(new.call(&tea).await, Err(Error::Full(_))));
+    assert!(matches!(new.call(&Items).once("key").await, Err(Error::Full(_))));
     node.shutdown().await.unwrap();
 }

@@ -67,7 +67,7 @@ pub(super) struct HeldReply {
 #[derive(Debug, Default)]
 pub(super) struct EntityChanges {
     pub(super) has_record: bool,
-    /// True if the record is without state and reminders, and no messages are sent.
+    /// True if a stored entity has expired, and only its replies are written.
     pub(super) is_deletion: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
     pub(super) handled_messages: bool,

@@ -67,7 +67,7 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
         if !changes.has_record {
             return changes;
         }
-        changes.is_deletion = record.obsolete_ms().is_some() && changes.receivers.is_empty();
+        changes.is_deletion &= record.obsolete_ms().is_some() && changes.receivers.is_empty();
         activation.is_stored = *record != EntityRecord::default();
         match activation.is_stored.then(|| wire::encode(record)).transpose() {
             Ok(value) => changes.rows.push((rows::state(address), value)),

@@ -223,6 +223,7 @@ impl ShardHost {
             earlier.any(|(name, _)| !failures.contains_key(&Background::Reminder(name.clone())))
         };
         if record.expires_ms.take_if(|at| *at <= wall_ms && !has_earlier_reminder(*at)).is_some() {
+            activation.pending.is_deletion |= activation.is_stored;
             (record.state, activation.volatile_state) = (None, None);
             record.reminders.clear();
             activation.failures.retain(|work, _| *work == Background::Message);

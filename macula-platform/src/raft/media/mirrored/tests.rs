@@ -1,0 +1,27 @@
+//! Locks of ranges, which differ between systems.
+
+#![cfg(target_os = "linux")]
+
+use std::ops::Bound;
+
+use redb::StorageBackend as _;
+
+use super::Mirrored;
+use crate::raft::media::{FileStorage as _, Folder};
+use crate::raft::tests::harness::Files;
+
+#[test]
+fn mirrored_file_has_shared_and_exclusive_locks_of_its_file() {
+    let files = Files::new("mirrored-locks");
+    let open = || Mirrored::new(Folder(files.0.clone()).file("a").unwrap(), "a");
+    let (one, other) = (open(), open());
+    let (from, to) = (Bound::Included(0), Bound::Excluded(1));
+    one.lock_range(from, to).unwrap();
+    assert!(other.query_lock_range(from, to).unwrap());
+    assert!(!other.try_lock_shared_range(from, to).unwrap());
+    one.unlock_range(from, to).unwrap();
+    assert!(!other.query_lock_range(from, to).unwrap());
+    one.lock_shared_range(from, to).unwrap();
+    assert!(!other.try_lock_range(from, to).unwrap());
+    assert!(other.try_lock_shared_range(from, to).unwrap());
+}

@@ -188,12 +188,7 @@ impl Effects<Traversal> for NatEffects {
                 tracing::debug!(?found, "reachability changed");
                 nat.0.reachability.send_replace(found);
             }
-            Output::Reason { peer, reason: Some(reason) } => {
-                nat.0.reasons.lock().insert(peer, reason);
-            }
-            Output::Reason { peer, reason: None } => {
-                nat.0.reasons.lock().remove(&peer);
-            }
+            Output::Reason { peer, reason } => self.set_reason(peer, reason),
             Output::Ended(result) => {
                 let outcome = result.err().map_or("direct", RelayReason::name);
                 tracing::debug!(outcome, "hole punching ended");
@@ -259,6 +254,16 @@ impl NatEffects {
                 }
             }
         }));
+    }
+
+    fn set_reason(&self, peer: NodeId, reason: Option<RelayReason>) {
+        use RelayReason::{Declined, Disabled, UdpBlocked};
+        let NatParts { nat, pool, .. } = &*self.parts;
+        pool.book().set_can_punch(peer, !matches!(reason, Some(Declined | Disabled | UdpBlocked)));
+        match reason {
+            Some(reason) => nat.0.reasons.lock().insert(peer, reason),
+            None => nat.0.reasons.lock().remove(&peer),
+        };
     }
 
     fn close_sockets(&mut self, sockets: impl IntoIterator<Item = SocketId>) {

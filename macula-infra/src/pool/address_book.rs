@@ -52,13 +52,16 @@ struct PeerAddresses {
     reported: Vec<SocketAddr>,
     /// Addresses in the record of a member that has checked where it can be dialled.
     verified: Vec<SocketAddr>,
+    /// False while hole punching is impossible. Dials from both sides may then still open two NATs.
+    can_punch: bool,
 }
 
 impl PeerAddresses {
     /// Returns true for a public address that a member with a relay has not verified: probably a closed port of its
     /// NAT. Some routers remember a dial to that port, and then give the pings of hole punching another one.
     fn is_closed(&self, address: SocketAddr) -> bool {
-        self.verified.iter().copied().any(is_overlay)
+        self.can_punch
+            && self.verified.iter().copied().any(is_overlay)
             && is_public(address)
             && !self.verified.contains(&address)
             && !self.configured.contains(&address)
@@ -127,6 +130,7 @@ impl AddressEntries {
                 announced: VecDeque::new(),
                 reported: Vec::new(),
                 verified: Vec::new(),
+                can_punch: true,
             };
             self.peers.insert(peer, entry);
         }
@@ -248,6 +252,13 @@ impl AddressBook {
         }
     }
 
+    /// Records whether hole punching with a peer is possible.
+    pub(crate) fn set_can_punch(&self, peer: NodeId, can_punch: bool) {
+        if let Some(entry) = self.0.lock().peers.get_mut(&peer) {
+            entry.can_punch = can_punch;
+        }
+    }
+
     /// Adds addresses of a seed, or of a peer from before the restart of this node. They are dialled
     /// whatever their scope.
     pub(crate) fn add_seed(&self, peer: NodeId, addresses: &[SocketAddr]) {
@@ -350,6 +361,9 @@ mod tests {
         book.set_verified(peer, &[relayed]);
         assert_eq!(book.addresses(peer), [lan, relayed, public]);
         assert_eq!(book.upgrade_addresses(peer), [lan]);
+        book.set_can_punch(peer, false);
+        assert_eq!(book.upgrade_addresses(peer), [public, lan]);
+        book.set_can_punch(peer, true);
         for verified in [&[relayed, public][..], &[lan], &[]] {
             book.set_verified(peer, verified);
             assert_eq!(book.upgrade_addresses(peer), [public, lan], "{verified:?}");

@@ -41,7 +41,13 @@ async fn idle_members_keep_connections_only_to_their_neighbours() {
         let root = Supervisor::new("root").unwrap().child(spec);
         nodes.push((root.start(TreeOptions::default()).await.unwrap(), infra.mesh));
     }
-    has_members(&first, 9).await;
+    // A node cannot complete its join after its only seed has crashed.
+    let all_joined = async {
+        while nodes.iter().any(|(_, mesh)| mesh.membership().members().len() < 9) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(WITHIN, all_joined).await.expect("a node has not joined");
     first.root.stop().await;
     let is_settled = |mesh: &Mesh| {
         mesh.membership().members().len() == 8 && mesh.calling.pool.links().len() <= 6

@@ -10,9 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::contact::{AddressScope, is_public};
 use crate::transport::overlay::{Overlay, is_overlay};
@@ -25,6 +27,9 @@ const REPORTED_MAX: usize = 4;
 
 /// Maximum number of peers, without those in the configuration.
 const PEERS_MAX: usize = 100_000;
+
+/// Maximum time for which the first dial of a reported public address waits for the peer's record.
+const RECORD_WAIT: Duration = Duration::from_secs(2);
 
 /// Way in which a peer became known. If the book is full, the lower ones are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +59,8 @@ struct PeerAddresses {
     verified: Vec<SocketAddr>,
     /// False while hole punching is impossible. Dials from both sides may then still open two NATs.
     can_punch: bool,
+    /// True until the peer's record says how to reach it, or a dial has waited for that in vain.
+    awaits_record: bool,
 }
 
 impl PeerAddresses {
@@ -65,6 +72,14 @@ impl PeerAddresses {
             && is_public(address)
             && !self.verified.contains(&address)
             && !self.configured.contains(&address)
+    }
+
+    /// Returns true if only the peer's record can tell whether a reported address [is closed](Self::is_closed).
+    fn may_be_closed(&self) -> bool {
+        self.awaits_record
+            && self.configured.is_empty()
+            && self.announced.is_empty()
+            && self.reported.iter().copied().any(is_public)
     }
 
     /// Adds an address that a third node has reported.
@@ -96,6 +111,8 @@ struct AddressEntries {
     has_machine: bool,
     /// True if this node or a peer of it has a link-local address.
     has_link: bool,
+    /// Wakes the dials that wait for a record.
+    records: watch::Sender<()>,
 }
 
 impl AddressEntries {
@@ -131,6 +148,7 @@ impl AddressEntries {
                 reported: Vec::new(),
                 verified: Vec::new(),
                 can_punch: true,
+                awaits_record: true,
             };
             self.peers.insert(peer, entry);
         }
@@ -187,6 +205,7 @@ impl AddressBook {
             next_number: 0,
             has_machine: false,
             has_link: false,
+            records: watch::Sender::default(),
         })))
     }
 
@@ -243,12 +262,32 @@ impl AddressBook {
         self.0.lock().report(peer, addresses, Origin::Met);
     }
 
-    /// Records all addresses that a member has verified. Empty for a member that verifies none.
-    pub(crate) fn set_verified(&self, peer: NodeId, addresses: &[SocketAddr]) {
+    /// Records all addresses that a member has verified so far. `None` for a release that verifies none.
+    pub(crate) fn set_verified(&self, peer: NodeId, addresses: Option<&[SocketAddr]>) {
         let mut entries = self.0.lock();
-        entries.report(peer, addresses, Origin::Met);
+        let verified = addresses.unwrap_or_default();
+        if addresses.is_none() {
+            entries.entry(peer, Origin::Met);
+        }
+        entries.report(peer, verified, Origin::Met);
         if let Some(entry) = entries.peers.get_mut(&peer) {
-            addresses.clone_into(&mut entry.verified);
+            verified.clone_into(&mut entry.verified);
+            entry.awaits_record &= addresses.is_some_and(<[_]>::is_empty);
+        }
+        entries.records.send_replace(());
+    }
+
+    /// Waits a short time for the record of a peer that may be behind a NAT. The DHT can report the public address of a
+    /// new node before that node has found its NAT.
+    pub(super) async fn wait_for_record(&self, peer: NodeId) {
+        let mut records = self.0.lock().records.subscribe();
+        let has_to_wait =
+            || self.0.lock().peers.get(&peer).is_some_and(PeerAddresses::may_be_closed);
+        let arrival = async { while has_to_wait() && records.changed().await.is_ok() {} };
+        if tokio::time::timeout(RECORD_WAIT, arrival).await.is_err()
+            && let Some(entry) = self.0.lock().peers.get_mut(&peer)
+        {
+            entry.awaits_record = false;
         }
     }
 
@@ -266,6 +305,7 @@ impl AddressBook {
         if let Some(entry) = entries.entry(peer, Origin::Met) {
             let usable = addresses.iter().filter(|address| address.port() != 0);
             usable.for_each(|address| entry.report(*address));
+            entry.awaits_record = false;
         }
     }
 
@@ -328,8 +368,9 @@ impl AddressBook {
 
 #[cfg(test)]
 mod tests {
-    use super::{ADDRESSES_MAX, AddressBook, REPORTED_MAX};
+    use super::{ADDRESSES_MAX, AddressBook, RECORD_WAIT, REPORTED_MAX};
     use crate::transport::overlay::Overlay;
+    use futures_util::FutureExt as _;
     use macula_core::identity::{Keypair, NodeId};
     use std::net::SocketAddr;
 
@@ -358,19 +399,46 @@ mod tests {
         let (public, lan, relayed) =
             (at("192.0.2.1:7400"), at("10.0.0.7:7400"), Overlay::address_of(peer));
         book.add_hint(peer, &[public, lan, relayed]);
-        book.set_verified(peer, &[relayed]);
+        book.set_verified(peer, Some(&[relayed]));
         assert_eq!(book.addresses(peer), [lan, relayed, public]);
         assert_eq!(book.upgrade_addresses(peer), [lan]);
         book.set_can_punch(peer, false);
         assert_eq!(book.upgrade_addresses(peer), [public, lan]);
         book.set_can_punch(peer, true);
         for verified in [&[relayed, public][..], &[lan], &[]] {
-            book.set_verified(peer, verified);
+            book.set_verified(peer, Some(verified));
             assert_eq!(book.upgrade_addresses(peer), [public, lan], "{verified:?}");
         }
-        book.set_verified(peer, &[relayed]);
+        book.set_verified(peer, Some(&[relayed]));
         book.add(peer, [public]);
         assert_eq!(book.addresses(peer), [public, lan, relayed]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dial_of_reported_public_address_waits_for_record_with_address() {
+        let (book, peer) = (AddressBook::default(), node(1));
+        book.add_hint(peer, &[at("192.0.2.1:7400")]);
+        let mut waiting = Box::pin(book.wait_for_record(peer));
+        book.set_verified(peer, Some(&[]));
+        assert_eq!((&mut waiting).now_or_never(), None);
+        book.set_verified(peer, Some(&[Overlay::address_of(peer)]));
+        assert_eq!(waiting.now_or_never(), Some(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dial_waits_for_record_only_once_and_only_without_other_source() {
+        let (book, public) = (AddressBook::default(), at("192.0.2.1:7400"));
+        book.add(node(2), [public]);
+        book.add_seed(node(3), &[public]);
+        book.learn(node(4), public, &[public]);
+        book.set_verified(node(5), None);
+        (1..=5).for_each(|seed| book.add_hint(node(seed), &[at("192.0.2.2:7400")]));
+        book.add_hint(node(6), &[at("10.0.0.1:7400")]);
+        tokio::time::timeout(RECORD_WAIT / 2, book.wait_for_record(node(1))).await.unwrap_err();
+        book.wait_for_record(node(1)).await;
+        for seed in 1..=7 {
+            assert_eq!(book.wait_for_record(node(seed)).now_or_never(), Some(()), "{seed}");
+        }
     }
 
     #[test]

@@ -212,6 +212,7 @@ impl Pool {
     /// Requests a connection from the policy. `None` if the granted connection was already
     /// draining, or if the policy was restarted.
     async fn request(&self, peer: NodeId) -> Result<Option<ConnectionGuard>, ConnectError> {
+        self.0.book.wait_for_record(peer).await;
         let id = AcquireId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
         let (addresses, is_unverified) =
             (self.0.book.addresses(peer), self.0.book.is_unverified(peer));

@@ -37,7 +37,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
     Arc::new(move |event: &Event, contact: Option<&Contact>| match (event, contact) {
         (Event::Joined { .. } | Event::Returned { .. } | Event::Updated { .. }, Some(contact)) => {
             let verifies = !membership.runs_first_release(contact.node);
-            pool.book().set_verified(contact.node, if verifies { &contact.addresses } else { &[] });
+            pool.book().set_verified(contact.node, verifies.then_some(&contact.addresses));
             pool.add_member(contact.node, &contact.addresses);
             dht.heard(vec![contact.without_relayed()]);
             relay.changed();

@@ -10,12 +10,17 @@ use super::api::{ADOPTED, AcquireError, AttemptId, CloseReason, DialFailure, Out
 use super::peer::{Conn, Dial};
 use super::policy::{CapacityWaiter, Policy, Timer};
 use crate::link::ConnId;
+use crate::transport::overlay::is_overlay;
 
 /// Maximum number of addresses that a dial tries.
 const ADDRESSES_MAX: usize = 8;
 
 /// Maximum number of concurrent attempts to dial a peer that is known only from reports.
 const UNVERIFIED_ATTEMPTS_MAX: usize = 2;
+
+/// Factor of the delay after the dial of a relayed address. Its handshake takes longer, and the addresses after it are
+/// probably closed ports of a NAT, whose dial can hinder hole punching.
+const RELAYED_RACE_FACTOR: u32 = 8;
 
 /// Maximum duration of a dial once it has capacity. The endpoint's handshake timeout ends each
 /// attempt earlier. If that notification is lost, the dial ends all the same.
@@ -110,7 +115,8 @@ impl Policy {
             let attempt = AttemptId(self.next_attempt);
             dial.attempts.insert(attempt);
             if !dial.todo.is_empty() {
-                self.timers.set(Timer::Race(id), now + self.config.race_delay);
+                let factor = if is_overlay(address) { RELAYED_RACE_FACTOR } else { 1 };
+                self.timers.set(Timer::Race(id), now + self.config.race_delay * factor);
             }
             self.attempts.insert(attempt, id);
             self.stats.dials += 1;

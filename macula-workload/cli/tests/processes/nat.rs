@@ -38,10 +38,7 @@ fn check_pair(networks: [Network; 2], listen: &str) {
         [Symmetric, Unfiltered] | [Unfiltered, Symmetric] => Some("no_response"),
         _ => None,
     };
-    // A dial from before a node has found its NAT blocks the port of such a router, until no ping comes for 30 s.
-    let is_blocked = networks.contains(&Unfiltered) && listen != "[]";
-    let within = if is_blocked { lab::WITHIN * 3 } else { lab::WITHIN };
-    lab::until_within(within, &format!("the path of {networks:?} with {listen}"), || {
+    until(&format!("the path of {networks:?} with {listen}"), || {
         assert!(a.calls(&b), "a call has failed between {networks:?}");
         match reason {
             Some(reason) => a.sees(&b, "path_reason") == reason,

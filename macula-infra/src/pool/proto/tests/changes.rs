@@ -6,6 +6,7 @@ use super::super::{ADOPTED, AttemptId, CloseReason, ConnId, Input, Output};
 use super::directed::{dial, want};
 use super::{begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
+use crate::transport::overlay::Overlay;
 
 fn accepted(conn: u64, peer: NodeId) -> Input {
     Input::Accepted { peer, conn: ConnId(conn), incarnation: 1, relayed: false }
@@ -93,4 +94,15 @@ fn full_peer_table_forgets_oldest_unconnected_peer() {
     }
     let forgotten: Vec<_> = peers.iter().filter(|peer| policy.health(**peer).is_none()).collect();
     assert_eq!(forgotten, [&peers[1]]);
+}
+
+#[test]
+fn dial_gives_relayed_address_more_time_before_next_address() {
+    let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
+    let mut request = want(1, peer, &[1]);
+    let Input::Want { addresses, .. } = &mut request else { panic!("{request:?}") };
+    addresses.insert(0, Overlay::address_of(peer));
+    tell(&mut policy, now, request);
+    assert_eq!(wake(&mut policy, now + ms(1_999)), []);
+    assert_eq!(wake(&mut policy, now + ms(2_000)), [dial(2, peer, 1)]);
 }

@@ -15,7 +15,7 @@ use super::super::{Folders, Running, macula, text, told};
 pub(super) const SEED: &str = "44.128.0.1:7400";
 
 /// A bound for the worst machine.
-pub(super) const WITHIN: Duration = Duration::from_secs(90);
+const WITHIN: Duration = Duration::from_secs(90);
 
 /// Only nodes with the role `callee` respond to `node.ping`.
 const RULES: &str = r#"access.rules=[{effect="allow",actions=["advertise"],roles=["callee"],names=["node.ping"]},
@@ -142,14 +142,9 @@ pub(super) fn remove_sites() {
 /// Waits until a condition holds.
 #[track_caller]
 pub(crate) fn until(what: &str, holds: impl Fn() -> bool) {
-    until_within(WITHIN, what, holds);
-}
-
-#[track_caller]
-pub(super) fn until_within(within: Duration, what: &str, holds: impl Fn() -> bool) {
-    let end = TokioClock.now() + within;
+    let end = TokioClock.now() + WITHIN;
     while !holds() {
-        assert!(TokioClock.now() < end, "not within {within:?}: {what}");
+        assert!(TokioClock.now() < end, "not within {WITHIN:?}: {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

@@ -169,7 +169,7 @@ fn classify(
     last: &mut Option<([u8; ID_LEN], Option<Side>)>,
 ) -> DatagramClass {
     let (id, untagged) = match payload {
-        [] | [..SHORT_HEADER, ..] => return DatagramClass::Probe,
+        [] | [0..SHORT_HEADER, ..] => return DatagramClass::Probe,
         [SHORT_HEADER..LONG_HEADER, rest @ ..] => (rest.first_chunk(), DatagramClass::Unknown),
         // The version has four bytes.
         [_, _, _, _, _, len, rest @ ..] if usize::from(*len) == ID_LEN => {

@@ -5,6 +5,8 @@
 pub(super) mod balance;
 pub(super) mod host;
 pub(super) mod placement;
+#[cfg(test)]
+mod tests;
 
 use std::time::Instant;
 

@@ -4,6 +4,8 @@ mod applying;
 pub(super) mod log_entry;
 mod sessions;
 mod storing;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Ordering;
 use std::ops::Bound;

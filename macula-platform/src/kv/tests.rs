@@ -8,6 +8,7 @@ mod clients;
 mod clusters;
 mod discovery;
 mod histories;
+mod lease_timers;
 mod leases;
 mod linear;
 mod live_maps;

@@ -14,6 +14,7 @@ mod gates;
 mod group;
 pub(crate) mod harness;
 mod import;
+mod leadership;
 mod logs;
 mod openraft_behaviour;
 pub(crate) mod pause;
@@ -23,6 +24,7 @@ mod restored;
 mod slow_links;
 mod suite;
 mod supervised;
+mod transfers;
 
 use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};

@@ -428,3 +428,71 @@ fn loss_reasons_have_label_and_explanation() {
         assert_eq!(why.word(), label);
     }
 }
+
+#[test]
+fn candidate_repeats_failed_grant_after_delay_with_jitter() {
+    let (mut one, mut delays) = (granting(), Vec::new());
+    for serial in 1..10 {
+        one.tell(Input::Granted { serial: serial - 1, lease: None });
+        assert_eq!(one.candidate.poll_timeout(), None);
+        one.tell(Input::Granted { serial, lease: None });
+        let failed = one.at;
+        assert_eq!(one.wait(), [Output::Grant { serial: serial + 1 }]);
+        delays.push(one.at - failed);
+    }
+    assert!(delays.iter().all(|delay| (TTL / 16..=TTL * 3 / 32).contains(delay)), "{delays:?}");
+    assert_ne!(delays.iter().min(), delays.iter().max());
+}
+
+#[test]
+fn candidate_abandons_claim_whose_response_arrives_at_deadline() {
+    for outcome in [ClaimOutcome::Won(ME), ClaimOutcome::Unknown] {
+        let mut one = claiming();
+        one.at += HOLDS;
+        assert_eq!(
+            one.tell(Input::Claimed { serial: 2, lease: 95, outcome }),
+            [Output::Release(95)]
+        );
+    }
+}
+
+#[test]
+fn candidate_repeats_lost_claim_only_if_key_was_freed_since() {
+    for (freed, repeats) in [(109, false), (111, true)] {
+        let mut one = claiming();
+        one.tell(Input::Seen(freed, None));
+        let outcome = ClaimOutcome::Lost(110, Holder { token: FencingToken(110), is_asked: false });
+        one.tell(Input::Claimed { serial: 2, lease: 95, outcome });
+        assert_eq!(one.candidate.poll_timeout().is_some(), repeats);
+    }
+}
+
+#[test]
+fn leader_ignores_resignation_request_to_predecessor_and_second_campaign() {
+    let mut one = claiming();
+    one.tell(Input::Seen(93, Some(Holder { token: FencingToken(92), is_asked: true })));
+    one.tell(WON);
+    one.tell(Input::Campaign);
+    assert_eq!((one.candidate.leads(), one.candidate.is_idle()), (Some(ME), false));
+}
+
+#[test]
+fn leader_has_at_most_three_keep_alives_in_flight() {
+    let mut one = claiming();
+    one.tell(WON);
+    let asked = one.now();
+    assert_eq!([(); 4].map(|()| one.wait().len()), [1, 1, 1, 0]);
+    // The first keep-alive is as old as the grant, and extends nothing.
+    assert_eq!(one.tell(Input::Kept { lease: 95, asked, kept: LeaseKeepAliveOutcome::Yes }), []);
+    assert_eq!(one.wait(), [Output::KeepAlive { lease: 95, asked: one.now() }]);
+}
+
+#[test]
+fn resigned_leader_waits_for_clones_only_until_lease_has_expired() {
+    let mut one = claiming();
+    one.tell(WON);
+    one.tell(Input::Resign);
+    let resigned = one.at;
+    assert_eq!(one.wait(), []);
+    assert_eq!((one.at - resigned, one.candidate.is_idle()), (HOLDS + TTL / 3, true));
+}

@@ -1,0 +1,10 @@
+//! Rules of the host and of the placement, one input at a time.
+
+mod background;
+mod commits;
+mod driver;
+mod lifecycle;
+mod outcomes;
+mod placement;
+mod plans;
+mod shards;

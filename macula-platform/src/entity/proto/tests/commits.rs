@@ -1,0 +1,88 @@
+//! Group commit: when a commit leaves, and how much it holds.
+
+use bytes::Bytes;
+
+use super::driver::{HostDriver, address, message, record, write};
+use crate::entity::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
+use crate::entity::{EntityMessage, EntityStoreError, JobOutcome, StoreCommit};
+
+/// Returns an outcome with one row for the state, and one for each message.
+fn send(count: usize, body_len: usize) -> JobOutcome {
+    let mut outcome = write(1);
+    for _ in 0..count {
+        let message = EntityMessage { body: vec![0; body_len].into(), ..message("message") };
+        outcome.actions.tell(address("b"), message).unwrap();
+    }
+    outcome
+}
+
+/// Returns a host with two commits in flight, behind which an entity waits with each outcome.
+fn congested(outcomes: Vec<JobOutcome>) -> HostDriver {
+    let mut host = HostDriver::new();
+    for id in ["a", "b"] {
+        host.running(id, &record(1));
+        assert_eq!(host.finish(id, write(1)), "commit");
+    }
+    for (number, outcome) in outcomes.into_iter().enumerate() {
+        host.running(&number.to_string(), &record(1));
+        assert_eq!(host.finish(&number.to_string(), outcome), "");
+    }
+    host
+}
+
+fn first_group(outcomes: Vec<JobOutcome>) -> StoreCommit {
+    let mut host = congested(outcomes);
+    assert_eq!(host.committed(Ok(())), "done, commit");
+    host.last_commit().clone()
+}
+
+#[test]
+fn third_commit_waits_until_it_has_64_entities() {
+    let mut host = congested(vec![write(1); 63]);
+    host.running("c", &record(1));
+    assert_eq!(host.finish("c", write(1)), "commit");
+    assert_eq!(host.last_commit().writes.len(), 64);
+}
+
+#[test]
+fn group_ends_before_entity_that_exceeds_row_limit() {
+    assert_eq!(first_group(vec![send(63, 0), send(63, 0)]).writes.len(), 128);
+    assert_eq!(first_group(vec![send(63, 0), send(64, 0)]).writes.len(), 64);
+}
+
+#[test]
+fn group_ends_before_entity_that_exceeds_length_limit() {
+    let rows = |len| first_group(vec![write(900_000), write(900_000), write(len)]).writes;
+    let row_len = |(key, value): (String, Option<Bytes>)| key.len() + value.unwrap().len();
+    let free_len = COMMIT_LEN_MAX - rows(100_000).into_iter().map(row_len).sum::<usize>();
+    assert_eq!(rows(100_000 + free_len).len(), 3);
+    assert_eq!(rows(100_001 + free_len).len(), 2);
+}
+
+#[test]
+fn group_refused_by_full_store_is_repeated_as_single_commits_16_at_a_time() {
+    let full = || Err(EntityStoreError::Full("quota".to_owned()));
+    let mut host = congested(vec![write(1); 17]);
+    host.committed(Ok(()));
+    host.committed(Ok(()));
+    assert_eq!(host.committed(full()), ["commit"; 16].join(", "));
+    assert!(host.commits.iter().all(|(_, commit)| commit.writes.len() == 1));
+    assert_eq!(host.committed(full()), "Full, stop 0, commit");
+    assert_eq!(host.committed(Ok(())), "done");
+}
+
+#[test]
+fn next_job_waits_for_commit_that_it_could_overfill() {
+    for (outcome, before, after) in [
+        (send(60, 0), "run a call, commit", "done, notify"),
+        (send(61, 0), "commit", "done, run a call, notify"),
+        (send(1, REQUEST_LEN_MAX / 2), "run a call, commit", "done, notify"),
+        (send(1, REQUEST_LEN_MAX), "commit", "done, run a call, notify"),
+    ] {
+        let mut host = HostDriver::new();
+        host.running("a", &record(1));
+        host.call("a");
+        assert_eq!(host.finish("a", outcome), before);
+        assert_eq!(host.committed(Ok(())), after);
+    }
+}

@@ -1,0 +1,296 @@
+//! Lease, offer and claims of the first host of a table.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::machine::Machine as _;
+use macula_core::settings::{ms, secs};
+use macula_core::wire;
+
+use super::driver::KIND;
+use super::plans::TableHost::{self, Leaving, Staying, Upgraded};
+use super::plans::table;
+use crate::entity::Config;
+use crate::entity::address::ShardId;
+use crate::entity::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
+use crate::entity::table::{COPY_KEY, HostOffer, PlacementTable, StoreMarker, host_key, shard_key};
+use crate::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use crate::kv::limits::ENTITY_STORE;
+use crate::raft::tests::harness::node;
+
+const MARKER: Revision = 7;
+const EVEN: &[TableHost] = &[Staying(64), Staying(64)];
+
+fn shard(number: u8) -> ShardId {
+    ShardId { number, kind: KIND.into() }
+}
+
+/// Driver whose steps return orders and outputs as a short text, such as `open 0..64, hold drain`.
+struct PlacementDriver {
+    placement: ShardPlacement,
+    now: Instant,
+    table: PlacementTable,
+    /// Conditions of the last transaction.
+    conditions: Vec<TxnCondition>,
+}
+
+impl PlacementDriver {
+    /// Returns a host that waits for its lease and for the check of the store.
+    fn new(hosts: &[TableHost]) -> Self {
+        let placement = ShardPlacement::new(node(1), "old".to_owned(), Config::default());
+        let marker = Some((StoreMarker::default(), MARKER));
+        let table = PlacementTable { marker, ..PlacementTable::default() };
+        let mut driver = Self { placement, now: TokioClock.now(), table, conditions: Vec::new() };
+        driver.handle(Input::Kind { kind: KIND.into(), is_hosted: true });
+        assert_eq!(driver.set_hosts(hosts), "check store, grant");
+        driver
+    }
+
+    fn serving(hosts: &[TableHost]) -> Self {
+        let mut driver = Self::new(hosts);
+        driver.store_checked(true);
+        driver.granted(1);
+        driver
+    }
+
+    fn store_checked(&mut self, is_usable: bool) -> String {
+        self.handle(Input::StoreChecked { marker: Some(MARKER), is_usable })
+    }
+
+    /// Grants a lease that needs no renewal during a test.
+    fn granted(&mut self, lease: LeaseId) -> String {
+        self.handle(Input::Granted(Some((lease, self.now + secs(3_600)))))
+    }
+
+    fn renewed(&mut self, lease: LeaseId, renewal: LeaseRenewal) -> String {
+        self.handle(Input::Renewed { lease, renewal })
+    }
+
+    fn set_hosts(&mut self, hosts: &[TableHost]) -> String {
+        self.table.kinds.insert(KIND.into(), table(hosts));
+        self.publish()
+    }
+
+    /// Ends the transaction in flight, and delivers the table with a new revision.
+    fn publish(&mut self) -> String {
+        self.placement.handle(self.now, Input::TxnDone);
+        self.table.revision += 1;
+        self.handle(Input::Table(Arc::new(self.table.clone())))
+    }
+
+    fn handle(&mut self, input: Input) -> String {
+        self.placement.handle(self.now, input);
+        self.outputs()
+    }
+
+    fn pass(&mut self, span_ms: u64) -> String {
+        self.now += ms(span_ms);
+        while let Some((at, _)) = self.placement.poll_timeout().filter(|(at, _)| *at <= self.now) {
+            self.placement.handle_timeout(at);
+        }
+        self.outputs()
+    }
+
+    /// Returns the outputs after a span, and asserts that there are none before its end.
+    #[track_caller]
+    fn after(&mut self, span_ms: u64) -> String {
+        assert_eq!(self.pass(span_ms - 1), "", "outputs before {span_ms} ms");
+        self.pass(1)
+    }
+
+    fn outputs(&mut self) -> String {
+        let orders = std::iter::from_fn(|| self.placement.poll_order()).map(|order| match order {
+            ShardOrder::Open(shard) => ("open", shard.number),
+            ShardOrder::Close(shard) => ("close", shard.number),
+            ShardOrder::Abort(shard) => ("abort", shard.number),
+        });
+        let mut texts = ranges(&orders.collect::<Vec<_>>());
+        while let Some(output) = self.placement.poll_output() {
+            texts.push(match output {
+                Output::Grant(_) => "grant".to_owned(),
+                Output::Renew(lease) => format!("renew {lease}"),
+                Output::Revoke(lease) => format!("revoke {lease}"),
+                Output::Txn(Txn { conditions, then, .. }) => {
+                    self.conditions = conditions;
+                    describe(&then)
+                }
+                Output::CheckStore(_) => "check store".to_owned(),
+                Output::RefreshTable => "refresh".to_owned(),
+                Output::HoldDrain(true) => "hold drain".to_owned(),
+                Output::HoldDrain(false) => "allow drain".to_owned(),
+                Output::Stopped => "stopped".to_owned(),
+            });
+        }
+        texts.join(", ")
+    }
+}
+
+/// Joins equal actions on consecutive shards.
+fn ranges(actions: &[(&str, u8)]) -> Vec<String> {
+    let runs = actions.chunk_by(|before, next| (before.0, before.1 + 1) == *next);
+    runs.map(|run| format!("{} {}..{}", run[0].0, run[0].1, run[run.len() - 1].1 + 1)).collect()
+}
+
+fn describe(ops: &[TxnOp]) -> String {
+    let own = host_key(KIND, node(1));
+    let action = |op: &TxnOp| {
+        let (_, number) = str::from_utf8(op.key()).unwrap().rsplit_once("/shard/").unwrap();
+        (if matches!(op, TxnOp::Delete(_)) { "release" } else { "claim" }, number.parse().unwrap())
+    };
+    match ops {
+        [TxnOp::Delete(key)] if *key == own => "delete offer".to_owned(),
+        [TxnOp::Put { key, value, lease: Some(1) }] if *key == own => {
+            let offer: HostOffer = wire::decode(value).unwrap();
+            String::from(if offer.is_leaving { "offer as leaving" } else { "offer" })
+        }
+        _ => ranges(&ops.iter().map(action).collect::<Vec<_>>()).join(", "),
+    }
+}
+
+#[test]
+fn host_offers_itself_after_store_check_and_claims_shards_in_guarded_batches() {
+    let mut host = PlacementDriver::new(&[]);
+    assert_eq!(host.granted(1), "");
+    assert_eq!(host.store_checked(true), "offer");
+    assert_eq!(host.set_hosts(&[Staying(0)]), "claim 0..64");
+    assert_eq!(host.set_hosts(&[Staying(127)]), "open 0..127, claim 127..128, hold drain");
+    let guards = [
+        TxnCondition { key: shard_key(&shard(127)), holds: Compare::Absent },
+        TxnCondition { key: COPY_KEY.into(), holds: Compare::Absent },
+        TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(MARKER) },
+    ];
+    assert_eq!(host.conditions, guards);
+}
+
+#[test]
+fn transaction_without_effect_is_repeated_after_its_response_and_a_delay() {
+    let mut host = PlacementDriver::serving(&[]);
+    assert_eq!(host.handle(Input::TxnDone), "");
+    assert_eq!(host.handle(Input::Table(Arc::new(host.table.clone()))), "");
+    assert_eq!(host.after(200), "refresh, offer");
+    assert_eq!(host.after(200), "refresh");
+    assert_eq!(host.handle(Input::TxnDone), "offer");
+}
+
+#[test]
+fn lease_is_renewed_after_a_fifth_of_its_ttl_and_aborts_shards_when_it_lapses() {
+    let mut host = PlacementDriver::new(EVEN);
+    host.handle(Input::Granted(None));
+    assert_eq!(host.after(200), "grant");
+    host.store_checked(true);
+    host.handle(Input::Granted(Some((1, host.now + ms(2_500)))));
+    assert_eq!(host.after(500), "renew 1");
+    assert_eq!(host.renewed(1, LeaseRenewal::Failed), "");
+    assert_eq!(host.after(50), "renew 1");
+    assert_eq!(host.renewed(1, LeaseRenewal::Until(host.now + ms(2_500))), "");
+    assert_eq!(host.after(500), "renew 1");
+    assert_eq!(host.after(950), "check store");
+    assert_eq!(host.after(1_050), "abort 0..64, grant, allow drain");
+}
+
+#[test]
+fn ended_lease_aborts_shards_only_if_it_is_the_current_one() {
+    let mut host = PlacementDriver::serving(EVEN);
+    assert_eq!(host.renewed(9, LeaseRenewal::Ended), "");
+    assert_eq!(host.renewed(1, LeaseRenewal::Ended), "abort 0..64, grant, allow drain");
+}
+
+#[test]
+fn offer_of_earlier_lease_is_deleted_only_for_hosted_kind() {
+    for (is_hosted, expected) in [(true, "delete offer"), (false, "")] {
+        let mut host = PlacementDriver::new(EVEN);
+        host.handle(Input::Kind { kind: KIND.into(), is_hosted });
+        host.store_checked(true);
+        assert_eq!(host.granted(9), expected);
+    }
+}
+
+#[test]
+fn host_closes_shards_of_removed_kind_and_deletes_its_offer() {
+    let mut host = PlacementDriver::serving(EVEN);
+    let removed = Input::Kind { kind: KIND.into(), is_hosted: false };
+    assert_eq!(host.handle(removed), "close 0..64, delete offer");
+}
+
+#[test]
+fn host_closes_shards_while_store_is_copied() {
+    let mut host = PlacementDriver::serving(EVEN);
+    host.table.is_copying = true;
+    assert_eq!(host.publish(), "close 0..64");
+}
+
+#[test]
+fn host_aborts_shard_that_another_host_has_claimed() {
+    let mut host = PlacementDriver::serving(EVEN);
+    assert_eq!(host.set_hosts(&[Staying(63), Staying(65)]), "abort 63..64");
+}
+
+#[test]
+fn host_with_unusable_store_releases_shards_without_opening_them() {
+    let mut host = PlacementDriver::new(EVEN);
+    host.store_checked(false);
+    assert_eq!(host.after(200), "check store");
+    assert_eq!(host.granted(1), "offer as leaving, hold drain");
+    assert_eq!(host.set_hosts(&[Leaving(64), Staying(64)]), "release 0..64");
+}
+
+#[test]
+fn drain_closes_few_shards_at_a_time_and_releases_each_once_closed() {
+    let mut host = PlacementDriver::serving(EVEN);
+    assert_eq!(host.handle(Input::Drain(true)), "offer as leaving");
+    assert_eq!(host.set_hosts(&[Leaving(64), Staying(64)]), "close 0..8");
+    assert_eq!(host.handle(Input::Closed(shard(3))), "release 3..4");
+    let own_claim = TxnCondition { key: shard_key(&shard(3)), holds: Compare::CreatedAt(1) };
+    assert_eq!(host.conditions, [own_claim]);
+}
+
+#[test]
+fn drain_does_not_wait_for_shards_without_successor() {
+    let mut host = PlacementDriver::serving(&[Staying(128), Leaving(0)]);
+    assert_eq!(host.handle(Input::Drain(true)), "offer as leaving, allow drain");
+    assert_eq!(host.handle(Input::Drain(false)), "hold drain");
+}
+
+#[test]
+fn stop_revokes_lease_once_all_shards_are_closed() {
+    let mut host = PlacementDriver::serving(&[Staying(2), Staying(126)]);
+    assert_eq!(host.handle(Input::Stop), "close 0..2, offer as leaving");
+    for input in [Input::Drain(false), Input::Revoked, Input::Closed(shard(0))] {
+        assert_eq!(host.handle(input), "");
+    }
+    assert_eq!(host.handle(Input::Closed(shard(1))), "revoke 1");
+    assert_eq!(host.handle(Input::Stop), "");
+    assert_eq!(host.handle(Input::Revoked), "stopped");
+}
+
+#[test]
+fn stop_requests_no_new_lease_when_lease_ends() {
+    let mut host = PlacementDriver::serving(EVEN);
+    host.handle(Input::Stop);
+    assert_eq!(host.renewed(1, LeaseRenewal::Ended), "abort 0..64, stopped, allow drain");
+}
+
+#[test]
+fn host_claims_own_share_first_and_that_of_others_after_a_second_without_progress() {
+    let mut host = PlacementDriver::serving(&[Staying(62), Staying(62)]);
+    assert_eq!(host.pass(1_000), "refresh");
+    assert_eq!(host.handle(Input::TxnDone), "claim 124..126");
+    assert_eq!(host.set_hosts(&[Staying(64), Staying(62)]), "open 62..64");
+    assert_eq!(host.after(1_000), "check store, claim 126..128");
+}
+
+#[test]
+fn draining_host_claims_no_overdue_shards() {
+    let mut host = PlacementDriver::serving(&[Leaving(0), Staying(120)]);
+    host.handle(Input::Drain(true));
+    assert_eq!(host.publish(), "");
+    assert_eq!(host.pass(1_500), "");
+}
+
+#[test]
+fn old_version_receives_shards_ten_minutes_after_last_change_of_hosts() {
+    let mut host = PlacementDriver::serving(&[Staying(64), Staying(0), Upgraded(64)]);
+    assert_eq!(host.after(2_000), "check store");
+    assert_eq!(host.after(598_000), "close 0..4");
+}

@@ -1,0 +1,72 @@
+//! Plans for given tables: the shards that each host claims and releases.
+
+use crate::entity::proto::balance::plan;
+use crate::entity::table::{HostEntry, HostOffer, KindTable, ShardClaim};
+use crate::raft::tests::harness::node;
+
+use TableHost::{Leaving, Staying, Upgraded};
+
+/// Host with a number of shards.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum TableHost {
+    Staying(usize),
+    Leaving(usize),
+    /// Staying host of another version.
+    Upgraded(usize),
+}
+
+/// Returns a table of hosts with consecutive shards. Host `n` has lease `n`, and wrote its keys at revision `n`.
+pub(super) fn table(hosts: &[TableHost]) -> KindTable {
+    let (mut table, mut shards) = (KindTable::default(), 0..128_u8);
+    for (number, host) in (1_u8..).zip(hosts) {
+        let (version, is_leaving, count) = match *host {
+            Staying(count) => ("old", false, count),
+            Leaving(count) => ("old", true, count),
+            Upgraded(count) => ("new", false, count),
+        };
+        let (node, lease) = (node(number), u64::from(number));
+        let offer = HostOffer { version: version.to_owned(), is_leaving };
+        table.hosts.insert(node, HostEntry { offer, lease, joined: lease });
+        let claim = ShardClaim { node, lease, created: lease };
+        table.claims.extend(shards.by_ref().take(count).map(|shard| (shard, claim)));
+    }
+    table
+}
+
+#[test]
+fn plan_gives_slices_of_free_shards_to_least_loaded_eligible_hosts() {
+    for (hosts, is_deploying, expected) in [
+        ([Staying(0), Staying(0), Staying(0)], false, [0..43, 43..86, 86..128]),
+        ([Staying(60), Staying(30), Staying(20)], false, [0..0, 110..114, 114..128]),
+        ([Leaving(0), Staying(0), Upgraded(0)], false, [0..0, 0..64, 64..128]),
+        ([Leaving(0), Leaving(0), Leaving(0)], false, [0..43, 43..86, 86..128]),
+        ([Staying(0), Upgraded(0), Upgraded(0)], true, [0..0, 0..64, 64..128]),
+        // A restart of an old host does not make its version the newest.
+        ([Staying(0), Upgraded(0), Staying(0)], true, [0..0, 0..128, 0..0]),
+    ] {
+        let table = table(&hosts);
+        let claims = [1, 2, 3].map(|lease| plan(&table, lease, is_deploying, 8).claim);
+        assert_eq!(claims, expected.map(Vec::<u8>::from_iter), "{hosts:?}");
+    }
+}
+
+#[test]
+fn plan_releases_shards_of_leaving_hosts_first_and_within_move_limit() {
+    for (hosts, expected) in [
+        ([Staying(43), Staying(43), Staying(42)], [0, 0, 0]),
+        ([Staying(44), Staying(42), Staying(42)], [1, 0, 0]),
+        ([Staying(45), Staying(45), Staying(38)], [2, 2, 0]),
+        ([Staying(64), Staying(64), Staying(0)], [4, 4, 0]),
+        // Free shards count as moving.
+        ([Staying(125), Staying(0), Staying(0)], [5, 0, 0]),
+        ([Leaving(3), Staying(100), Staying(25)], [3, 5, 0]),
+        ([Leaving(128), Leaving(0), Leaving(0)], [0, 0, 0]),
+    ] {
+        let table = table(&hosts);
+        assert_eq!(
+            [1, 2, 3].map(|lease| plan(&table, lease, false, 8).release),
+            expected,
+            "{hosts:?}"
+        );
+    }
+}

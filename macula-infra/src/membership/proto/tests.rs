@@ -1,15 +1,22 @@
 //! The machine alone, and many of them on a faulty network.
 
+mod anti_entropy;
 mod directed;
 mod first_view;
+mod fixture;
+mod gossip;
 mod healing;
 mod heartbeats;
+mod lifecycle;
 mod mesh;
 mod model;
+mod probe_list;
+mod probing;
 mod responses;
 mod storm;
 mod traffic;
 mod unverified;
+mod verification;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,7 +1,10 @@
 //! The choice among providers: in single steps, by numbers, and against random calls.
 
+mod attempts;
 mod directed;
+mod latency;
 mod model;
+mod provider_health;
 
 use std::sync::Arc;
 

@@ -120,6 +120,28 @@ fn registration_sync_gives_up_withdrawal_after_repeated_failures() {
     assert!(announcer.names.is_empty());
 }
 
+#[test]
+fn registration_sync_counts_changes_and_keeps_name_until_withdrawn() {
+    let (mut announcer, now) = (RegistrationSync::default(), TokioClock.now());
+    for (input, changes, len) in
+        [(served(1), 1, 1), (said(1, true), 1, 1), (ended(1), 2, 1), (said(1, true), 2, 0)]
+    {
+        announcer.handle(now, input);
+        assert_eq!((announcer.changes, announcer.len()), (changes, len));
+        assert_eq!(announcer.contains(&name(1)), len == 1);
+    }
+}
+
+#[test]
+fn registration_sync_queues_names_beyond_limit_and_skips_those_ended_meanwhile() {
+    let (mut announcer, now) = (RegistrationSync::default(), TokioClock.now());
+    (0..BUSY_MAX + 2).for_each(|number| announcer.handle(now, served(number)));
+    assert_eq!(outputs(&mut announcer).len(), BUSY_MAX);
+    announcer.handle(now, ended(BUSY_MAX));
+    announcer.handle(now, said(0, true));
+    assert_eq!(outputs(&mut announcer), [Output::Announce(name(BUSY_MAX + 1))]);
+}
+
 /// Shows that the directory finally lists exactly the served names, although names change and the
 /// directory fails at random. No name has two operations at once, and the number of operations is
 /// limited.

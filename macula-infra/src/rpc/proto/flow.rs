@@ -258,8 +258,8 @@ impl<E: Clone> StreamSide<E> {
 #[cfg(test)]
 mod tests {
     use super::{
-        BYTES_AHEAD_MAX, ITEMS_AHEAD_MAX, Overrun, StreamReadResult, StreamSendError, StreamSide,
-        WINDOW,
+        BYTES_AHEAD_MAX, CreditGrant, ITEMS_AHEAD_MAX, Overrun, StreamReadResult, StreamSendError,
+        StreamSide, WINDOW,
     };
     use bytes::Bytes;
     use proptest::prelude::*;
@@ -317,6 +317,64 @@ mod tests {
             (one.next(), one.arrived(item(1))),
             (StreamReadResult::Over(Ok(())), Err(Overrun))
         );
+    }
+
+    #[test]
+    fn stream_is_accepted_by_first_grant_and_open_until_its_end() {
+        let mut side = StreamSide::new(None);
+        assert_eq!((side.is_accepted(), side.may_send()), (false, false));
+        side.granted(WINDOW);
+        assert_eq!((side.is_accepted(), side.end()), (true, None));
+        side.ended(Err("reset"));
+        assert_eq!(side.end(), Some(&Err("reset")));
+    }
+
+    #[test]
+    fn stream_sender_regains_exact_credit_of_unsent_item() {
+        for (items, bytes) in [(1, 100), (100, 10)] {
+            let mut side = StreamSide::<()>::new(Some(CreditGrant { items, bytes }));
+            for _ in 0..2 {
+                assert_eq!([side.send(10), side.send(0)], [Ok(()), Err(StreamSendError::NotNow)]);
+                side.unsend(10);
+            }
+        }
+    }
+
+    #[test]
+    fn stream_reader_grants_credit_after_quarter_of_either_window() {
+        for (items, len) in [(512, 1_u16), (4, 16_384)] {
+            let (mut side, _) = pair();
+            let (content, grant) =
+                (item(len.into()), CreditGrant { items, bytes: items * u32::from(len) });
+            for read in 1..=2 * items {
+                side.arrived(content.clone()).unwrap();
+                let expected = read.is_multiple_of(items).then_some(grant);
+                assert_eq!(side.next(), StreamReadResult::Item(content.clone(), expected));
+            }
+        }
+    }
+
+    #[test]
+    fn stream_counts_memory_of_unread_items_with_overhead() {
+        let (mut side, _) = pair();
+        side.arrived(item(10)).unwrap();
+        side.arrived(item(200)).unwrap();
+        for expected in [210 + 2 * 64, 200 + 64, 0] {
+            assert_eq!(side.unread_len(), expected);
+            side.next();
+        }
+    }
+
+    #[test]
+    fn stream_releases_receive_buffer_of_short_item_behind_long_backlog() {
+        for (backlog, len, is_released) in
+            [(255, 4_096, false), (256, 4_096, true), (256, 4_097, false)]
+        {
+            let ((mut side, _), buffer) = (pair(), item(8_192));
+            (0..backlog).for_each(|_| side.arrived(item(1)).unwrap());
+            side.arrived(buffer.slice(..len)).unwrap();
+            assert_eq!(buffer.is_unique(), is_released, "{len} bytes behind {backlog} items");
+        }
     }
 
     proptest! {

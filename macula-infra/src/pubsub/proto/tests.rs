@@ -1,20 +1,34 @@
 //! Brokers on a faulty network, against what their subscribers see.
 
+mod archive;
+mod assignment;
 mod broadcast;
 mod churn;
 mod deploys;
 mod directed;
+mod discovery;
+mod dispatch;
+mod draining;
+mod entries;
 mod faults;
 mod found;
 mod gaps;
 mod groups;
+mod job_queues;
 mod jobs;
 mod large;
 mod lost_interests;
 mod publisher_session;
+mod receiver_session;
+mod receiving;
+mod replicas;
 mod retained;
 mod scripted;
+mod sending;
+mod send_queue;
+mod sender_session;
 mod subscriber;
 mod subscriber_session;
+mod subscription_table;
 mod tree_lifecycle;
 mod world;

@@ -1,6 +1,12 @@
-//! The state machines of two nodes and a relay, on a simulated network with NATs.
+//! One state machine alone, and those of two nodes and a relay on a simulated network with NATs.
 
+mod attempts;
 mod directed;
+mod links;
 mod network;
+mod node;
+mod port_probing;
+mod punching;
+mod reachability;
 mod scenarios;
 mod world;

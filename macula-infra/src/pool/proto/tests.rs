@@ -1,8 +1,10 @@
 //! The policy alone: directed scenarios, random inputs, and several of them in a faulty world.
 
 mod addresses;
+mod capacity;
 mod changes;
 mod directed;
+mod lifecycle;
 mod model;
 mod shares;
 mod world;

@@ -241,3 +241,43 @@ fn relay_reported_gone_is_asked_again_after_pause_or_network_change() {
     reserver.handle(now, Input::NetworkChanged);
     assert_eq!(asked(&outputs(&mut reserver)), [relay]);
 }
+
+#[test]
+fn reservation_is_renewed_at_half_of_its_lifetime_within_bounds() {
+    let (now, relay) = (TokioClock.now(), node(1));
+    for (lifetime_s, renewal_s) in [(0, 5), (40, 20), (62, 30)] {
+        let mut reserver = ReservationManager::new(now, 1, SeededRng::from_seed(1));
+        reserver.handle(now, Input::Offered(relay));
+        reserver.handle(now, Input::Reserved { relay, lifetime: Duration::from_secs(lifetime_s) });
+        assert_eq!(reserver.poll_timeout(), Some((now + Duration::from_secs(renewal_s), "relay")));
+    }
+}
+
+#[test]
+fn relay_search_starts_at_once_if_more_are_wanted_or_one_is_lost() {
+    let (start, relay) = (TokioClock.now(), node(1));
+    let mut reserver = ReservationManager::new(start, 0, SeededRng::from_seed(1));
+    reserver.handle(start, Input::Offered(relay));
+    for (at_ms, input, searches) in [
+        (0, Input::Want(3), true),
+        (600, Input::Want(3), false),
+        (600, Input::Want(2), false),
+        (600, Input::Reserved { relay, lifetime: LIFETIME }, false),
+        (600, Input::Lost { relay }, true),
+    ] {
+        let now = start + Duration::from_millis(at_ms);
+        reserver.handle(now, input.clone());
+        reserver.handle_timeout(now);
+        assert_eq!(outputs(&mut reserver).contains(&Output::Search), searches, "{input:?}");
+    }
+}
+
+#[test]
+fn reservation_is_ignored_if_no_longer_wanted() {
+    let (now, relay) = (TokioClock.now(), node(1));
+    let mut reserver = ReservationManager::new(now, 1, SeededRng::from_seed(1));
+    reserver.handle(now, Input::Offered(relay));
+    reserver.handle(now, Input::Want(0));
+    reserver.handle(now, Input::Reserved { relay, lifetime: LIFETIME });
+    assert_eq!(outputs(&mut reserver), [Output::Reserve(relay)]);
+}

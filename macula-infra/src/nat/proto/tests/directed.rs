@@ -1,100 +1,19 @@
 //! One state machine with inputs written by hand.
 
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
-
-use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::identity::NodeId;
-use macula_core::machine::Machine as _;
-use macula_core::random::SeededRng;
 use macula_core::settings::{HOUR, ms, secs};
 
 use super::super::port_state::PortRole;
-use super::super::{Input, Link, LocalIdentity, Output, Route, Traversal, UdpPath};
+use super::super::{Input, Output, Route, UdpPath};
+use super::node::{DrivenNode, UDP, address, candidates, id};
 use crate::link::ConnId;
-use crate::nat::wire::{Candidates, Probe, ProbeKind, Report, Signal, Token};
-use crate::nat::{Config, NatKind, RelayReason};
-use crate::transport::tests::node_id;
+use crate::nat::wire::{Probe, ProbeKind, Report};
+use crate::nat::{NatKind, RelayReason};
 use crate::transport::{Side, SocketId};
-
-const UDP: Route = Route::Udp { socket: SocketId(0), port: Some(7_400) };
-
-fn address(host: u8, port: u16) -> SocketAddr {
-    ([192, 0, 2, host], port).into()
-}
-
-/// Node with a smaller id than its peers. A peer has the same number as its connection.
-struct Initiator {
-    machine: Traversal,
-    now: Instant,
-    nodes: Vec<NodeId>,
-}
-
-impl Initiator {
-    fn new() -> Self {
-        let (now, mut nodes) = (TokioClock.now(), Vec::from_iter((0..10).map(node_id)));
-        nodes.sort_unstable();
-        let me = LocalIdentity {
-            node: nodes[0],
-            secret: [1; 32].into(),
-            advertised: Vec::new(),
-            is_relay: false,
-        };
-        let mut machine = Traversal::new(now, me, Config::default(), SeededRng::from_seed(1));
-        machine.handle(now, Input::Interfaces(vec![address(200, 7_400)]));
-        Self { machine, now, nodes }
-    }
-
-    fn tell(&mut self, input: Input) -> Vec<Output> {
-        self.machine.handle(self.now, input);
-        self.pass(Duration::ZERO)
-    }
-
-    fn pass(&mut self, time: Duration) -> Vec<Output> {
-        self.now += time;
-        self.machine.handle_timeout(self.now);
-        std::iter::from_fn(|| self.machine.poll_output()).collect()
-    }
-
-    fn open(&mut self, peer: u8, side: Side, route: Route) -> Vec<Output> {
-        let link =
-            Link { peer: self.nodes[usize::from(peer)], side, remote: address(peer, 1), route };
-        self.tell(Input::Opened { conn: ConnId(peer.into()), link })
-    }
-
-    /// Lets a peer report the port at which it sees the node.
-    fn seen(&mut self, peer: u8, port: u16) -> Vec<Output> {
-        let report = Report::Observed { address: address(100, port) };
-        self.tell(Input::Report { conn: ConnId(peer.into()), report })
-    }
-
-    /// Opens a relayed connection, and returns the token of the offer.
-    fn offer(&mut self, peer: u8) -> Token {
-        let outputs = self.open(peer, Side::Dialler, Route::Relayed);
-        match outputs.last() {
-            Some(Output::Signal { signal: Signal::Offer { token, .. }, .. }) => *token,
-            _ => panic!("no offer: {outputs:?}"),
-        }
-    }
-
-    fn answer(&mut self, peer: u8, token: Token, nat: NatKind) -> Vec<Output> {
-        let signal = Signal::Answer { token, candidates: candidates(peer, nat) };
-        self.tell(Input::Signal {
-            peer: self.nodes[usize::from(peer)],
-            signal,
-            round_trip: Duration::ZERO,
-        })
-    }
-}
-
-fn candidates(peer: u8, nat: NatKind) -> Candidates {
-    Candidates { addresses: vec![address(peer, 1)], nat, probed: Some(address(peer, 1)) }
-}
 
 #[test]
 fn traversal_makes_no_offer_to_older_peer_until_it_reconnects() {
-    let mut node = Initiator::new();
-    let peer = node.nodes[2];
+    let mut node = DrivenNode::initiator();
+    let peer = id(2);
     node.open(1, Side::Dialler, UDP);
     assert_eq!(node.tell(Input::Unsupported(peer)), []);
     let first = node.offer(2);
@@ -108,7 +27,7 @@ fn traversal_makes_no_offer_to_older_peer_until_it_reconnects() {
 
 #[test]
 fn traversal_fails_attempt_whose_dial_never_ends() {
-    let mut node = Initiator::new();
+    let mut node = DrivenNode::initiator();
     node.open(1, Side::Dialler, UDP);
     let token = node.offer(2);
     node.answer(2, token, NatKind::None);
@@ -125,7 +44,7 @@ fn traversal_fails_attempt_whose_dial_never_ends() {
 
 #[test]
 fn traversal_probes_ports_of_one_peer_at_a_time() {
-    let mut node = Initiator::new();
+    let mut node = DrivenNode::initiator();
     node.open(1, Side::Dialler, UDP);
     node.seen(1, 1);
     let offers = [2, 3].map(|peer| (peer, node.offer(peer)));
@@ -152,7 +71,7 @@ fn traversal_takes_unclassified_nat_for_symmetric_after_failure() {
 #[test]
 fn traversal_leaves_stalled_tunnel_only_as_dialler() {
     for side in [Side::Dialler, Side::Acceptor] {
-        let (mut node, conn) = (Initiator::new(), ConnId(1));
+        let (mut node, conn) = (DrivenNode::initiator(), ConnId(1));
         node.open(1, side, Route::Tcp);
         assert_eq!(node.tell(Input::Stalled(conn)), []);
         node.pass(secs(2));
@@ -164,33 +83,33 @@ fn traversal_leaves_stalled_tunnel_only_as_dialler() {
 #[test]
 fn traversal_keeps_requested_relays_only_while_connections_need_them() {
     for (route, is_needed) in [(UDP, false), (Route::Relayed, true), (Route::Punched, true)] {
-        let mut node = Initiator::new();
+        let mut node = DrivenNode::initiator();
         node.open(1, Side::Acceptor, UDP);
         let report = Report::Observed { address: address(200, 7_400) };
         node.tell(Input::Report { conn: ConnId(1), report });
         node.tell(Input::Wanted);
         node.open(2, Side::Acceptor, route);
         node.pass(HOUR - ms(1));
-        assert!(node.machine.own.current.needs_relay);
+        assert!(node.reachability().needs_relay);
         node.pass(ms(1));
-        assert_eq!(node.machine.own.current.needs_relay, is_needed, "{route:?}");
+        assert_eq!(node.reachability().needs_relay, is_needed, "{route:?}");
     }
 }
 
 #[test]
 fn traversal_verifies_address_that_two_peers_have_dialled() {
-    let mut node = Initiator::new();
+    let mut node = DrivenNode::initiator();
     for (peer, port, verified) in [(1, 1, None), (2, 2, None), (3, 1, Some(address(100, 1)))] {
         node.open(peer, Side::Acceptor, UDP);
         node.seen(peer, port);
-        assert_eq!(node.machine.own.current.verified, verified.as_slice());
+        assert_eq!(node.reachability().verified, verified.as_slice());
     }
 }
 
 #[test]
 fn traversal_verifies_forwarded_port_unless_other_peer_disagrees() {
     for (host, verified) in [(100, Some(address(100, 7_400))), (101, None)] {
-        let mut node = Initiator::new();
+        let mut node = DrivenNode::initiator();
         node.open(1, Side::Dialler, UDP);
         node.open(2, Side::Dialler, UDP);
         let outputs = node.seen(1, 1);
@@ -202,13 +121,13 @@ fn traversal_verifies_forwarded_port_unless_other_peer_disagrees() {
         assert_eq!(node.tell(Input::Mapped(None)), [], "an unchanged mapping restarted the check");
         let probe = Probe { kind: ProbeKind::DialBack, token, nonce: 0 };
         node.tell(Input::Probe { path: UdpPath::to(address(1, 2)), probe });
-        assert_eq!(node.machine.own.current.verified, verified.as_slice());
+        assert_eq!(node.reachability().verified, verified.as_slice());
     }
 }
 
 #[test]
 fn traversal_believes_change_of_address_only_from_two_observers() {
-    let mut node = Initiator::new();
+    let mut node = DrivenNode::initiator();
     for peer in 1..=9 {
         node.open(peer, Side::Dialler, UDP);
         node.seen(peer, 1);

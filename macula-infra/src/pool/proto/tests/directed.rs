@@ -19,12 +19,12 @@ pub(super) fn want(ticket: u64, peer: NodeId, addresses: &[u16]) -> Input {
     Input::Want { ticket: AcquireId(ticket), peer, addresses, is_unverified: false }
 }
 
-fn dialed(attempt: u64, conn: u64, peer: NodeId) -> Input {
+pub(super) fn dialed(attempt: u64, conn: u64, peer: NodeId) -> Input {
     let (attempt, conn) = (AttemptId(attempt), ConnId(conn));
     Input::Dialed { attempt, conn, peer, incarnation: 1, relayed: false }
 }
 
-fn accepted(conn: u64, peer: NodeId, incarnation: u64) -> Input {
+pub(super) fn accepted(conn: u64, peer: NodeId, incarnation: u64) -> Input {
     Input::Accepted { peer, conn: ConnId(conn), incarnation, relayed: false }
 }
 
@@ -36,7 +36,7 @@ fn grant(ticket: u64, conn: u64) -> Output {
     Output::Grant { ticket: AcquireId(ticket), conn: ConnId(conn) }
 }
 
-fn use_it(peer: NodeId, conn: u64) -> Output {
+pub(super) fn use_it(peer: NodeId, conn: u64) -> Output {
     Output::Use { peer, conn: ConnId(conn) }
 }
 
@@ -44,15 +44,15 @@ fn unuse(peer: NodeId, conn: u64) -> Output {
     Output::Unuse { peer, conn: ConnId(conn) }
 }
 
-fn retire(conn: u64, unused_since: Instant) -> Output {
+pub(super) fn retire(conn: u64, unused_since: Instant) -> Output {
     Output::Retire { conn: ConnId(conn), unused_since }
 }
 
-fn close(conn: u64, why: CloseReason) -> Output {
+pub(super) fn close(conn: u64, why: CloseReason) -> Output {
     Output::Close { conn: ConnId(conn), why }
 }
 
-fn closed(conn: u64, clean: bool) -> Input {
+pub(super) fn closed(conn: u64, clean: bool) -> Input {
     Input::Closed { conn: ConnId(conn), clean }
 }
 
@@ -371,7 +371,7 @@ fn number_of_concurrent_dials_is_limited() {
     assert_eq!(told.last(), Some(&dial(2, nodes[2], 2)));
 }
 
-fn over_others(input: Input) -> Input {
+pub(super) fn over_others(input: Input) -> Input {
     match input {
         Input::Dialed { attempt, conn, peer, incarnation, .. } => {
             Input::Dialed { attempt, conn, peer, incarnation, relayed: true }
@@ -417,7 +417,7 @@ fn direct_connection_replaces_relayed_connection() {
     assert_eq!(told, [drain_as(7, CloseReason::Lifetime), unuse(peer, 7), use_it(peer, 8)]);
 }
 
-fn drain_as(conn: u64, why: CloseReason) -> Output {
+pub(super) fn drain_as(conn: u64, why: CloseReason) -> Output {
     Output::Drain { conn: ConnId(conn), why }
 }
 

@@ -34,3 +34,6 @@ pub(crate) use {
     signature::{Leaf, sign},
     state::TREES_MAX,
 };
+
+#[cfg(test)]
+mod tests;

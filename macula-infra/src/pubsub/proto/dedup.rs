@@ -184,7 +184,7 @@ mod tests {
     use macula_core::identity::Keypair;
 
     use super::super::super::message::{Message, Priority, Qos};
-    use super::{DedupWindow, FACTOR, FLOWS_MAX, NUMBERS_MIN};
+    use super::{DedupWindow, FACTOR, FLOWS_MAX, FlowId, MessageId, NUMBERS_MIN};
 
     fn message(publisher: u32, incarnation: u64, sequence: u64) -> Message {
         let mut seed = [1; 32];
@@ -279,5 +279,79 @@ mod tests {
             assert!(seen.is_new(&message(number, 1, 1)));
         }
         assert!(seen.flows.len() <= FLOWS_MAX && seen.count <= NUMBERS_MIN * FACTOR);
+    }
+
+    #[test]
+    fn dedup_window_forgets_oldest_number_beyond_limit_of_flow() {
+        let mut seen = DedupWindow::new(10, 10);
+        assert!(
+            seen.is_new(&message(1, 1, 1)) && seen.accept_run(&message(1, 1, 2), NUMBERS_MIN - 2)
+        );
+        assert!(seen.is_new(&message(1, 1, 9_000)) && !seen.is_new(&message(1, 1, 1)));
+        assert!(seen.is_new(&message(1, 1, 9_001)) && seen.is_new(&message(1, 1, 1)));
+        assert_eq!(seen.count, NUMBERS_MIN);
+    }
+
+    #[test]
+    fn dedup_window_releases_removed_numbers_and_those_of_earlier_incarnation() {
+        let mut seen = DedupWindow::new(10, 10);
+        assert!((1..=3).all(|sequence| seen.is_new(&message(1, 1, sequence))));
+        seen.remove(MessageId::of(&message(1, 1, 2)));
+        assert_eq!(seen.count, 2);
+        assert!(seen.is_new(&message(1, 2, 1)));
+        assert_eq!(seen.count, 1);
+    }
+
+    #[test]
+    fn dedup_window_refuses_run_of_replay_or_other_incarnation() {
+        let mut seen = DedupWindow::new(10, 10);
+        assert!(seen.is_new(&message(1, 1, 1)));
+        assert!(!seen.accept_run(&Message { is_replayed: true, ..message(1, 1, 2) }, 2));
+        assert!(!seen.accept_run(&message(1, 2, 2), 2));
+    }
+
+    #[test]
+    fn dedup_window_evicts_least_recently_used_flow_beyond_total_limit() {
+        for oldest in [0, 7] {
+            let mut seen = DedupWindow::new(10, 10);
+            assert!((0..16).all(|publisher| seen.is_new(&message(publisher, 1, 1))));
+            for publisher in (oldest..16).chain(0..oldest) {
+                assert!(seen.accept_run(&message(publisher, 1, 2), NUMBERS_MIN - 1));
+            }
+            assert_eq!(seen.count, NUMBERS_MIN * FACTOR);
+            assert!(seen.is_new(&message(16, 1, 1)));
+            for publisher in 0..=16 {
+                assert_eq!(seen.is_new(&message(publisher, 1, 1)), publisher == oldest);
+            }
+            assert_eq!(seen.count, NUMBERS_MIN * (FACTOR - 1) + 2);
+        }
+    }
+
+    #[test]
+    fn dedup_window_evicts_least_recently_used_flow_beyond_limit_of_flows() {
+        let mut seen = DedupWindow::new(10, 10);
+        let flows = (0..).flat_map(|publisher| {
+            let first = Message { is_replayed: true, ..message(publisher, 1, 1) };
+            FlowId::all().map(move |flow| Message {
+                qos: flow.qos(),
+                priority: flow.priority(),
+                ..first.clone()
+            })
+        });
+        let flows: Vec<Message> = flows.take(FLOWS_MAX + 1).collect();
+        assert!(flows[..FLOWS_MAX].iter().all(|message| seen.is_new(message)));
+        assert!(!seen.is_new(&flows[0]) && seen.is_new(&flows[FLOWS_MAX]));
+        assert!(!seen.is_new(&flows[0]) && seen.is_new(&flows[1]));
+    }
+
+    #[test]
+    fn dedup_window_keeps_order_of_each_topic_while_others_are_added() {
+        let mut seen = DedupWindow::new(10, 10);
+        for (topic, sequence, is_new) in
+            [("a", 5, true), ("b", 6, true), ("a", 3, false), ("b", 4, false)]
+        {
+            let (qos, topic) = (Qos::AtMostOnce, topic.parse().unwrap());
+            assert_eq!(seen.is_new(&Message { qos, topic, ..message(1, 1, sequence) }), is_new);
+        }
     }
 }

@@ -182,3 +182,6 @@ impl RetainedReplicas {
         self.others.iter().copied()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -223,4 +223,43 @@ mod tests {
         shards.announced(then, "a".into(), None);
         assert_eq!((shards.next(), shards.found(then, "a", Some(99))), (None, None));
     }
+
+    #[test]
+    fn shard_key_has_leading_bits_of_node_id() {
+        for number in 0..4 {
+            let node = Keypair::from_seed([number; 32]).node_id();
+            let [first, second, ..] = *node.as_bytes();
+            assert_eq!(&*key("a", node, 10), format!("a~{first:08b}{:02b}", second >> 6));
+        }
+    }
+
+    /// Starts a count at a depth, and answers with the numbers of nodes at some depths. Returns the
+    /// output for the last answer.
+    fn after_counts(depth: u8, counts: &[(u8, usize)]) -> Option<Output> {
+        let local = Keypair::from_seed([1; 32]).node_id();
+        let mut shards = PrefixShards::new(local, SeededRng::from_seed(1));
+        shards.announced(TokioClock.now(), "a".into(), Some(depth));
+        let now = shards.next().unwrap();
+        let mut output = shards.due(now);
+        for (depth, nodes) in counts {
+            output = shards.found(now, &key("a", local, *depth), Some(*nodes));
+        }
+        output
+    }
+
+    #[test]
+    fn prefix_shards_split_only_deepest_key_up_to_maximum_depth() {
+        let deepest = Output::Announce { prefix: "a".into(), depth: DEPTH_MAX };
+        assert_eq!(after_counts(DEPTH_MAX - 1, &[(DEPTH_MAX - 1, CROWDED_AT)]), Some(deepest));
+        assert_eq!(after_counts(DEPTH_MAX, &[(DEPTH_MAX, CROWDED_AT)]), None);
+        assert_eq!(after_counts(1, &[(1, 1), (0, CROWDED_AT)]), None);
+    }
+
+    #[test]
+    fn prefix_shards_consider_merge_only_when_deepest_key_is_nearly_empty() {
+        let parent = Output::Find { prefix: "a".into(), max: CROWDED_AT };
+        assert_eq!(after_counts(1, &[(1, 15)]), Some(parent));
+        assert_eq!(after_counts(1, &[(1, 16)]), None);
+        assert_eq!(after_counts(1, &[(0, 1)]), None, "used a count that was not requested");
+    }
 }

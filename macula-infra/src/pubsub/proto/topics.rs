@@ -317,3 +317,6 @@ impl TopicTable {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -292,3 +292,6 @@ impl HyParViewState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -183,7 +183,7 @@ mod tests {
     use bytes::Bytes;
     use macula_core::identity::{Keypair, digest};
 
-    use super::{BATCH_MAX, Leaf, SignatureVerifier, sign};
+    use super::{BATCH_MAX, Leaf, ROOTS_MAX, SignatureVerifier, sign};
     use crate::pubsub::proto::broadcast::TreeId;
 
     fn key(number: u8) -> Keypair {
@@ -281,5 +281,15 @@ mod tests {
         let batch = batch(1, BATCH_MAX + 1);
         let proof = signed_batch(&key(1), &batch).remove(0);
         assert!(!SignatureVerifier::default().verify(tree(), (1, None), &batch[0].1, &proof));
+    }
+
+    #[test]
+    fn verifier_remembers_limited_number_of_roots() {
+        let (mut verifier, key) = (SignatureVerifier::default(), key(1));
+        for (count, sequence) in (1..=ROOTS_MAX + 1).zip(1..) {
+            let proof = sign(&key, tree(), &[Leaf::new(sequence, false, b"x")]).remove(0);
+            assert!(verifier.verify(tree(), (sequence, None), b"x", &proof));
+            assert_eq!(verifier.roots.len(), count.min(ROOTS_MAX));
+        }
     }
 }

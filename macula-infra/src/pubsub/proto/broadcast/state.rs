@@ -196,3 +196,6 @@ impl Broadcasts {
         self.senders.values().map(|sender| sender.tree.sent_payloads).sum()
     }
 }
+
+#[cfg(test)]
+mod tests;

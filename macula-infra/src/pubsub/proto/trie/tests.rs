@@ -82,3 +82,13 @@ fn trie_lookup_time_is_independent_of_other_patterns() {
     println!("1,000 topics: {few:?} with 1 other pattern, {many:?} with 100,000");
     assert!(many < few * 5, "{few:?} with one, {many:?} with 100,000");
 }
+
+#[test]
+fn trie_reuses_nodes_of_removed_patterns() {
+    let mut trie = Trie::default();
+    for text in ["a.b", "c.*", "d.e.**"] {
+        let pattern: Pattern = text.parse().unwrap();
+        assert!(trie.insert(&pattern, 1_usize) && trie.remove(&pattern, &1));
+    }
+    assert_eq!(trie.nodes.len(), 3);
+}

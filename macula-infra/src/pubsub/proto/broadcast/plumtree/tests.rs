@@ -3,6 +3,9 @@
 //! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra pubsub::proto::broadcast::plumtree`
 //! runs it with more messages and more seeds. `-- --nocapture` shows the results.
 
+mod buffer;
+mod scripted;
+
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};

@@ -73,7 +73,7 @@ pub(super) struct BroadcastReceiver {
     pub(super) done: u64,
     /// Undelivered messages since the first one, by reason.
     pub(super) failed: UndeliveredCounts,
-    /// Sequence number of the last message among all of its publisher.
+    /// Sequence number of the last queued message among all of its publisher.
     last: u64,
     /// Length of the stored and the waiting messages in bytes, as last counted.
     pub(super) stored_len: usize,
@@ -106,15 +106,17 @@ impl BroadcastReceiver {
     }
 
     fn push(&mut self, pending: PendingDelivery) {
+        self.last = self.last.max(match &pending {
+            PendingDelivery::Message(message, _) => message.sequence,
+            PendingDelivery::Missing(missing) => missing.to,
+        });
         self.waiting_len += pending.len();
         self.waiting.push_back(pending);
     }
 
-    /// Records messages that have left the queue. `last` is the publisher's sequence number of the
-    /// last one.
-    fn pass(&mut self, passed: PassedMessages, last: u64) {
+    /// Records messages that have left the queue.
+    fn pass(&mut self, passed: PassedMessages) {
         self.passed.push_back(passed);
-        self.last = self.last.max(last);
         self.advance();
     }
 
@@ -136,9 +138,10 @@ impl BroadcastReceiver {
         passed.map(|passed| *passed = PassedMessages::Ended(1, outcome)).is_some()
     }
 
-    /// Queues a gap. The sequence numbers of its messages among all of the publisher are unknown.
+    /// Queues a gap. The sequence numbers of its messages among all of the publisher are unknown,
+    /// so the gap gets the lowest possible ones.
     fn add_gap(&mut self, count: u64, why: GapReason) {
-        let (from, to) = (self.last + 1, self.last.saturating_add(count));
+        let (from, to) = (self.last.saturating_add(1), self.last.saturating_add(count));
         let topic = self.topic.clone();
         self.push(PendingDelivery::Missing(MissingMessages { topic, from, to, count, why }));
     }
@@ -219,15 +222,12 @@ impl BroadcastReceiver {
                     MissingMessages::one(&message.topic, message.sequence, GapReason::Expired)
                 }
                 PendingDelivery::Message(message, until) => {
-                    let sequence = message.sequence;
                     match subscribers.deliver_broadcast(origin, message, &recipients) {
                         HandOff::Ended(failure) => {
                             let outcome = DeliveryFailure::outcome(failure);
-                            self.pass(PassedMessages::Ended(1, outcome), sequence);
+                            self.pass(PassedMessages::Ended(1, outcome));
                         }
-                        HandOff::Queued(ticket) => {
-                            self.pass(PassedMessages::Queued(ticket), sequence);
-                        }
+                        HandOff::Queued(ticket) => self.pass(PassedMessages::Queued(ticket)),
                         HandOff::Waiting(message) => {
                             let pending = PendingDelivery::Message(message, until);
                             self.waiting_len += pending.len();
@@ -247,7 +247,7 @@ impl BroadcastReceiver {
                     DeliveryOutcome::Dropped(DropReason::OutOfReach)
                 }
             };
-            self.pass(PassedMessages::Ended(missing.count, outcome), missing.to);
+            self.pass(PassedMessages::Ended(missing.count, outcome));
         }
         if self.done > before {
             let (upto, failed) = (self.done, self.failed);

@@ -1,6 +1,7 @@
 //! Fixtures for the components of a broadcast. Node 0 is the publisher.
 
 mod message;
+mod receiver;
 mod sender;
 
 use std::collections::BTreeMap;

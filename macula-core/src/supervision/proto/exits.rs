@@ -101,7 +101,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             }
             StartCause::Admin { ticket, fresh } => {
                 self.refuse(ticket, AdminError::StartFailed(reason));
-                self.leave(key, !fresh && !self.dynamic, ChildFate::Down);
+                if fresh {
+                    self.remove(key);
+                } else {
+                    self.leave_or_stay(key, ChildFate::Down);
+                }
                 self.end_member_done(now);
             }
             StartCause::Restart | StartCause::Group => {

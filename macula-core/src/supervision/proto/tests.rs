@@ -1,8 +1,12 @@
 //! The plan in a small fake world that does its worst, and the table of a child's states.
 
+mod groups;
 mod ordering;
+mod requests;
 mod restarts;
 mod script;
+mod stepper;
+mod stopping;
 mod table;
 mod world;
 

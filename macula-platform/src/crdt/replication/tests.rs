@@ -2,18 +2,30 @@
 
 mod clocks;
 mod cost;
+mod departures;
+mod discovery;
 mod disk;
+mod durability;
+mod encoding;
+mod epochs;
 mod garbage;
+mod initiating;
 mod leaving;
 mod levels;
 mod liars;
 mod many;
+mod member_tables;
 mod overtaken;
+mod probe;
+mod pushing;
+mod reading;
 mod reports;
+mod responding;
 mod restored;
 mod returning;
 mod scripted;
 mod storms;
+mod surveys;
 pub(crate) mod world;
 
 use crate::crdt::replication::ReplicationDefect;

@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::dht::validation::space;
+use macula_workload::dht::{Quorum, RecordCondition};
 use macula_workload::entity::{Entities, Entity, EntityContext, Request};
 use macula_workload::prelude::*;
+use macula_workload::rpc::{StreamReceiver, StreamSender};
 use macula_workload::{Error, Result, telemetry};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -61,6 +64,17 @@ impl Request<Session> for Visit {
     }
 }
 
+async fn echo_items(
+    mut items: StreamReceiver<String>,
+    mut echoes: StreamSender<String>,
+) -> Result<(), CallError> {
+    while let Some(item) = items.next().await? {
+        echoes.send(&item).await?;
+    }
+    echoes.finish();
+    Ok(())
+}
+
 /// Runs the program until SIGTERM.
 #[tokio::main]
 pub(super) async fn run(folder: &str) -> Result<()> {
@@ -68,6 +82,7 @@ pub(super) async fn run(folder: &str) -> Result<()> {
     let node = Node::open(folder).await?;
     node.spawn_entities(Entities::<Session>::new().on::<Visit>().idle(PAUSE)).await?;
     node.rpc().serve("echo", async |name: String| Ok::<_, Error>(name)).idempotent().await?;
+    node.rpc().serve_stream("echo.items", echo_items).await?;
     node.pubsub()
         .receive("jobs")
         .group("workers")
@@ -101,10 +116,20 @@ async fn load(node: Node) {
 async fn cycle(node: &Node, name: &str) -> anyhow::Result<()> {
     let echo: String = node.rpc().request("echo", name).await?;
     ensure!(echo == name, "a call has returned the response of another one");
+    let (mut items, mut echoes) = node.rpc().stream::<String, String>("echo.items").await?;
+    items.send(&echo).await?;
+    items.finish();
+    ensure!(echoes.next().await? == Some(echo), "a stream has lost its item");
     node.pubsub().send("jobs", name).at_least_once().await?;
 
+    let (dht, record) = (node.mesh().dht(), (space::ANY, name.as_bytes()));
+    dht.put(record, "online".into(), LIFETIME, RecordCondition::Any, Quorum::One).await?;
+    ensure!(dht.get(record.0, record.1, true).await?.record.is_some(), "a record is lost");
+
     let key = format!("sessions/{name}");
+    let mut watch = node.kv().watch(key.clone(), None).await?;
     node.kv().put_with_ttl(key.clone(), vec![7; VALUE_LEN], LIFETIME).await?;
+    ensure!(watch.next().await?.key == key, "a watch has reported another key");
     ensure!(node.kv().get(key).await?.is_some(), "a key is lost");
     ensure!(node.entity::<Session>(name).call(&Visit).await? == 1, "a request was handled twice");
 

@@ -12,15 +12,9 @@ use super::world::ms;
 use crate::pubsub::message::{DropReason, PublishOptions, Replay, SubscriberUncertainty};
 
 fn publisher(group: Option<&str>, credit: u32, messages: u32) -> Scripted {
-    let mut node = Scripted::new();
-    node.add_subscriber(peer(1), group, credit);
+    let mut node = Scripted::with_subscriber(group, credit);
     node.publish(messages, PublishOptions::at_least_once());
     node
-}
-
-fn fail(node: &mut Scripted, position: u64, failure: DeliveryFailure) {
-    let failures = vec![(position, failure)];
-    node.reported(peer(1), FlowReport { failures, ..flow_report(position + 1, position + 1) });
 }
 
 #[test]
@@ -80,8 +74,8 @@ fn publisher_holds_messages_until_next_welcome_after_failed_send() {
 #[test]
 fn job_is_not_repeated_when_expired_or_forbidden() {
     let mut node = publisher(Some("workers"), 9, 2);
-    fail(&mut node, 0, DeliveryFailure::Expired);
-    fail(&mut node, 1, DeliveryFailure::Forbidden);
+    node.fail(0, DeliveryFailure::Expired);
+    node.fail(1, DeliveryFailure::Forbidden);
     node.wait(ms(10_000));
     assert_eq!((node.take_sequences(peer(1)), node.report.expired), (vec![1, 2], 1));
     node.assert_dropped(DropReason::Forbidden, 1);
@@ -96,7 +90,7 @@ fn job_fails_after_seventeen_interruptions() {
             node.take_sequences(peer(1)) == [1]
         });
         assert!(is_sent, "attempt {position} is missing");
-        fail(&mut node, position, DeliveryFailure::Interrupted);
+        node.fail(position, DeliveryFailure::Interrupted);
     }
     node.assert_dropped(DropReason::Failed, 1);
 }
@@ -104,7 +98,7 @@ fn job_fails_after_seventeen_interruptions() {
 #[test]
 fn closed_topic_drops_job_that_waits_for_retry() {
     let mut node = publisher(Some("workers"), 9, 1);
-    fail(&mut node, 0, DeliveryFailure::Failed(5));
+    node.fail(0, DeliveryFailure::Failed(5));
     assert_eq!(node.report.pending(), 1);
     node.tell(Input::Close { id: FEED });
     node.assert_dropped(DropReason::Unsubscribed, 1);

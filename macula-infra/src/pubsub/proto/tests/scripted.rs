@@ -20,23 +20,33 @@ use super::super::archive::Archive;
 use super::super::event_run::EventRun;
 use super::super::ids::{FlowId, PublisherIncarnation, SessionId, SubId, TopicId};
 use super::super::message::{
-    DeliveryTarget, FlowBatch, FlowEntry, FlowReport, InterestEntry, InterestKey, InterestState,
-    InterestUpdate, RoutedMessage, SessionMessage, Window,
+    DeliveryFailure, DeliveryTarget, FlowBatch, FlowEntry, FlowReport, InterestEntry, InterestKey,
+    InterestState, InterestUpdate, MissingMessages, RoutedMessage, SessionMessage, Window,
 };
 use super::super::state::PubSubState;
+use super::super::stored::StoredMessage;
 use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
-use super::world::{REALM, key, node};
+use super::world::{REALM, key, ms};
 use crate::pubsub::message::{
-    DeliveryReport, DropReason, Event, Priority, PublishOptions, Qos, Replay,
+    DeliveryReport, DropReason, Event, GapReason, Priority, PublishOptions, Qos, Replay,
 };
 
 /// The topic `feed`, which is open from the start.
 pub(super) const FEED: TopicId = TopicId(1);
 pub(super) const FIRST: PublisherIncarnation = PublisherIncarnation { node: 1, actor: 1 };
 pub(super) const SECOND: PublisherIncarnation = PublisherIncarnation { node: 2, actor: 1 };
+pub(super) const LAST: Replay = Replay { last: Some(9), within: None, retained: false };
+pub(super) const WORKERS: Option<&str> = Some("workers");
 
 pub(super) fn peer(number: u32) -> NodeId {
-    node(Address(number))
+    key(Address(number)).node_id()
+}
+
+pub(super) fn many_nodes(count: usize) -> impl Iterator<Item = NodeId> {
+    let id = |number: u32| {
+        NodeId::from_bytes(std::array::from_fn(|at| number.to_le_bytes()[at % 4])).ok()
+    };
+    (1..).filter_map(id).take(count)
 }
 
 pub(super) fn flow() -> FlowId {
@@ -64,14 +74,51 @@ pub(super) fn routed(topic: &str, sequence: u64, target: DeliveryTarget) -> Flow
     })
 }
 
-/// Node 0 and its outputs. Its directory knows no subscriber.
+pub(super) fn for_workers() -> DeliveryTarget {
+    DeliveryTarget { groups: vec!["workers".into()], ..<_>::default() }
+}
+
+/// Returns the gap notice for consecutive messages of the feed.
+pub(super) fn missing(from: u64, to: u64, why: GapReason) -> FlowEntry {
+    let (topic, count) = ("feed".parse().unwrap(), to - from + 1);
+    FlowEntry::Missing(MissingMessages { topic, from, to, count, why })
+}
+
+pub(super) fn hello(is_new: bool) -> SessionMessage {
+    SessionMessage::Hello { realm: REALM, incarnation: FIRST, is_new, wants_receipts: true }
+}
+
+pub(super) fn ask(prefixes: &[&str]) -> SessionMessage {
+    SessionMessage::Ask { prefixes: prefixes.iter().copied().map(Arc::from).collect() }
+}
+
+pub(super) fn stored(topic: &str, sequence: u64, len: usize) -> StoredMessage {
+    StoredMessage {
+        topic_id: FEED,
+        topic: topic.parse().unwrap(),
+        payload: Bytes::from(vec![0; len]),
+        sequence,
+        qos: Qos::AtLeastOnce,
+        priority: Priority::Normal,
+        until: None,
+        at: TokioClock.now(),
+        version: None,
+        trace: None,
+    }
+}
+
+/// Node 0 and its outputs.
 pub(super) struct Scripted {
     pub(super) state: PubSubState,
     now: Instant,
+    /// Result of each lookup: no subscriber at first, `None` for a failure.
+    pub(super) directory: Option<Vec<NodeId>>,
+    pub(super) lookups: usize,
     pub(super) sessions: BTreeMap<NodeId, SessionId>,
     sent: Vec<(NodeId, SessionMessage)>,
     pub(super) report: DeliveryReport,
     pub(super) freed: u64,
+    pub(super) freed_cost: u32,
     pub(super) audience: Option<TopicAudience>,
     pub(super) events: Vec<Event>,
     pub(super) offences: Vec<(NodeId, &'static str)>,
@@ -97,9 +144,29 @@ impl Scripted {
         let archive = Arc::new(Mutex::new(Archive::new(config.kept)));
         let state = PubSubState::new(identity, archive, SeededRng::from_seed(1));
         let (sessions, sent, report, freed, audience, events, offences, others) = <_>::default();
-        let mut node =
-            Self { state, now, sessions, sent, report, freed, audience, events, offences, others };
+        let mut node = Self {
+            state,
+            now,
+            directory: Some(Vec::new()),
+            lookups: 0,
+            sessions,
+            sent,
+            report,
+            freed,
+            freed_cost: 0,
+            audience,
+            events,
+            offences,
+            others,
+        };
         node.open(FEED, "feed");
+        node
+    }
+
+    /// Returns a node whose feed the first peer subscribes to.
+    pub(super) fn with_subscriber(group: Option<&str>, credit: u32) -> Self {
+        let mut node = Self::new();
+        node.add_subscriber(peer(1), group, credit);
         node
     }
 
@@ -107,8 +174,13 @@ impl Scripted {
         self.tell(Input::Open { id, topic: topic.parse().unwrap(), skipped: <_>::default() });
     }
 
-    pub(super) fn tell(&mut self, input: Input) {
+    /// Passes an input without running the timers that are due.
+    pub(super) fn handle(&mut self, input: Input) {
         self.state.handle(self.now, input);
+    }
+
+    pub(super) fn tell(&mut self, input: Input) {
+        self.handle(input);
         self.wait(Duration::ZERO);
     }
 
@@ -127,10 +199,19 @@ impl Scripted {
         self.now = end;
     }
 
+    /// Waits, and asserts that a peer gets nothing before the last millisecond.
+    #[track_caller]
+    pub(super) fn wait_silently(&mut self, to: NodeId, millis: u64) {
+        self.wait(ms(millis - 1));
+        assert_eq!(self.take_sent(to), [], "sent before {millis} ms");
+        self.wait(ms(1));
+    }
+
     fn apply(&mut self, output: Output) {
         match output {
             Output::Find { prefix, .. } => {
-                self.state.handle(self.now, Input::Found { prefix, nodes: Some(Vec::new()) });
+                self.lookups += 1;
+                self.handle(Input::Found { prefix, nodes: self.directory.clone() });
             }
             Output::Send { to, session, message } => {
                 if matches!(message, SessionMessage::Hello { .. }) {
@@ -141,6 +222,7 @@ impl Scripted {
             Output::Report { report, freed, .. } => {
                 self.report.add(&report);
                 self.freed += freed.messages;
+                self.freed_cost += freed.cost;
             }
             Output::Subscribers { audience, .. } => self.audience = Some(audience),
             Output::Deliver { events, .. } => {
@@ -198,6 +280,29 @@ impl Scripted {
         self.take_sent(from);
     }
 
+    /// Pauses the interest of a peer that has just subscribed.
+    pub(super) fn pause(&mut self, from: NodeId, group: Option<&str>) {
+        let entry = InterestEntry::new(interest("feed", group), InterestState::Paused);
+        self.interests(from, 2, vec![entry]);
+    }
+
+    /// Lets a peer start a session as publisher.
+    pub(super) fn add_publisher(&mut self, from: NodeId) {
+        self.hello(from, FIRST);
+        self.take_sent(from);
+    }
+
+    /// Adds subscription 1, with capacity for a number of messages.
+    pub(super) fn subscribe_to_feed(&mut self, group: Option<&str>, messages: usize) {
+        self.subscribe(1, interest("feed", group), messages, Replay::default());
+    }
+
+    /// Reads one message of subscription 1.
+    pub(super) fn consume(&mut self, bytes: usize) {
+        let freed = SubscriberCapacity { messages: 1, bytes };
+        self.tell(Input::Consumed { id: SubId(1), freed });
+    }
+
     pub(super) fn subscribe(
         &mut self,
         id: u64,
@@ -238,19 +343,31 @@ impl Scripted {
         self.receive(from, SessionMessage::Report { incarnation: FIRST, flows: vec![report] });
     }
 
+    /// Lets the first peer report the failure of the message at a position.
+    pub(super) fn fail(&mut self, position: u64, failure: DeliveryFailure) {
+        let failures = vec![(position, failure)];
+        self.reported(peer(1), FlowReport { failures, ..flow_report(position + 1, position + 1) });
+    }
+
     pub(super) fn take_sent(&mut self, to: NodeId) -> Vec<SessionMessage> {
         self.sent.extract_if(.., |(node, _)| *node == to).map(|(_, message)| message).collect()
+    }
+
+    /// Takes the messages to a peer, and returns the entries of their batches.
+    pub(super) fn take_entries(&mut self, to: NodeId) -> Vec<FlowEntry> {
+        let entries = |message| match message {
+            SessionMessage::Batch(batch) => batch.entries,
+            _ => Vec::new(),
+        };
+        self.take_sent(to).into_iter().flat_map(entries).collect()
     }
 
     /// Takes the messages to a peer, and returns the sequence numbers in their batches.
     pub(super) fn take_sequences(&mut self, to: NodeId) -> Vec<u64> {
         let mut sequences = Vec::new();
-        for message in self.take_sent(to) {
-            let SessionMessage::Batch(batch) = message else { continue };
-            for entry in batch.entries {
-                let FlowEntry::Message(run) = entry else { continue };
-                sequences.extend((run.sequence..).take(run.count()));
-            }
+        for entry in self.take_entries(to) {
+            let FlowEntry::Message(run) = entry else { continue };
+            sequences.extend((run.sequence..).take(run.count()));
         }
         sequences
     }

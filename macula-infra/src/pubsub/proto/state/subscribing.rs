@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use super::super::super::message::Qos;
 use super::super::api::Output;
 use super::super::ids::{FlowId, SubId};
 use super::super::message::{
@@ -45,13 +46,14 @@ impl PubSubState {
         let stored = self.archive.lock().replay(now, &request);
         let no_recipients = Recipients::default();
         for stored in stored {
-            // The limit counts messages. If they are too long, the subscription misses the last
-            // ones.
-            let HandOff::Ended(failure) =
-                self.deliver_local(&stored, DeliveryTarget::one(id), &no_recipients)
-            else {
-                break;
-            };
+            let mut result = self.deliver_local(&stored, DeliveryTarget::one(id), &no_recipients);
+            if let HandOff::Waiting(message) = result {
+                // The request limits only the number of messages, and a local replay cannot wait. In
+                // the at-most-once flow, a message beyond the capacity in bytes becomes a gap.
+                let origin = self.local_origin(FlowId::of(stored.priority, Qos::AtMostOnce));
+                result = self.subscribers.deliver(origin, message, &no_recipients.local);
+            }
+            let HandOff::Ended(failure) = result else { break };
             self.report(stored.topic_id).accepted_and_ended(DeliveryFailure::outcome(failure), 1);
         }
         for flow in FlowId::all() {

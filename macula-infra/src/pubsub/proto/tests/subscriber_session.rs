@@ -1,18 +1,15 @@
 //! A node that receives messages, replays and retained values at the limits of the protocol.
 
-use macula_core::identity::NodeId;
-
 use super::super::Config;
 use super::super::api::{Input, Output, UnsentMessage};
 use super::super::config::ArchiveLimits;
 use super::super::ids::{SessionId, SubId};
 use super::super::message::{BATCH_ENTRIES_MAX, DeliveryTarget, SessionMessage};
 use super::super::retained::{ReplicaMessage, RetainedValue};
-use super::scripted::{FIRST, SECOND, Scripted, interest, peer, routed};
+use super::scripted::{FIRST, LAST, SECOND, Scripted, interest, many_nodes, peer, routed};
 use super::world::ms;
-use crate::pubsub::message::{Event, PAYLOAD_LEN_MAX, PublishOptions, Replay};
+use crate::pubsub::message::{DropReason, Event, PAYLOAD_LEN_MAX, PublishOptions, Replay};
 
-const LAST: Replay = Replay { last: Some(9), within: None, retained: false };
 const RETAINED: Replay = Replay { last: None, within: None, retained: true };
 
 fn retaining(len: usize) -> Scripted {
@@ -25,13 +22,6 @@ fn want(node: &mut Scripted, times: usize) -> Vec<SessionMessage> {
     let (topics, forbidden) = (vec!["feed".parse().unwrap(); times], Vec::new());
     node.receive(peer(1), SessionMessage::Retained(ReplicaMessage::Want { topics, forbidden }));
     node.take_sent(peer(1))
-}
-
-fn many_nodes(count: usize) -> impl Iterator<Item = NodeId> {
-    let id = |number: u32| {
-        NodeId::from_bytes(std::array::from_fn(|at| number.to_le_bytes()[at % 4])).ok()
-    };
-    (1..).filter_map(id).take(count)
 }
 
 #[test]
@@ -119,8 +109,10 @@ fn replay_is_limited_by_bytes_of_topic_and_of_subscription() {
         );
     }
     node.subscribe(1, interest("feed", None), 9, LAST);
-    assert_eq!(node.delivered()[..2], [Ok(3), Ok(4)]);
-    assert!(!node.delivered().contains(&Ok(5)));
+    assert_eq!(node.delivered(), [Ok(3), Ok(4)]);
+    node.consume(600_000);
+    assert_eq!(node.delivered(), [Ok(3), Ok(4), Err(1)]);
+    assert_eq!(node.report.dropped[&DropReason::SlowSubscriber], 1);
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod density;
 mod lookup;
 mod mesh;
 mod table;
+mod usage;
 
 use std::net::SocketAddr;
 use std::time::Instant;

@@ -120,3 +120,22 @@ fn cache_retain_removes_rejected_values_and_keeps_absences() {
     assert_eq!([1, 2, 3].map(|key| cache.get(now, key, 0)), expected);
     assert_eq!((cache.is_empty(), cache.bytes()), (false, 10));
 }
+
+#[test]
+fn cache_evicts_only_for_a_value_that_it_can_keep() {
+    // A value of 10 bytes is cached, and expires first.
+    for (len, secs, kept) in [
+        (20, 9, [true, true]),
+        (21, 9, [false, true]),
+        (30, 9, [false, true]),
+        (31, 9, [true, false]),
+        (30, 0, [true, false]),
+    ] {
+        let config = Config { bytes_max: 30, ..Config::default() };
+        let (mut cache, now) = (Cache::<u8, u32, u64>::new(config), begin());
+        cache.keep(now, 1, value(7, 5));
+        assert_eq!(cache.poll_timeout(), Some((now + 5 * SECOND, "expire")));
+        cache.keep(now, 2, SearchOutcome::Value { value: 8, len, ttl: secs * SECOND });
+        assert_eq!([1, 2].map(|key| cache.get_mut(&key).is_some()), kept, "{len} bytes, {secs} s");
+    }
+}

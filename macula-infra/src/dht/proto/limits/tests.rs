@@ -108,3 +108,27 @@ fn penalties_exclude_clock_skew() {
     );
     assert_eq!(DhtPenaltyReason::of_answer(Misbehaviour::WrongKind), DhtPenaltyReason::WrongAnswer);
 }
+
+#[test]
+fn ignored_peer_stays_ignored_for_the_same_time_after_further_offences() {
+    let (mut limits, now) = (Limits::new(Config { demerits_max: 1, ..config() }), begin());
+    assert!(limits.penalize(now, node(1), DhtPenaltyReason::Forged));
+    assert!(!limits.penalize(now + SECOND, node(1), DhtPenaltyReason::Forged));
+    assert_eq!(limits.ignored(now + SECOND, node(1)), Some(599 * SECOND));
+}
+
+#[test]
+fn idle_peer_is_forgotten_after_an_hour_or_after_two_days_if_it_was_ignored() {
+    for (offence, kept_s) in [(DhtPenaltyReason::Stale, 3_600), (DhtPenaltyReason::Forged, 172_800)]
+    {
+        for (idle_s, known) in [(kept_s - 1, 2), (kept_s, 1)] {
+            let (mut limits, now) = (Limits::new(Config { demerits_max: 2, ..config() }), begin());
+            limits.penalize(now, node(1), offence);
+            assert_eq!(
+                limits.admit(now + Duration::from_secs(idle_s), node(2), 1),
+                DhtAdmission::Admitted
+            );
+            assert_eq!(limits.len(), known, "{offence:?}, {idle_s} s");
+        }
+    }
+}

@@ -4,9 +4,14 @@
 mod failures;
 mod handover;
 mod liars;
+mod membership;
 pub(crate) mod mesh;
+mod reading;
 mod scripted;
+mod serving;
 mod signatures;
+mod storing;
+mod tally;
 mod upkeep;
 
 pub(super) use liars::Lies;

@@ -133,3 +133,6 @@ impl Transfers {
         self.timers.next().map(|(at, _node)| (at, "handoff"))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -234,3 +234,37 @@ fn provider_store_counts_refusals_at_its_limits() {
     assert_eq!(put(&mut store, 1, "b"), ProvideOutcome::Full(Bound::Author));
     assert_eq!(store.crowded_out(), 1);
 }
+
+#[test]
+fn only_provider_of_departed_member_ends_after_five_minutes() {
+    let hour = 3_600 * SECOND;
+    for (is_member, is_withdrawn, kept) in
+        [(false, false, 300 * SECOND), (true, false, hour), (false, true, hour)]
+    {
+        let (mut store, at) = (store(Config::default()), begin());
+        let issue = DhtProviderRecord { expires_at: NOW + hour, ..provider(1, "name") };
+        assert_eq!(store.put(at, &verified_at(1, at, &issue)), ProvideOutcome::Stored);
+        if is_withdrawn {
+            assert_eq!(withdraw(&mut store, 1, "name"), ProvideOutcome::Withdrawn);
+        }
+        store.set_member(at.now, issue.node(), is_member);
+        assert_eq!(store.poll_timeout(), Some((at.now + kept, "expire")));
+    }
+}
+
+#[test]
+fn provider_of_departed_member_gives_way_under_a_full_key() {
+    let mut store = store(Config { key_count_max: 1, ..Config::default() });
+    assert_eq!(put(&mut store, 1, "name"), ProvideOutcome::Stored);
+    store.set_member(begin().now, keypair(1).node_id(), false);
+    assert_eq!(put(&mut store, 2, "name"), ProvideOutcome::Stored);
+}
+
+#[test]
+fn provider_is_available_for_handoff_until_it_expires() {
+    let (mut store, at, issue) = (store(Config::default()), begin(), provider(1, "name"));
+    assert_eq!(store.put(at, &verified_at(1, at, &issue)), ProvideOutcome::Stored);
+    let is_there =
+        |after: Duration| store.get(at.now + after, (issue.key(), issue.node())).is_some();
+    assert_eq!([TTL - SECOND, TTL].map(is_there), [true, false]);
+}

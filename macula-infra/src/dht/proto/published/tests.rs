@@ -182,3 +182,41 @@ fn republisher_shortens_ttl_that_another_node_has_refused() {
     assert!(issued_after <= Duration::from_secs(1) && ttl == HOUR, "{issued_after:?}, {ttl:?}");
     assert!(next_issue(&mut published).0 < HOUR);
 }
+
+#[test]
+fn record_is_available_for_handoff_until_it_expires() {
+    let (mut published, at, record) = (published(), begin(), verified(&record(1, "a", 1)));
+    published.record(at, &record).unwrap();
+    let is_there = |after: Duration| {
+        published.request(at.now + after, RepublishKey::Record(record.key())).is_some()
+    };
+    assert_eq!([HOUR - Duration::from_millis(1), HOUR].map(is_there), [true, false]);
+}
+
+#[test]
+fn republisher_counts_records_and_providers_separately() {
+    let (config, at) = (Config { count_max: 2, ..Config::default() }, begin());
+    let mut published = Republisher::new(config, SKEW_MAX, SeededRng::from_seed(1));
+    published.record(at, &verified(&record(1, "a", 1))).unwrap();
+    published.provide(at, provider(1, "a"), TTL).unwrap();
+    assert!(!published.is_empty() && !published.is_full());
+    published.provide(at, provider(1, "b"), TTL).unwrap();
+    assert!(published.is_full());
+}
+
+#[test]
+fn provider_is_not_reissued_early_for_stored_issue_of_its_own_time() {
+    let (mut published, at) = (published(), begin());
+    let (last, due) = (issued(&mut published, at), published.poll_timeout());
+    published.exceed(at, provider(1, "name").key(), last, Duration::from_secs(1));
+    assert_eq!(published.poll_timeout(), due);
+}
+
+#[test]
+fn provider_issue_time_may_lead_clock_by_exactly_the_allowed_skew() {
+    let (mut published, mut at) = (published(), begin());
+    let next = issued(&mut published, at) + Duration::from_millis(1);
+    at.since_epoch = next - SKEW_MAX;
+    assert_eq!(issued(&mut published, at), next);
+    assert_eq!(issued(&mut published, at), at.since_epoch);
+}

@@ -329,3 +329,44 @@ fn record_loses_precedence_when_its_author_leaves_and_regains_it_by_a_put() {
     assert_eq!(put(&mut store, at, &farther), PutOutcome::Stored);
     assert!(store.get(at.now, &near.key()).is_some() && store.get(at.now, &far.key()).is_none());
 }
+
+#[test]
+fn record_of_departed_author_gives_way_to_more_distant_record() {
+    let (mut store, at) = (store(Config { count_max: 1, ..Config::default() }), begin());
+    let (near, far) = (by_distance(2, 16).pop().unwrap(), by_distance(1, 16).swap_remove(0));
+    assert_eq!(put(&mut store, at, &near), PutOutcome::Stored);
+    assert_eq!(put(&mut store, at, &far), PutOutcome::Full(Bound::All));
+    store.set_member(near.author, false);
+    assert_eq!(put(&mut store, at, &far), PutOutcome::Stored);
+    assert_eq!(store.crowded_out(), 2);
+    assert!(store.remembered.is_empty(), "the evicted record has replaced none");
+}
+
+#[test]
+fn replacing_a_record_frees_no_quota_of_its_author() {
+    let (mut store, at) = (store(Config { author_count_max: 2, ..Config::default() }), begin());
+    for (name, sequence) in [("a", 1), ("b", 1), ("a", 2)] {
+        assert_eq!(put(&mut store, at, &record(1, name, sequence)), PutOutcome::Stored);
+    }
+    assert_eq!(put(&mut store, at, &record(1, "c", 1)), PutOutcome::Full(Bound::Author));
+}
+
+#[test]
+fn sequence_numbers_of_expired_records_are_remembered_only_up_to_limit() {
+    for (remembered_max, replay) in [(1, PutOutcome::Older { stored: 2 }), (0, PutOutcome::Stored)]
+    {
+        let (mut store, at) = (store(Config { remembered_max, ..Config::default() }), begin());
+        let old = Record { expires_at: NOW + 2 * HOUR, ..record(1, "a", 1) };
+        assert_eq!(put(&mut store, at, &old), PutOutcome::Stored);
+        assert_eq!(put(&mut store, at, &record(1, "a", 2)), PutOutcome::Stored);
+        assert_eq!(store.keys(at.now + HOUR).count(), 0);
+        assert_eq!(put(&mut store, later(at, HOUR), &old), replay);
+    }
+}
+
+#[test]
+fn config_rejects_author_quota_beyond_size_of_store() {
+    let config = Config { bytes_max: 200_000, author_bytes_max: 200_001, ..Config::default() };
+    let expected = "records.author_bytes_max is 200001, and has to be 131072 to 200000";
+    assert_eq!(config.check().unwrap_err().to_string(), expected);
+}

@@ -68,3 +68,29 @@ fn density_distinguishes_dense_sparse_and_likely_regions() {
     }
     assert!(likely >= 97, "{likely} of 100 are likely");
 }
+
+#[test]
+fn population_estimate_is_unbiased_and_needs_two_peers_at_a_distance() {
+    let peers = vec![peers(1).remove(0); K];
+    let quarter_away = peers[0].key().with_flipped(1);
+    assert_eq!(estimate(&quarter_away, &peers, K), Some(76.0));
+    assert_eq!(estimate(&quarter_away, &peers[..1], 1), None);
+    assert_eq!(estimate(&peers[0].key(), &peers, K), None);
+}
+
+#[test]
+fn store_set_widens_beyond_half_or_twice_the_expected_nodes_up_to_four_times_k() {
+    let peers = vec![peers(1).remove(0); K];
+    let half_away = peers[0].key().with_flipped(0);
+    for (population, density, nodes) in [
+        (2.0, Density::Dense, 80),
+        (19.0, Density::Dense, 63),
+        (20.0, Density::Likely, 20),
+        (80.0, Density::Likely, 20),
+        (81.0, Density::Sparse, 41),
+        (999.0, Density::Sparse, 80),
+    ] {
+        let advice = advise(&half_away, &peers, K, Some(population));
+        assert_eq!((advice.density, advice.nodes), (density, nodes), "{population} nodes");
+    }
+}

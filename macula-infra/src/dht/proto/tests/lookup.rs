@@ -1,5 +1,7 @@
 //! Tests of lookups: they end, query no node twice, and find the closest ones.
 
+mod pacing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,7 @@
 //! Tests of the routing table: entry, replacement, responses, pings and refreshes.
 
+mod admission;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

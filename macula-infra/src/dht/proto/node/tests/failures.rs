@@ -1,32 +1,23 @@
 //! A node at its limits, and with a peer that refuses, restarts or responds wrongly.
 
 use macula_core::machine::Machine as _;
-use macula_core::settings::{DAY, HOUR, ms, secs};
+use macula_core::settings::{HOUR, ms, secs};
 
 use super::super::{
     Command, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input, OUTPUTS_MAX, Output,
     QUERIES_MAX, Quorum,
 };
 use super::mesh::{contact, key, keypair};
-use super::provider;
-use super::scripted::{OWN, PEER, ScriptedNode, record, signed};
+use super::scripted::{KEPT, OWN, PEER, ScriptedNode, provide, record, signed};
 use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;
-use crate::dht::provider::DhtProviderRecord;
 use crate::dht::record::Record;
 use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
 
-const KEPT: OpResult = OpResult::Kept { already: false };
-
 fn request(ops: Option<Vec<KademliaRpc>>) -> Input {
     Input::Request { from: Contact::new(contact(PEER).node, []), is_foreign: false, id: 1, ops }
-}
-
-fn provide(name: &str) -> Command {
-    let provider = DhtProviderRecord { name: name.into(), ..provider(OWN) };
-    Command::Provide { provider, ttl: DAY, quorum: Quorum::One }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -34,24 +34,29 @@ pub(crate) const SERVERS_MAX: u32 = 64;
 /// Timeout of a command.
 pub(crate) const WITHIN: Duration = Duration::from_secs(10);
 
-static KEYS: LazyLock<Vec<Keypair>> = LazyLock::new(|| {
-    let seed = |number: u32| match u8::try_from(number) {
-        Ok(number) => [number; 32],
-        Err(_) => std::array::from_fn(|at| number.to_be_bytes()[at % 4]),
-    };
-    (0..NODES_MAX).map(|number| Keypair::from_seed(seed(number))).collect()
-});
+/// Keys are derived on first use, because most tests need only a few.
+static KEYS: LazyLock<Vec<OnceLock<Keypair>>> =
+    LazyLock::new(|| (0..NODES_MAX).map(|_| OnceLock::new()).collect());
 
-static PLACES: LazyLock<BTreeMap<NodeId, Address>> = LazyLock::new(|| {
-    (0..).map(Address).zip(KEYS.iter()).map(|(address, key)| (key.node_id(), address)).collect()
-});
+static SERVERS: LazyLock<BTreeMap<NodeId, Address>> = LazyLock::new(|| by_node(0..SERVERS_MAX));
+static CLIENTS: LazyLock<BTreeMap<NodeId, Address>> =
+    LazyLock::new(|| by_node(SERVERS_MAX..NODES_MAX));
+
+fn by_node(numbers: std::ops::Range<u32>) -> BTreeMap<NodeId, Address> {
+    numbers.map(Address).map(|address| (keypair(address).node_id(), address)).collect()
+}
 
 pub(crate) fn keypair(Address(number): Address) -> &'static Keypair {
-    KEYS.get(usize::try_from(number).unwrap()).unwrap()
+    KEYS[usize::try_from(number).unwrap()].get_or_init(|| {
+        Keypair::from_seed(match u8::try_from(number) {
+            Ok(number) => [number; 32],
+            Err(_) => std::array::from_fn(|at| number.to_be_bytes()[at % 4]),
+        })
+    })
 }
 
 pub(crate) fn place(node: NodeId) -> Address {
-    PLACES[&node]
+    SERVERS.get(&node).copied().unwrap_or_else(|| CLIENTS[&node])
 }
 
 pub(crate) fn contact(address: Address) -> Contact {
@@ -115,11 +120,11 @@ impl macula_core::sim::MachineAdapter for Wiring {
         match output {
             Output::Send { id: RequestId(id), to, ops } => {
                 let body = Request { ops }.encode().unwrap();
-                OutputEffect::Send(PLACES[&to.node], Message { id, is_reply: false, body })
+                OutputEffect::Send(place(to.node), Message { id, is_reply: false, body })
             }
             Output::Reply { to, id, reply } => {
                 let body = reply.encode().unwrap();
-                OutputEffect::Send(PLACES[&to], Message { id, is_reply: true, body })
+                OutputEffect::Send(place(to), Message { id, is_reply: true, body })
             }
             Output::Sign { key, provider } => OutputEffect::Seen(Heard::Sign(key, provider)),
             Output::Done { id, answer } => OutputEffect::Seen(Heard::Done(id, answer)),

@@ -1,4 +1,4 @@
-//! One node, whose only peer is played by the test.
+//! One node, whose peers are played by the test.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +11,30 @@ use macula_core::sim::Address;
 
 use super::super::{
     Command, CommandId, Config, DhtMode, DhtQueryError, DhtQueryResult, Input, Kademlia, Output,
+    Quorum, RecordRole,
 };
-use super::mesh::{WITHIN, contact, keypair, realm};
+use super::mesh::{WITHIN, contact, keypair, place, realm};
+use super::provider;
+use crate::contact::Contact;
+use crate::dht::proto::density::Estimator;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;
+use crate::dht::proto::requests::{DhtOutboundFailure, RequestId};
 use crate::dht::proto::time::ClockReading;
+use crate::dht::provider::{DhtProviderRecord, SignedProviderEnvelope};
 use crate::dht::record::{Record, SignedRecordEnvelope};
 use crate::dht::validation::{RecordPolicy, space};
-use crate::dht::wire::{KademliaRpc, OpResult};
+use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
 
 pub(super) const OWN: Address = Address(0);
 pub(super) const PEER: Address = Address(1);
+pub(super) const OTHER: Address = Address(2);
 pub(super) const EPOCH: Duration = Duration::from_secs(1_700_000_000);
+
+pub(super) const KEPT: OpResult = OpResult::Kept { already: false };
+pub(super) const NO_NODES: OpResult = OpResult::Nodes { contacts: Vec::new() };
+pub(super) const BUSY: OpResult =
+    OpResult::Refused(DhtRejectReason::Busy { retry_in: Duration::ZERO });
 
 pub(super) fn record(name: &str) -> Record {
     Record {
@@ -40,6 +52,30 @@ pub(super) fn signed(name: &str) -> SignedRecordEnvelope {
     record(name).sign(keypair(OWN)).unwrap()
 }
 
+/// Returns the record "a" with a sequence number.
+pub(super) fn version(sequence: u64) -> SignedRecordEnvelope {
+    Record { sequence, ..record("a") }.sign(keypair(OWN)).unwrap()
+}
+
+/// Returns a provider that is valid for an hour.
+pub(super) fn issue(by: Address, name: &str, issued_at: Duration) -> SignedProviderEnvelope {
+    let (name, expires_at) = (name.into(), issued_at + HOUR);
+    DhtProviderRecord { name, issued_at, expires_at, ..provider(by) }.sign(keypair(by)).unwrap()
+}
+
+pub(super) fn store_provider(by: Address, name: &str) -> KademliaRpc {
+    KademliaRpc::Provide { provider: issue(by, name, EPOCH) }
+}
+
+pub(super) fn put(name: &str) -> Command {
+    Command::Put { record: signed(name), condition: RecordCondition::Any, quorum: Quorum::Majority }
+}
+
+pub(super) fn provide(name: &str) -> Command {
+    let provider = DhtProviderRecord { name: name.into(), ..provider(OWN) };
+    Command::Provide { provider, ttl: DAY, quorum: Quorum::One }
+}
+
 pub(super) struct ScriptedNode {
     pub(super) dht: Kademlia,
     pub(super) at: ClockReading,
@@ -47,6 +83,7 @@ pub(super) struct ScriptedNode {
     pub(super) outputs: Vec<Output>,
     pub(super) answers: Vec<Result<DhtQueryResult, DhtQueryError>>,
     pub(super) offences: Vec<DhtPenaltyReason>,
+    pub(super) refusals: Vec<(Address, RecordRole, DhtRejectReason)>,
 }
 
 impl ScriptedNode {
@@ -55,17 +92,36 @@ impl ScriptedNode {
     }
 
     pub(super) fn with(change: impl FnOnce(&mut Config)) -> Self {
-        let (mut config, mut rules) = (Config::default(), RecordPolicy::new(realm()));
+        let mut config = Config::default();
         change(&mut config);
+        let mut node = Self::alone(config);
+        node.tell(Input::Begun(contact(PEER)));
+        node.respond(&OpResult::Pong);
+        node
+    }
+
+    /// Returns an idle node that knows the peers 1 to `peers`, and has no estimate of the population.
+    /// Each operation gets a request of its own.
+    pub(super) fn among(peers: u32, change: fn(&mut Config)) -> Self {
+        let mut config = Config::default();
+        config.requests.window = 64;
+        change(&mut config);
+        let mut node = Self::alone(config);
+        (1..=peers).for_each(|peer| node.tell(Input::Met(contact(Address(peer)))));
+        node.wait(Duration::ZERO);
+        node.route();
+        node.dht.estimator = Estimator::default();
+        node
+    }
+
+    fn alone(config: Config) -> Self {
+        let mut rules = RecordPolicy::new(realm());
         rules.limits.provider_ttl_max = DAY;
         let at = ClockReading { now: TokioClock.now(), since_epoch: EPOCH };
         let (rules, entropy) = (Arc::new(rules), SeededRng::from_seed(1));
         let dht = Kademlia::new(at, contact(OWN), DhtMode::Server, rules, config, entropy);
-        let (commands, outputs, answers, offences) = <_>::default();
-        let mut node = Self { dht, at, commands, outputs, answers, offences };
-        node.tell(Input::Begun(contact(PEER)));
-        node.respond(&OpResult::Pong);
-        node
+        let (commands, outputs, answers, offences, refusals) = <_>::default();
+        Self { dht, at, commands, outputs, answers, offences, refusals }
     }
 
     pub(super) fn tell(&mut self, input: Input) {
@@ -88,17 +144,24 @@ impl ScriptedNode {
                 }
                 Output::Done { answer, .. } => self.answers.push(answer),
                 Output::Misbehaved { offence, .. } => self.offences.push(offence),
+                Output::Refused { peer, side, refusal } => {
+                    self.refusals.push((place(peer), side, refusal));
+                }
                 other => self.outputs.push(other),
             }
         }
     }
 
     pub(super) fn command(&mut self, command: Command) {
+        self.command_within(command, WITHIN);
+    }
+
+    pub(super) fn command_within(&mut self, command: Command, within: Duration) {
         self.commands += 1;
         self.tell(Input::Command {
             id: CommandId(self.commands),
             command,
-            deadline: self.at.now + WITHIN,
+            deadline: self.at.now + within,
         });
     }
 
@@ -124,5 +187,75 @@ impl ScriptedNode {
             self.tell(Input::Reply { from: to.node, id, results: Some(results.collect()) });
         }
         asked
+    }
+
+    /// Responds to pings and node lookups only. Returns their number.
+    pub(super) fn route(&mut self) -> usize {
+        let routing = |output: &Output| match output {
+            Output::Send { id, to, ops } => match ops[..] {
+                [KademliaRpc::Ping] => Some((to.node, *id, OpResult::Pong)),
+                [KademliaRpc::FindNode { .. }] => Some((to.node, *id, NO_NODES)),
+                _ => None,
+            },
+            _ => None,
+        };
+        let mut count = 0;
+        while let Some(at) = self.outputs.iter().position(|output| routing(output).is_some()) {
+            let (from, id, result) = routing(&self.outputs.remove(at)).unwrap();
+            self.tell(Input::Reply { from, id, results: Some(vec![result]) });
+            count += 1;
+        }
+        count
+    }
+
+    /// Returns the operations that wait for a response, in the order of their peers.
+    pub(super) fn pending(&self) -> Vec<(Address, KademliaRpc)> {
+        let mut pending = Vec::new();
+        for output in &self.outputs {
+            let Output::Send { to, ops, .. } = output else { continue };
+            pending.extend(ops.iter().map(|op| (place(to.node), op.clone())));
+        }
+        pending.sort_by_key(|(peer, _)| *peer);
+        pending
+    }
+
+    /// Responds to the oldest request to a peer.
+    pub(super) fn reply(&mut self, peer: Address, result: OpResult) {
+        let id = self.take_request(peer);
+        self.tell(Input::Reply { from: contact(peer).node, id, results: Some(vec![result]) });
+    }
+
+    /// Fails the oldest request to a peer.
+    pub(super) fn fail(&mut self, peer: Address) {
+        let id = self.take_request(peer);
+        self.tell(Input::Undelivered { id, fault: DhtOutboundFailure::Unreachable });
+    }
+
+    fn take_request(&mut self, peer: Address) -> RequestId {
+        let request = self.outputs.iter().enumerate().find_map(|(at, output)| match output {
+            Output::Send { id, to, .. } if place(to.node) == peer => Some((at, *id)),
+            _ => None,
+        });
+        let (at, id) = request.expect("no request to the peer is pending");
+        self.outputs.remove(at);
+        id
+    }
+
+    /// Returns the result of an operation that `PEER` requests.
+    pub(super) fn serve(&mut self, op: KademliaRpc) -> OpResult {
+        self.serve_as(false, op)
+    }
+
+    pub(super) fn serve_as(&mut self, is_foreign: bool, op: KademliaRpc) -> OpResult {
+        let from = Contact::new(contact(PEER).node, []);
+        self.tell(Input::Request { from, is_foreign, id: 1, ops: Some(vec![op]) });
+        let Some(Output::Reply { mut reply, .. }) = self.outputs.pop() else { panic!("no reply") };
+        reply.results.remove(0)
+    }
+
+    /// Returns true if the node stores a record or provider again within this time.
+    pub(super) fn republishes_within(&mut self, time: Duration) -> bool {
+        self.wait(time);
+        !self.respond(&KEPT).is_empty()
     }
 }

@@ -1,5 +1,7 @@
 //! Directed scenarios.
 
+mod limits;
+
 use super::*;
 
 /// A machine, its peer, and the time.

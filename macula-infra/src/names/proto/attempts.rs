@@ -201,6 +201,7 @@ impl CallAttempts {
         self.is_final |=
             result == AttemptResult::Final || (is_refused && self.plan.balance == Balance::First);
         if !self.under_way.is_empty() {
+            self.hedge_at.take_if(|_| self.is_final);
             return CallStep::Wait;
         }
         self.hedge_at = None;

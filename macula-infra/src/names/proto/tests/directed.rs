@@ -281,6 +281,7 @@ fn call_with_final_error_waits_for_pending_attempt() {
         };
         let step = call.ended(now, &mut balancer, second, AttemptResult::Final);
         assert_eq!(step, CallStep::Wait, "the first may have handled it");
+        assert_eq!(call.poll_timeout(), None, "a third provider would fail too");
         assert_eq!(call.ended(now, &mut balancer, first, verdict), CallStep::Return);
         assert_eq!(balancer.outstanding(), 0);
     }

@@ -142,6 +142,13 @@ impl BroadcastReceiver {
     /// so the gap gets the lowest possible ones.
     fn add_gap(&mut self, count: u64, why: GapReason) {
         let (from, to) = (self.last.saturating_add(1), self.last.saturating_add(count));
+        if self.waiting.len() > WAITING_MAX
+            && let Some(PendingDelivery::Missing(gap)) = self.waiting.back_mut()
+        {
+            // The publisher exceeds its window, and must not make the queue grow.
+            (gap.to, gap.count, self.last) = (to, gap.count.saturating_add(count), to);
+            return;
+        }
         let topic = self.topic.clone();
         self.push(PendingDelivery::Missing(MissingMessages { topic, from, to, count, why }));
     }

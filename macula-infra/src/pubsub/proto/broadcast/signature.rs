@@ -101,7 +101,9 @@ pub(crate) fn sign(key: &Keypair, tree: TreeId, batch: &[Leaf]) -> Vec<Bytes> {
 /// Verified roots of a broadcast.
 #[derive(Debug, Default)]
 pub(crate) struct SignatureVerifier {
-    roots: VecDeque<Hash>,
+    /// Each root with the size of its batch and its signature. A member forwards a proof unchanged, so all of it has to
+    /// be valid for a neighbour that lacks the root.
+    roots: VecDeque<(Hash, u8, [u8; 64])>,
 }
 
 impl SignatureVerifier {
@@ -144,14 +146,15 @@ impl SignatureVerifier {
         root: Hash,
         (count, signature): (u8, &[u8]),
     ) -> bool {
-        if self.roots.contains(&root) {
+        let Ok(signature) = <[u8; 64]>::try_from(signature) else { return false };
+        let signed = (root, count, signature);
+        if self.roots.contains(&signed) {
             return true;
         }
-        let Ok(signature) = <[u8; 64]>::try_from(signature) else { return false };
         let signature = Signature::from_bytes(signature);
         let is_valid = publisher.verify(&signed_data(&root, count), &signature).is_ok();
         if is_valid {
-            self.roots.push_back(root);
+            self.roots.push_back(signed);
             if self.roots.len() > ROOTS_MAX {
                 self.roots.pop_front();
             }
@@ -258,21 +261,11 @@ mod tests {
                 assert!(!verifies(tree(), of, payload, &Bytes::new()));
                 let has_expiry = if leaf.has_expiry { None } else { Some(7) };
                 assert!(!verifies(tree(), (leaf.sequence, has_expiry), payload, proof));
-                for cut in 0..proof.len().min(60) {
-                    assert!(!SignatureVerifier::default().verify(
-                        tree(),
-                        of,
-                        payload,
-                        &proof.slice(..cut)
-                    ));
+                assert!(!verifies(tree(), of, payload, &forged_proofs[index]));
+                for cut in 0..proof.len() {
+                    assert!(!verifies(tree(), of, payload, &proof.slice(..cut)));
                 }
             }
-            assert!(!SignatureVerifier::default().verify(
-                tree(),
-                of,
-                payload,
-                &forged_proofs[index]
-            ));
         }
     }
 

@@ -76,10 +76,11 @@ fn receiver_delivers_waiting_message_only_before_its_expiry() {
 #[test]
 fn receiver_reports_publisher_beyond_limit_of_waiting_messages() {
     let (mut member, now) = member();
-    for sequence in 1..=2_049 {
+    for sequence in 1..=2_060 {
         let message = unsigned(sequence, None, content(sequence, 0));
         assert_eq!(accepts(&mut member, now, message), sequence <= 2_048, "{sequence}");
     }
+    assert_eq!(member.waiting_len, 2_049 * 64, "the excess is one gap");
 }
 
 #[test]

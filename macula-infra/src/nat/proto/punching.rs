@@ -11,7 +11,7 @@ use super::api::{Output, UdpPath};
 use super::attempt::{AttemptStage, PunchAttempt, ROUNDS};
 use super::port_state::PortRole;
 use super::traversal::{Timer, Traversal};
-use crate::contact::AddressScope;
+use crate::contact::{AddressScope, is_public};
 use crate::transport::overlay::is_overlay;
 
 /// Maximum number of addresses that a node offers, and that it pings of an offer.
@@ -107,6 +107,14 @@ impl Traversal {
         theirs.addresses.retain(|address| !self.own.local().contains(address));
         theirs.addresses = usable(theirs.addresses);
         theirs.probed = usable(theirs.probed).pop();
+        // The peer cannot open its NAT for an address that this node has yet to learn, and its router may remember the pings.
+        if attempt.failures == 0
+            && theirs.nat.translates()
+            && matches!(attempt.own.nat, NatKind::Unknown | NatKind::UdpBlocked)
+            && !attempt.own.addresses.iter().copied().any(is_public)
+        {
+            theirs.addresses.retain(|address| !is_public(*address));
+        }
         let role = PortRole::of(&attempt.own, &theirs, attempt.failures, is_initiator);
         attempt.dials = match role {
             // The connection needs the socket that has found a port.

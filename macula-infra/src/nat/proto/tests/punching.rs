@@ -118,3 +118,19 @@ fn acceptor_responds_to_600_pings_of_one_attempt() {
     }
     assert_eq!(node.tell(Input::Probe { path, probe }), []);
 }
+
+#[test]
+fn first_attempt_without_own_public_address_sends_no_ping_to_nat() {
+    let (public, lan) = (address(2, 1), SocketAddr::from(([10, 0, 0, 2], 1)));
+    for (nat, failures, expected) in
+        [(NatKind::Cone, 0, lan), (NatKind::Cone, 1, public), (NatKind::None, 0, public)]
+    {
+        let (mut node, token) = (DrivenNode::responder().behind(NatKind::Unknown), Token(7));
+        node.tell(Input::Interfaces(vec![([10, 0, 0, 1], 1).into()]));
+        node.open(2, Side::Acceptor, Route::Relayed);
+        let candidates = Candidates { addresses: vec![public, lan], nat, probed: None };
+        node.signal(2, Signal::Offer { token, candidates, failures });
+        node.signal(2, Signal::Opened { token });
+        assert_eq!(targets(&[node.wait_for(is_probe).1]), [expected], "{nat:?}, {failures}");
+    }
+}

@@ -34,13 +34,14 @@ fn check_pair(networks: [Network; 2], listen: &str) {
     let reason = match networks {
         [NoUdp, _] | [_, NoUdp] => Some("udp_blocked"),
         [Symmetric, Symmetric] => Some("both_symmetric"),
-        // The probes of the many sockets reach this router, which then chooses other ports too.
+        // The probes of the many sockets can reach this router first, which then chooses other ports too.
         [Symmetric, Unfiltered] | [Unfiltered, Symmetric] => Some("no_response"),
         _ => None,
     };
     until(&format!("the path of {networks:?} with {listen}"), || {
         assert!(a.calls(&b), "a call has failed between {networks:?}");
         match reason {
+            Some("no_response") if a.sees(&b, "path") == "punched" => true,
             Some(reason) => a.sees(&b, "path_reason") == reason,
             None => {
                 ["punched", "direct"].contains(&a.sees(&b, "path").as_str().unwrap_or_default())

@@ -182,7 +182,7 @@ impl SupervisorHandle {
     ///
     /// # Errors
     ///
-    /// [`AdminError`]; a child that fails to start stays listed and down.
+    /// [`AdminError`]; a child that fails to start stays listed and down, unless it is temporary.
     pub async fn restart_child(
         &self,
         target: impl Into<Target>,

@@ -10,8 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -59,8 +60,10 @@ struct PeerAddresses {
     verified: Vec<SocketAddr>,
     /// False while hole punching is impossible. Dials from both sides may then still open two NATs.
     can_punch: bool,
-    /// True until the peer's record says how to reach it, or a dial has waited for that in vain.
+    /// True until the peer's record says how to reach it, or the peer connects.
     awaits_record: bool,
+    /// End of the wait for the record, which all dials share.
+    record_deadline: Option<Instant>,
 }
 
 impl PeerAddresses {
@@ -78,8 +81,7 @@ impl PeerAddresses {
     fn may_be_closed(&self) -> bool {
         self.awaits_record
             && self.configured.is_empty()
-            && self.announced.is_empty()
-            && self.reported.iter().copied().any(is_public)
+            && self.reported.iter().any(|address| address.is_ipv4() && is_public(*address))
     }
 
     /// Adds an address that a third node has reported.
@@ -120,6 +122,9 @@ impl AddressEntries {
     /// of a higher origin.
     fn entry(&mut self, peer: NodeId, origin: Origin) -> Option<&mut PeerAddresses> {
         if let Some(entry) = self.peers.get_mut(&peer) {
+            if origin > Origin::Reported && entry.may_be_closed() {
+                self.records.send_replace(());
+            }
             entry.is_used = true;
             if entry.origin < origin {
                 self.removable.remove(&(entry.origin, entry.number, peer));
@@ -149,6 +154,7 @@ impl AddressEntries {
                 verified: Vec::new(),
                 can_punch: true,
                 awaits_record: true,
+                record_deadline: None,
             };
             self.peers.insert(peer, entry);
         }
@@ -232,6 +238,7 @@ impl AddressBook {
         let mut entries = self.0.lock();
         entries.use_scope_of(seen);
         let Some(entry) = entries.entry(peer, Origin::Met) else { return };
+        entry.awaits_record = false;
         for announced in listen.iter().rev().filter(|announced| announced.port() != 0) {
             let is_specified = !announced.ip().is_unspecified();
             if !is_specified && is_overlay(seen) {
@@ -274,21 +281,22 @@ impl AddressBook {
             verified.clone_into(&mut entry.verified);
             entry.awaits_record &= addresses.is_some_and(<[_]>::is_empty);
         }
-        entries.records.send_replace(());
     }
 
     /// Waits a short time for the record of a peer that may be behind a NAT. The DHT can report the public address of a
     /// new node before that node has found its NAT.
     pub(super) async fn wait_for_record(&self, peer: NodeId) {
         let mut records = self.0.lock().records.subscribe();
-        let has_to_wait =
-            || self.0.lock().peers.get(&peer).is_some_and(PeerAddresses::may_be_closed);
-        let arrival = async { while has_to_wait() && records.changed().await.is_ok() {} };
-        if tokio::time::timeout(RECORD_WAIT, arrival).await.is_err()
-            && let Some(entry) = self.0.lock().peers.get_mut(&peer)
-        {
-            entry.awaits_record = false;
-        }
+        while let Some(left) = self.record_wait_left(peer)
+            && tokio::time::timeout(left, records.changed()).await.is_ok()
+        {}
+    }
+
+    fn record_wait_left(&self, peer: NodeId) -> Option<Duration> {
+        let (mut entries, now) = (self.0.lock(), TokioClock.now());
+        let entry = entries.peers.get_mut(&peer).filter(|entry| entry.may_be_closed())?;
+        let deadline = *entry.record_deadline.get_or_insert(now + RECORD_WAIT);
+        (now < deadline).then(|| deadline - now)
     }
 
     /// Records whether hole punching with a peer is possible.
@@ -415,14 +423,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dial_of_reported_public_address_waits_for_record_with_address() {
-        let (book, peer) = (AddressBook::default(), node(1));
-        book.add_hint(peer, &[at("192.0.2.1:7400")]);
-        let mut waiting = Box::pin(book.wait_for_record(peer));
-        book.set_verified(peer, Some(&[]));
-        assert_eq!((&mut waiting).now_or_never(), None);
-        book.set_verified(peer, Some(&[Overlay::address_of(peer)]));
-        assert_eq!(waiting.now_or_never(), Some(()));
+    async fn dial_of_reported_public_address_waits_until_better_source_is_known() {
+        let sources: [fn(&AddressBook, NodeId); 5] = [
+            |book, peer| book.set_verified(peer, Some(&[Overlay::address_of(peer)])),
+            |book, peer| book.set_verified(peer, None),
+            |book, peer| book.learn(peer, Overlay::address_of(peer), &[]),
+            |book, peer| book.add(peer, [at("192.0.2.2:7400")]),
+            |book, peer| book.add_seed(peer, &[at("192.0.2.2:7400")]),
+        ];
+        for source in sources {
+            let (book, peer) = (AddressBook::default(), node(1));
+            book.add_hint(peer, &[at("192.0.2.1:7400")]);
+            let mut waiting = Box::pin(book.wait_for_record(peer));
+            book.set_verified(peer, Some(&[]));
+            assert_eq!((&mut waiting).now_or_never(), None);
+            source(&book, peer);
+            assert_eq!(waiting.now_or_never(), Some(()));
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -433,9 +450,9 @@ mod tests {
         book.learn(node(4), public, &[public]);
         book.set_verified(node(5), None);
         (1..=5).for_each(|seed| book.add_hint(node(seed), &[at("192.0.2.2:7400")]));
-        book.add_hint(node(6), &[at("10.0.0.1:7400")]);
+        book.add_hint(node(6), &[at("10.0.0.1:7400"), at("[2001:db8::1]:7400")]);
         tokio::time::timeout(RECORD_WAIT / 2, book.wait_for_record(node(1))).await.unwrap_err();
-        book.wait_for_record(node(1)).await;
+        tokio::time::sleep(RECORD_WAIT / 2).await;
         for seed in 1..=7 {
             assert_eq!(book.wait_for_record(node(seed)).now_or_never(), Some(()), "{seed}");
         }

@@ -1,4 +1,4 @@
-//! One state machine alone, and those of two nodes and a relay on a simulated network with NATs.
+//! Tests of a single state machine, and of two nodes and a relay on a simulated network with NATs.
 
 mod attempts;
 mod directed;

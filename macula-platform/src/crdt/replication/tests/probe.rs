@@ -1,4 +1,4 @@
-//! One replica whose peers, disk and clock a test plays, message by message.
+//! Harness for a replica with scripted peers, disk and clock.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! One node, whose peers are played by the test.
+//! Harness for a node with scripted peers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One node of a tree against scripted peers: forwarding, requests and acknowledgements.
+//! Tree node with scripted peers: forwarding, requests and acknowledgements.
 
 use std::time::Instant;
 

@@ -102,13 +102,13 @@ pub struct NodeStart<M> {
     /// Address of the machine.
     pub address: Address,
     /// Incarnation at this address, from 1.
-    pub life: u64,
+    pub incarnation: u64,
     /// Time of the start.
     pub moment: NodeTime,
     /// Random number generator for the machine.
     pub entropy: SeededRng,
     /// Machine of the previous incarnation, as it was when it crashed.
-    pub remains: Option<M>,
+    pub previous: Option<M>,
 }
 
 /// Traffic so far, lost messages included.
@@ -161,8 +161,8 @@ impl<M> Event<M> {
 
 struct MachineSlot<M> {
     machine: Option<M>,
-    remains: Option<M>,
-    life: u64,
+    previous: Option<M>,
+    incarnation: u64,
     ahead: Duration,
     /// Key of the machine's deadline in the queue.
     alarm: Option<(Duration, u64)>,
@@ -209,8 +209,13 @@ impl<N: MachineAdapter> Sim<N> {
     ) -> Self {
         let mut entropy = SeededRng::from_seed(seed);
         let network = SimulatedLinks::new(entropy.split());
-        let place =
-            |_| MachineSlot { machine: None, remains: None, life: 0, ahead: ZERO, alarm: None };
+        let place = |_| MachineSlot {
+            machine: None,
+            previous: None,
+            incarnation: 0,
+            ahead: ZERO,
+            alarm: None,
+        };
         let mut sim = Self {
             // Only differences to it are ever used.
             base: TokioClock.now(),
@@ -330,7 +335,7 @@ impl<N: MachineAdapter> Sim<N> {
         if let Some(place) = self.place_mut(address)
             && let Some(machine) = place.machine.take()
         {
-            place.remains = Some(machine);
+            place.previous = Some(machine);
             if let Some(alarm) = place.alarm.take() {
                 self.queue.remove(&alarm);
             }
@@ -349,10 +354,10 @@ impl<N: MachineAdapter> Sim<N> {
             return;
         };
         place.ahead = ahead;
-        place.life += 1;
-        let (life, remains) = (place.life, place.remains.take());
+        place.incarnation += 1;
+        let (incarnation, previous) = (place.incarnation, place.previous.take());
         let moment = self.moment(address);
-        let machine = (self.make)(NodeStart { address, life, moment, entropy, remains });
+        let machine = (self.make)(NodeStart { address, incarnation, moment, entropy, remains });
         if let Some(place) = self.place_mut(address) {
             place.machine = Some(machine);
         }

@@ -31,9 +31,9 @@ pub struct Platform {
     /// The node's registers.
     pub registers: Registers,
     /// Supervisor of consensus.
-    pub consensus: SupervisorHandle,
+    pub consensus_supervisor: SupervisorHandle,
     /// Consensus handles of this node.
-    pub agreement: Consensus,
+    pub consensus: Consensus,
     /// Supervisor of replicated data types.
     pub replicator: SupervisorHandle,
     /// The node's replicated types.
@@ -43,8 +43,8 @@ pub struct Platform {
 impl Platform {
     /// Reports to the audit of the node who changes voters, leaders and members of buckets.
     pub fn report_changes_to(&self, audit: &Arc<dyn ChangeRecorder>) {
-        self.agreement.report_changes_to(Arc::clone(audit));
-        self.types.report_changes_to(self.agreement.node, Arc::clone(audit));
+        self.consensus.report_changes_to(Arc::clone(audit));
+        self.types.report_changes_to(self.consensus.node, Arc::clone(audit));
     }
 }
 
@@ -73,23 +73,24 @@ pub fn spec(
     parts: consensus::RaftKvParts,
     types: crdt::tree::ReplicatorParts,
 ) -> Result<(ChildSpec, Platform), Error> {
-    let (consensus, agreement) = consensus::supervisor(config, parts)?;
+    let (consensus_tree, consensus) = consensus::supervisor(config, parts)?;
     let (crdt, types) = crdt::tree::worker(types)?;
-    if let Some(voter) = &agreement.voter {
+    if let Some(voter) = &consensus.voter {
         let group = voter.group.clone();
         types.set_votes(move || {
             group.member().is_some_and(|member| member.members().voters.contains(&member.id()))
         });
     }
     let (worker, registers) = registers::worker(types.crdts.clone())?;
-    let (consensus, consensus_handle) = consensus.split();
+    let (consensus_spec, consensus_supervisor) = consensus_tree.split();
     let (replicator, replicator_handle) =
         supervisor("replicator", Strategy::OneForOne)?.child(worker).child(crdt).split();
-    let platform = supervisor("platform", Strategy::OneForOne)?.child(consensus).child(replicator);
+    let platform =
+        supervisor("platform", Strategy::OneForOne)?.child(consensus_spec).child(replicator);
     let handles = Platform {
         registers,
-        consensus: consensus_handle,
-        agreement,
+        consensus_supervisor,
+        consensus,
         replicator: replicator_handle,
         types,
     };

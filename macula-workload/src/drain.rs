@@ -72,7 +72,7 @@ impl NodeDrain {
     pub(crate) fn new(mesh: &Mesh, platform: &Platform, tree: &Arc<OnceLock<Observer>>) -> Self {
         Self {
             mesh: mesh.clone(),
-            consensus: platform.agreement.clone(),
+            consensus: platform.consensus.clone(),
             crdts: platform.types.crdts.clone(),
             tree: Arc::clone(tree),
             is_final: Arc::default(),

@@ -548,7 +548,7 @@ impl Node {
     /// ```
     #[must_use]
     pub fn kv(&self) -> &Kv {
-        &self.0.platform.agreement.kv
+        &self.0.platform.consensus.kv
     }
 
     /// Returns views of all entities for operators: their placement, and what is stored.
@@ -566,7 +566,7 @@ impl Node {
     /// The elections of the realm: who leads in what, with a token that only grows.
     #[must_use]
     pub fn elections(&self) -> &Elections {
-        &self.0.platform.agreement.elections
+        &self.0.platform.consensus.elections
     }
 
     /// Starts in the workload tier what runs on one node only of those that do this: the one that leads
@@ -593,7 +593,7 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn consensus(&self) -> &Consensus {
-        &self.0.platform.agreement
+        &self.0.platform.consensus
     }
 
     /// The supervisor of the workload tier.

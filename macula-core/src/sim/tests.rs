@@ -10,7 +10,7 @@ use super::{Address, Faults, MachineAdapter, NodeStart, NodeTime, OutputEffect, 
 /// Sends a number to its neighbour at its deadline, which never comes again; repeats what it gets.
 #[derive(Debug, Default)]
 struct Counter {
-    life: u64,
+    incarnation: u64,
     due: Option<Instant>,
     heard: Vec<u64>,
     outputs: VecDeque<u64>,
@@ -28,7 +28,7 @@ impl Machine for Counter {
     fn handle_timeout(&mut self, now: Instant) {
         if self.eager || self.due.is_some_and(|due| due <= now) {
             self.due = None;
-            self.outputs.push_back(self.life);
+            self.outputs.push_back(self.incarnation);
         }
     }
 
@@ -58,10 +58,10 @@ impl MachineAdapter for Counting {
 }
 
 fn sim(faults: Faults, eager: bool) -> Sim<Counting> {
-    Sim::new(1, 2, faults, move |NodeStart { address, life, moment, remains, .. }| {
+    Sim::new(1, 2, faults, move |NodeStart { address, incarnation, moment, previous, .. }| {
         let due = (address == Address(0)).then(|| moment.now + Duration::from_secs(1));
-        let heard = remains.map(|remains: Counter| remains.heard).unwrap_or_default();
-        Counter { life, due, heard, outputs: VecDeque::new(), eager }
+        let heard = previous.map(|previous: Counter| previous.heard).unwrap_or_default();
+        Counter { incarnation, due, heard, outputs: VecDeque::new(), eager }
     })
 }
 

@@ -164,7 +164,7 @@ impl DhtSimMesh {
         let sim = Sim::new(plan.seed, plan.nodes, plan.faults, move |mut birth| {
             let at = usize::try_from(birth.address.0).unwrap_or(usize::MAX);
             // A node that starts after a crash has a new id.
-            let first = (birth.life == 1).then(|| peers.get(at).cloned()).flatten();
+            let first = (birth.incarnation == 1).then(|| peers.get(at).cloned()).flatten();
             let own = first.unwrap_or_else(|| peer_at(&mut birth.entropy, birth.address));
             let behaviour = match (enemies.contains(&birth.address), at % 4) {
                 (false, _) => Behaviour::Honest,

@@ -73,7 +73,7 @@ impl AdminInterfaces {
         entities: &EntityRuntime,
         started_at: Instant,
     ) -> NodeContext {
-        let (tree, consensus) = (Arc::default(), &platform.agreement);
+        let (tree, consensus) = (Arc::default(), &platform.consensus);
         let health = HealthCheck {
             mesh: mesh.clone(),
             consensus: consensus.clone(),

@@ -102,16 +102,16 @@ pub(super) fn tree(
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
     let entities =
-        entities::runtime(&config.entities, mesh, &platform.agreement.kv, rng.next_u64())?;
+        entities::runtime(&config.entities, mesh, &platform.consensus.kv, rng.next_u64())?;
     if !is_bootstrap {
         entities::serve(mesh, &entities)?;
         if let Some(path) = config.bucket_members_file() {
             platform.types.remember_members_in(path);
         }
         mesh.serve_port(CRDT, Arc::clone(&platform.types.service))?.keep();
-        mesh.serve_port(KNOWN_VOTERS, platform.agreement.known_voters_service())?.keep();
+        mesh.serve_port(KNOWN_VOTERS, platform.consensus.known_voters_service())?.keep();
     }
-    if let Some(voter) = &platform.agreement.voter {
+    if let Some(voter) = &platform.consensus.voter {
         let services = &voter.services;
         mesh.serve_port(RAFT, Arc::clone(&services.raft))?.keep();
         mesh.serve_port(KV, Arc::clone(&services.kv))?.keep();

@@ -90,7 +90,7 @@ pub(super) fn group(seed: u64, nodes: u32, config: Config) -> anyhow::Result<Sim
             config,
             kinds: Arc::new(Kinds::default()),
             node: number_of(birth.address),
-            life: birth.life,
+            life: birth.incarnation,
             seed: birth.entropy.next_u64(),
             saved: None,
         };

@@ -357,7 +357,7 @@ impl<N: MachineAdapter> Sim<N> {
         place.incarnation += 1;
         let (incarnation, previous) = (place.incarnation, place.previous.take());
         let moment = self.moment(address);
-        let machine = (self.make)(NodeStart { address, incarnation, moment, entropy, remains });
+        let machine = (self.make)(NodeStart { address, incarnation, moment, entropy, previous });
         if let Some(place) = self.place_mut(address) {
             place.machine = Some(machine);
         }

@@ -1,4 +1,6 @@
 //! Methods of release 0.1.0 that others have replaced.
+//!
+//! A parameter `&Topic` cannot become `&str`: callers infer the type of `&text.parse()?` from it.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -15,21 +17,22 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::contact::Contact;
-use crate::dht::proto::node::{GetProvidersOk, PutRecordOk, Quorum};
+use crate::dht::proto::node::{GetProvidersOk, GetRecordOk, ProviderList, PutRecordOk, Quorum};
+use crate::dht::proto::records::RecordCondition;
 use crate::dht::{self, Dht};
 use crate::mesh::Mesh;
 use crate::names::{LocateError, NamedHandle};
 use crate::pool::ProtectReason;
 use crate::port::RemotePortClient;
 use crate::pubsub::{
-    ActorSubscription, DeliveryReport, Event, PubSub, PublishError, PublishOptions, PublishOutcome,
-    SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription,
+    ActorSubscription, DeliveryReport, DropReason, Event, PubSub, PublishError, PublishOptions,
+    PublishOutcome, SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription,
 };
 use crate::remote::{
     CallError, Context, Remote, RemoteHandle, ReplyTo, ServeError, ServiceRegistration,
 };
 use crate::rpc::{
-    Advertisement, Broadcast, CallOptions, Options, RequestBuilder, Rpc, StreamReceiver,
+    Advertisement, Broadcast, CallOptions, Options, ProcedureProvider, RequestBuilder, Rpc, StreamReceiver,
     StreamSender,
 };
 use crate::transport::tls::{
@@ -46,40 +49,133 @@ impl Contact {
 
 impl Dht {
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `start_providing`")]
-    pub async fn provide(
+    #[deprecated(note = "use `entry(..).get()`")]
+    pub async fn get(
         &self,
-        name: (&str, &[u8]),
+        space: &str,
+        name: &[u8],
+        fresh: bool,
+    ) -> Result<GetRecordOk, dht::Error> {
+        let entry = self.entry(space, name);
+        if fresh { entry.fresh() } else { entry }.get().await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `entry(..).put(..)`")]
+    pub async fn put(
+        &self,
+        (space, name): (&str, &[u8]),
+        value: Bytes,
+        ttl: Duration,
+        condition: RecordCondition,
+        quorum: Quorum,
+    ) -> Result<(u64, PutRecordOk), dht::Error> {
+        self.entry(space, name).ttl(ttl).condition(condition).quorum(quorum).put(value).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `entry(..).provide(..)`")]
+    pub async fn start_providing(
+        &self,
+        (space, name): (&str, &[u8]),
         metadata: Bytes,
         ttl: Duration,
         quorum: Quorum,
     ) -> Result<PutRecordOk, dht::Error> {
-        self.start_providing(name, metadata, ttl, quorum).await
+        self.entry(space, name).ttl(ttl).quorum(quorum).provide(metadata).await
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `stop_providing`")]
-    pub async fn withdraw(
+    #[deprecated(note = "use `entry(..).provide(..)`")]
+    pub async fn provide(
         &self,
-        name: (&str, &[u8]),
+        (space, name): (&str, &[u8]),
+        metadata: Bytes,
+        ttl: Duration,
         quorum: Quorum,
     ) -> Result<PutRecordOk, dht::Error> {
-        self.stop_providing(name, quorum).await
+        self.entry(space, name).ttl(ttl).quorum(quorum).provide(metadata).await
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `get_providers`")]
+    #[deprecated(note = "use `entry(..).withdraw()`")]
+    pub async fn stop_providing(
+        &self,
+        (space, name): (&str, &[u8]),
+        quorum: Quorum,
+    ) -> Result<PutRecordOk, dht::Error> {
+        self.entry(space, name).quorum(quorum).withdraw().await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `entry(..).withdraw()`")]
+    pub async fn withdraw(
+        &self,
+        (space, name): (&str, &[u8]),
+        quorum: Quorum,
+    ) -> Result<PutRecordOk, dht::Error> {
+        self.entry(space, name).quorum(quorum).withdraw().await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `entry(..).providers(..)`")]
+    pub async fn get_providers(
+        &self,
+        space: &str,
+        name: &[u8],
+        max: usize,
+    ) -> Result<GetProvidersOk, dht::Error> {
+        self.entry(space, name).providers(max).await.map(without_completeness)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `entry(..).providers(..)`")]
     pub async fn find(
         &self,
         space: &str,
         name: &[u8],
         max: usize,
     ) -> Result<GetProvidersOk, dht::Error> {
-        self.get_providers(space, name, max).await
+        self.entry(space, name).providers(max).await.map(without_completeness)
+    }
+}
+
+fn without_completeness(ProviderList { providers, answered, .. }: ProviderList) -> GetProvidersOk {
+    GetProvidersOk { providers, answered }
+}
+
+impl Advertisement {
+    #[doc(hidden)]
+    #[deprecated(note = "drop the advertisement")]
+    pub fn unadvertise(self) {}
+}
+
+impl DropReason {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `name`")]
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        self.name()
     }
 }
 
 impl Mesh {
+    #[doc(hidden)]
+    #[deprecated(note = "use `register(..).scoped()`")]
+    pub fn serve<M, Q, R>(
+        &self,
+        name: &str,
+        handle: &Handle<M>,
+        message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
+    ) -> Result<ServiceRegistration, ServeError>
+    where
+        M: Send + 'static,
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+    {
+        self.register(name, handle, message).scoped()
+    }
+
     #[doc(hidden)]
     #[deprecated(note = "renamed to `port_client`")]
     #[must_use]
@@ -130,9 +226,28 @@ impl Mesh {
 
 impl PubSub {
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `flush`")]
+    #[deprecated(note = "use `flush_topic`")]
     pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
-        self.flush(topic).await
+        self.flush_topic(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `flush_topic`")]
+    pub async fn flush(&self, topic: &Topic) -> DeliveryReport {
+        self.flush_topic(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `subscriber_count`")]
+    pub async fn subscribers(&self, topic: &Topic) -> Result<usize, PublishError> {
+        self.subscriber_count(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `delivery_report_of`")]
+    #[must_use]
+    pub fn delivery_report(&self, topic: &Topic) -> DeliveryReport {
+        self.delivery_report_of(topic)
     }
 
     #[doc(hidden)]
@@ -183,7 +298,8 @@ impl PubSub {
         handle: &Handle<M>,
         message: impl Fn(Event) -> M + Send + Sync + 'static,
     ) -> Result<ActorSubscription, SubscribeError> {
-        self.receive(pattern.as_str()).options(options.clone()).to_actor(handle, message)
+        let builder = self.receive(pattern.as_str()).options(options.clone());
+        Ok(ActorSubscription(builder.to_actor(handle, message).into_inner()?.task.abort_handle()))
     }
 }
 
@@ -242,6 +358,18 @@ impl<R> RequestBuilder<'_, R> {
 }
 
 impl Rpc {
+    #[doc(hidden)]
+    #[deprecated(note = "use `list_providers`")]
+    pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
+        self.list_providers(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `list_known_providers`")]
+    pub async fn known_providers(&self, topic: &Topic) -> (Vec<ProcedureProvider>, Option<LocateError>) {
+        self.list_known_providers(topic).await
+    }
+
     #[doc(hidden)]
     #[deprecated(note = "use `serve`")]
     pub fn advertise<Q, R, E, F>(
@@ -304,7 +432,7 @@ impl Rpc {
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `request(..).options(..)`")]
+    #[deprecated(note = "use `request`, with its options")]
     pub async fn call_with<Q, R>(
         &self,
         topic: &Topic,

@@ -25,7 +25,7 @@ pub mod validation;
 pub mod wire;
 
 pub(crate) use actor::{DhtParts, worker};
-pub use client::Dht;
+pub use client::{Dht, DhtEntry};
 pub use error::{Error, MembersUnknown};
 pub(crate) use session::DhtService;
 pub(crate) use store_access::{ACTOR, PROCEDURE, RELAY};

@@ -27,6 +27,7 @@ macula_core::error_codes! {
         Self::Nobody { .. } => NotFound,
         Self::Directory(_) => Unavailable,
         Self::TooMany { .. } => Overloaded,
+        Self::InvalidName(_) => Invalid,
     }
     pool::ConnectError {
         Self::Full { .. } => Overloaded,

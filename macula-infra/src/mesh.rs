@@ -18,12 +18,12 @@ use crate::entitlement::EntitledDirectory;
 use crate::link::PeerConnection;
 use crate::membership::Membership;
 use crate::names::service::{ActorService, ServiceClient};
-use crate::names::{LocateError, NamedHandle, Resolver};
+use crate::names::{LocateError, NamedHandle, RegisterBuilder, Resolver};
 use crate::nat::{Nat, PeerPath};
 use crate::pool::{ConnectError, ProtectReason, Stats};
 use crate::pubsub::PubSub;
 use crate::relay::Relay;
-use crate::remote::{CallContext, Remote, ReplyTo, ServeError, ServedName, ServiceRegistration};
+use crate::remote::{CallContext, Remote, ReplyTo, ServedName, actor};
 use crate::rpc::Rpc;
 use crate::transport::Sockets;
 use crate::transport::overlay::is_overlay;
@@ -97,27 +97,21 @@ impl Mesh {
         Remote { calling: self.calling.clone(), node }
     }
 
-    /// Serves an actor of this node under a name.
+    /// Serves an actor of this node under a name. Await the result to begin.
     ///
-    /// Other nodes send requests `Q` and get responses `R`. `message` converts a request into the
-    /// actor's own message. The name is published in the directory, so that any node can
-    /// [find](Self::resolve) it. If the directory is not available now, the name is published later.
-    ///
-    /// # Errors
-    ///
-    /// [`ServeError`]; nothing changed.
-    pub fn serve<M, Q, R>(
+    /// Other nodes send requests `Q` and get responses `R`. `message` converts a request into the actor's own message.
+    pub fn register<M, Q, R>(
         &self,
         name: &str,
         handle: &Handle<M>,
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
-    ) -> Result<ServiceRegistration, ServeError>
+    ) -> RegisterBuilder<'_>
     where
         M: Send + 'static,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {
-        self.calling.served.serve(name, handle, message)
+        RegisterBuilder { names: &self.names, name: name.into(), handler: actor(handle, message) }
     }
 
     /// Returns the node that serves an actor under a name: this one if possible.

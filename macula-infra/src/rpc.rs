@@ -5,7 +5,7 @@
 //! retries and hedged requests are decided in `names`.
 //!
 //! No provider handles the same request twice. A second provider gets it only if the first has
-//! certainly not handled it, or allows repetition ([`Options::idempotent`]). For each target,
+//! certainly not handled it, or allows repetition ([`ProcedureBuilder::idempotent`]). For each target,
 //! retries are at most a tenth of the first requests, so a mesh in trouble does not get twice
 //! the load. A provider that fails five times in a row gets no requests for a while. A call that
 //! runs out of providers repeats its lookup.

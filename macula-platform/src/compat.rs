@@ -16,8 +16,8 @@ use crate::crdt::proto::UpdateOutcome;
 use crate::crdt::types::{GSet, LwwElementSet, OrSet, PnCounter};
 use crate::crdt::{self, ConsistencyLevel, Crdt, Crdts, ReplicatedKey};
 use crate::election::{Leadership, LossReason};
-use crate::kv::command::{LeaseId, Revision};
-use crate::kv::{self, ClusterAdmin, ClusterMemberStatus, Kv};
+use crate::kv::command::{KeyValue, LeaseId, Revision};
+use crate::kv::{self, ClusterAdmin, ClusterMemberStatus, Consistency, Kv};
 use crate::raft::actor::{RaftNodeStatus, RaftSlot};
 use crate::raft::bootstrap::RaftCounters;
 use crate::raft::types::MemberId;
@@ -77,16 +77,46 @@ impl Leadership {
     }
 }
 
+impl LossReason {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `name`")]
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        self.name()
+    }
+}
+
 impl Kv {
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `put_with_lease`")]
+    #[deprecated(note = "use `get(..).consistency(..)`")]
+    pub async fn get_at(
+        &self,
+        key: impl Into<Bytes>,
+        level: Consistency,
+    ) -> Result<Option<KeyValue>, kv::Error> {
+        self.get(key).consistency(level).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `put(..).lease(..)`")]
+    pub async fn put_with_lease(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        lease: Option<LeaseId>,
+    ) -> Result<Revision, kv::Error> {
+        self.put(key, value).lease(lease).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `put(..).lease(..)`")]
     pub async fn put_on(
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
         lease: Option<LeaseId>,
     ) -> Result<Revision, kv::Error> {
-        self.put_with_lease(key, value, lease).await
+        self.put(key, value).lease(lease).await
     }
 
     #[doc(hidden)]

@@ -43,6 +43,7 @@ pub(crate) mod wire;
 pub use client::backup::{Backup, InvalidBackup, Restore, RestoreReport};
 pub use client::discovery::StoreClientParts;
 pub use client::error::{Error, WatchError};
+pub use client::key::{GetBuilder, PutBuilder};
 pub use client::lease_list::{LeasePage, LeaseStatus};
 pub use client::map::{Entries, Entry, ForEachLive, LiveMap, Map};
 pub use client::operator::{ClusterAdmin, VoterHealth};

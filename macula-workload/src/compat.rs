@@ -1,12 +1,22 @@
 //! Methods of release 0.1.0 that others have replaced.
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
 use crate::crdt::Crdt;
 use crate::identity::{self, EphemeralRealm};
 use crate::names::LocateError;
-use crate::node::Builder;
-use crate::remote::Remote;
+use crate::node::{self, Builder, StopError};
+use crate::remote::{Remote, ReplyTo, ServeError, ServiceRegistration};
+use crate::supervision::{ChildSpec, ExitReason, Handle};
 use crate::transport::tls::Credentials;
 use crate::{Config, Node};
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `tree_spec`")]
+pub fn declared_tree() -> Result<ChildSpec, node::Error> {
+    node::tree_spec()
+}
 
 impl Config {
     #[doc(hidden)]
@@ -22,9 +32,37 @@ impl EphemeralRealm {
     pub fn member(&self) -> Result<Credentials, identity::Error> {
         self.issue()
     }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `issue_with_roles`")]
+    pub fn member_as(&self, roles: &[&str]) -> Result<Credentials, identity::Error> {
+        self.issue_with_roles(roles)
+    }
 }
 
 impl Node {
+    #[doc(hidden)]
+    #[deprecated(note = "use `shutdown`")]
+    pub async fn stop(self) -> Result<ExitReason, StopError> {
+        self.shutdown().await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `register`, with `scoped` for a name that ends with the result")]
+    pub fn serve<M, Q, R>(
+        &self,
+        name: &str,
+        handle: &Handle<M>,
+        message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
+    ) -> Result<ServiceRegistration, ServeError>
+    where
+        M: Send + 'static,
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+    {
+        self.register(name, handle, message).scoped()
+    }
+
     #[doc(hidden)]
     #[deprecated(note = "renamed to `resolve`")]
     pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {

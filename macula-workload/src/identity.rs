@@ -170,7 +170,7 @@ impl EphemeralRealm {
     ///
     /// As [`new`](Self::new).
     pub fn issue(&self) -> Result<Credentials, Error> {
-        self.member_as(&[])
+        self.issue_with_roles(&[])
     }
 
     /// Returns credentials for a new node to which the realm gives these roles: each 1 to 64
@@ -179,7 +179,7 @@ impl EphemeralRealm {
     /// # Errors
     ///
     /// Also [`Error::Issue`] if a role is not valid.
-    pub fn member_as(&self, roles: &[&str]) -> Result<Credentials, Error> {
+    pub fn issue_with_roles(&self, roles: &[&str]) -> Result<Credentials, Error> {
         let key = Keypair::generate()?;
         let certificate = self.authority.issue(key.node_id(), self.valid, roles)?;
         let authorities = vec![self.authority.certificate().clone()];

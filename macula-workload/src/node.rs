@@ -1,4 +1,4 @@
-//! A node: the tree of the three tiers, and a user's way into it.
+//! A node: its supervision tree of three tiers, and the handles of its subsystems.
 
 mod ballast;
 mod builder;
@@ -40,10 +40,10 @@ use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::{Mesh, ShutdownGuard};
 use macula_infra::names::service::{ActorService, ServiceClient};
-use macula_infra::names::{LocateError, NamedHandle};
+use macula_infra::names::{LocateError, NamedHandle, RegisterBuilder};
 use macula_infra::pool::AddressBook;
 use macula_infra::pubsub::PubSub;
-use macula_infra::remote::{Remote, ReplyTo, ServeError, ServiceRegistration};
+use macula_infra::remote::{Remote, ReplyTo};
 use macula_infra::rpc::Rpc;
 use macula_infra::stack::{Discovery, Infrastructure};
 use macula_infra::transport::tls::Credentials;
@@ -67,9 +67,11 @@ use crate::config::{self, Config};
 use crate::drain::NodeDrain;
 use crate::health::{Health, HealthCheck};
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "programs of release 0.1.0 call it")]
+pub use crate::compat::declared_tree;
 pub use crate::drain::{CancelDrainError, Drained};
 pub use builder::Builder;
-use builder::Simulation;
 use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
 pub use macula_core::stopping::{DrainHold, DrainSignal};
@@ -78,6 +80,7 @@ use reload::{CertificateFiles, Reloader};
 use runtime::{NodeRuntime, RuntimeLease};
 use saved::{CountersSaver, RoutingTableSaver};
 use signals::Hangups;
+#[doc(hidden)]
 pub use tiers::WORKLOADS_MAX;
 use tiers::{TierTree, WORKLOAD, tree};
 pub use voter::UnusedVoterFiles;
@@ -90,12 +93,12 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`Error`] if the configuration does not fit the tree, or a child does not start; what had
-    /// started was stopped again.
+    /// [`Error`] if the configuration does not fit the tree, or a child does not start. The parts that had
+    /// started are stopped again.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, what had started is stopped.
+    /// If the future is dropped, the parts that had started are stopped.
     pub async fn start(self) -> Result<Node, Error> {
         self.boxed_start().await
     }
@@ -106,7 +109,8 @@ impl Builder {
         let reader = self.reader.or(self.folder_reader);
         let detector = simulation.is_none().then(BlockingDetector::start);
         let detector = detector.transpose().map_err(Error::Threads)?;
-        let (config, hangups) = (Arc::new(config), simulation.is_none().then(Hangups::from_now));
+        let config = Arc::new(config);
+        let hangups = simulation.is_none().then(Hangups::from_now);
         let certificates = CertificateFiles::new(&config, credentials.is_some());
         let (credentials, lock) = match credentials {
             Some(credentials) => (credentials, None),
@@ -117,11 +121,13 @@ impl Builder {
         operation::prepare_data_folder(&config)?;
         let stored = || config.counters_file().map_or_else(Counters::in_memory, Counters::open);
         let counters = counters.unwrap_or_else(stored);
-        let (sockets, seed, incarnation) = match simulation {
-            None => (None, None, incarnation(&counters, &credentials)),
-            Some(Simulation { sockets, seed, incarnation }) => (sockets, Some(seed), incarnation),
+        let incarnation = match &simulation {
+            Some(simulation) => simulation.incarnation,
+            None => next_incarnation(&counters, &credentials),
         };
-        let (started_at, admin) = (TokioClock.now(), AdminInterfaces::new(&config));
+        let seed = simulation.as_ref().map(|simulation| simulation.seed);
+        let started_at = TokioClock.now();
+        let admin = AdminInterfaces::new(&config);
         let infrastructure = macula_infra::stack::Config {
             telemetry: admin.workers(&config)?,
             discovery: discovery(&config)?,
@@ -131,7 +137,7 @@ impl Builder {
             transport: config.transport.clone(),
             pool: config.pool.clone(),
             book: address_book(&config),
-            sockets,
+            sockets: simulation.and_then(|simulation| simulation.sockets),
             seed,
             access: config.access.clone(),
         };
@@ -238,32 +244,20 @@ fn address_book(config: &Config) -> AddressBook {
     book
 }
 
-/// The incarnation of the node that begins: greater than all before, also after the clock was set back.
-fn incarnation(counters: &Counters, credentials: &Credentials) -> u64 {
+/// Returns the incarnation of this start: greater than all earlier ones, even if the clock was set back.
+fn next_incarnation(counters: &Counters, credentials: &Credentials) -> u64 {
     let now_ms = u64::try_from(credentials.now().as_millis()).unwrap_or(u64::MAX);
     counters.next(INCARNATION, now_ms)
 }
 
-/// The tree that every node has, with an empty workload tier: what configuration can speak of.
-///
-/// # Errors
-///
-/// Never: the ids of the built-in tiers are ids.
+/// Returns the tree that every node has, with an empty workload tier. Policies in the configuration name its paths.
+#[doc(hidden)]
 pub fn tree_spec() -> Result<ChildSpec, Error> {
     declared_tree_with(Vec::new())
 }
 
+/// Returns the tree that every node has, with these children in the workload tier.
 #[doc(hidden)]
-#[deprecated(note = "renamed to `tree_spec`")]
-pub fn declared_tree() -> Result<ChildSpec, Error> {
-    tree_spec()
-}
-
-/// As [`tree_spec`], with these children in the workload tier.
-///
-/// # Errors
-///
-/// As [`tree_spec`].
 pub fn declared_tree_with(workloads: Vec<ChildSpec>) -> Result<ChildSpec, Error> {
     let mut config = Config::default();
     config.transport.listen = Vec::new();
@@ -280,7 +274,7 @@ pub fn declared_tree_with(workloads: Vec<ChildSpec>) -> Result<ChildSpec, Error>
     tree(&config, infrastructure, Kinds::default(), workloads).map(|tree| tree.root.into())
 }
 
-/// A node that runs, until it is [stopped](Self::stop).
+/// Running node, until its [shutdown](Self::shutdown).
 ///
 /// Clones are cheap and refer to the same node. A node whose clones are all dropped goes on running.
 ///
@@ -332,7 +326,7 @@ struct OpenFiles {
 }
 
 impl Node {
-    /// Begins to make a node.
+    /// Returns a builder for a node with options.
     #[must_use]
     pub fn builder() -> Builder {
         Builder::default()
@@ -347,7 +341,7 @@ impl Node {
         Self::builder().start().await
     }
 
-    /// Starts a worker in the workload tier, and gives the handle to it. The policy in
+    /// Starts a worker in the workload tier, and returns its handle. The policy in
     /// `[supervision."workload/ID"]` of the configuration overrides the one in the code.
     ///
     /// A worker that fails again and again is delayed and disturbs no other: by its own back-off, or
@@ -363,11 +357,11 @@ impl Node {
         Ok(handle)
     }
 
-    /// Starts a user's own supervisor in the workload tier, and gives the handle to it.
+    /// Starts a supervisor in the workload tier, and returns its handle.
     ///
     /// # Errors
     ///
-    /// As [`spawn`](Self::spawn); what the supervisor had started was stopped again.
+    /// As [`spawn`](Self::spawn); the children that had started are stopped again.
     pub async fn spawn_supervisor(
         &self,
         supervisor: Supervisor,
@@ -420,13 +414,13 @@ impl Node {
         &self.0.infrastructure
     }
 
-    /// The mesh, from this node.
+    /// Returns the network of this node: members, connections, access rules and the DHT.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.0.infrastructure.mesh
     }
 
-    /// Another node, to find actors on.
+    /// Returns a handle to the actors of another node.
     ///
     /// ```no_run
     /// # async fn example(node: macula_workload::Node, other: macula_workload::NodeId)
@@ -441,26 +435,27 @@ impl Node {
         self.0.infrastructure.mesh.remote(node)
     }
 
-    /// Serves an actor of this node under a name: other nodes can send it `Q` and receive `R`.
-    /// `message` converts a request into the actor's own message. The name is announced in the
-    /// mesh, so that any node can [find](Self::resolve) it.
+    /// Serves an actor of this node under a name, for as long as the node runs. Await the result to begin.
+    ///
+    /// Other nodes send requests `Q` to the [name](Self::named), and get responses `R`. `message` converts a request into the
+    /// actor's own message.
     ///
     /// # Errors
     ///
-    /// [`ServeError`] if the name is not valid or is in use, or if this is a bootstrap node;
+    /// [`ServeError`](crate::remote::ServeError) if the name is not valid or is in use, or if this is a bootstrap node;
     /// nothing changed.
-    pub fn serve<M, Q, R>(
+    pub fn register<M, Q, R>(
         &self,
         name: &str,
         handle: &Handle<M>,
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
-    ) -> Result<ServiceRegistration, ServeError>
+    ) -> RegisterBuilder<'_>
     where
         M: Send + 'static,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {
-        self.0.infrastructure.mesh.serve(name, handle, message)
+        self.mesh().register(name, handle, message)
     }
 
     /// Returns the node that serves an actor under a name: this one if it does.
@@ -503,7 +498,7 @@ impl Node {
         self.mesh().client(name)
     }
 
-    /// Returns the client for procedures, on whatever node they are.
+    /// Returns the client for procedures, with providers on any node.
     #[must_use]
     pub fn rpc(&self) -> &Rpc {
         self.0.infrastructure.mesh.rpc()
@@ -515,14 +510,16 @@ impl Node {
         self.0.infrastructure.mesh.pubsub()
     }
 
-    /// The platform's last-writer-wins registers, which a bootstrap node does not run: the bucket `registers`
-    /// of [`crdt`](Self::crdt), behind an actor that takes typed messages. Nodes that use theirs share them.
+    /// Returns the client of the last-writer-wins registers. A bootstrap node has none.
+    ///
+    /// An actor of the platform takes typed messages for the bucket `registers` of [`crdt`](Self::crdt). All nodes that use
+    /// registers replicate that bucket.
     #[must_use]
     pub fn registers(&self) -> &Registers {
         &self.0.platform.registers
     }
 
-    /// State that every node may write at any time, and that converges. A bootstrap node has none.
+    /// Returns the client of the replicated data types, which every node may write at any time. A bootstrap node has none.
     ///
     /// ```no_run
     /// # async fn example(node: macula_workload::Node) -> Result<(), macula_workload::crdt::Error> {
@@ -537,7 +534,7 @@ impl Node {
         &self.0.platform.types.crdts
     }
 
-    /// The keys and values that the realm agrees upon.
+    /// Returns the client of the key-value store, which the voters of the realm replicate.
     ///
     /// ```no_run
     /// # async fn example(node: macula_workload::Node) -> Result<(), macula_workload::kv::Error> {
@@ -563,14 +560,13 @@ impl Node {
         self.0.config.entities.version.as_deref()
     }
 
-    /// The elections of the realm: who leads in what, with a token that only grows.
+    /// Returns the client of the elections, whose leaders get fencing tokens.
     #[must_use]
     pub fn elections(&self) -> &Elections {
         &self.0.platform.consensus.elections
     }
 
-    /// Starts in the workload tier what runs on one node only of those that do this: the one that leads
-    /// its election. The others wait for their turn.
+    /// Starts a singleton in the workload tier. Of all nodes that start it, only the elected leader runs its child.
     ///
     /// # Errors
     ///
@@ -596,19 +592,19 @@ impl Node {
         &self.0.platform.consensus
     }
 
-    /// The supervisor of the workload tier.
+    /// Returns the supervisor of the workload tier.
     #[must_use]
     pub fn workload(&self) -> &SupervisorHandle {
         &self.0.workload
     }
 
-    /// The supervisor at a path, such as `workload/rooms`.
+    /// Returns the supervisor at a path, such as `workload/rooms`.
     #[must_use]
     pub fn supervisor(&self, path: impl AsRef<str>) -> Option<SupervisorHandle> {
         self.0.root.supervisor(&Path::parse(path.as_ref()).ok()?)
     }
 
-    /// Everything that happens in the tree from now on.
+    /// Subscribes to the events of the supervision tree.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<Event> {
         self.0.root.events()

@@ -1,32 +1,33 @@
 //! Handle to the DHT of a node.
 
+mod entry;
+
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::error::{Error, MembersUnknown};
+use super::error::Error;
 use super::key::KademliaId;
 use super::metrics;
 use super::peers::DhtPeers;
 use super::proto::lookup;
 use super::proto::node::{
-    Command, CommandId, DhtQueryError, DhtQueryResult, DhtStoreStatus, GetProvidersOk, GetRecordOk,
-    Input, ProviderList, PutRecordOk, Quorum, RecordRole, Stats,
+    Command, CommandId, DhtQueryError, DhtQueryResult, DhtStoreStatus, GetRecordOk, Input,
+    PutRecordOk, Quorum, RecordRole, Stats,
 };
 use super::proto::records::RecordCondition;
 use super::proto::requests::RequestId;
 use super::proto::table::RoutingSnapshot;
 use super::provider::{self, DhtProviderRecord};
 use super::publications::Publications;
-use super::record::{self, Record};
+use super::record;
 use super::skew::SkewWatch;
 use super::validation::{Oversized, Part, RecordPolicy, SignError, space};
 use super::wire::DhtRejectReason;
@@ -36,35 +37,21 @@ use crate::pool::AddressBook;
 use crate::registration::ProviderQuota;
 use crate::transport::tls::Credentials;
 
+pub use entry::DhtEntry;
+
 /// Maximum number of records, and of providers, that are remembered for the actor's next
 /// incarnation, unless the configuration has another one.
 const PUBLISHED_MAX: usize = 4_096;
 
-/// Maximum number of attempts of an unconditional put that conflicts with concurrent ones.
-const PUT_ATTEMPTS_MAX: usize = 4;
-
 /// Error message while the actor's queue is full. No part of the command was executed.
 const FULL: &str = "the queue of the DHT is full";
-
-/// Error message at the limit of providers.
-const QUOTA_USED: &str = "this node publishes its maximum of names, subscriptions and providers (dht.published.count_max)";
 
 /// Maximum time for which a node that stops hands over its entries.
 const LEAVE_MAX: Duration = Duration::from_secs(5);
 
 /// Handle to the DHT, and key space of its names as a name store. Clones share the DHT.
 ///
-/// ```no_run
-/// # use std::time::Duration;
-/// # use bytes::Bytes;
-/// # use macula_infra::dht::proto::node::Quorum;
-/// # async fn example(dht: macula_infra::dht::Dht) -> Result<(), macula_infra::dht::Error> {
-/// let (space, name) = ("files", b"report.pdf");
-/// dht.start_providing((space, name), Bytes::new(), Duration::from_secs(3_600), Quorum::One).await?;
-/// let found = dht.get_providers(space, name, 10).await?;
-/// # Ok(())
-/// # }
-/// ```
+/// [`entry`](Self::entry) reads and writes the record and the providers of a name.
 #[derive(Clone)]
 pub struct Dht(Arc<Shared>, &'static str);
 
@@ -377,19 +364,6 @@ impl Dht {
         }
     }
 
-    /// Returns the newest record found under a name; `fresh` bypasses the cache.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn get(&self, space: &str, name: &[u8], fresh: bool) -> Result<GetRecordOk, Error> {
-        let key = self.checked_key(space, name)?;
-        match self.ask(self.0.within, Command::Get { key, fresh }).await? {
-            DhtQueryResult::Value(got) => Ok(got),
-            other => Err(unexpected(&other)),
-        }
-    }
-
     /// Returns the first record found under a name, which may be outdated. The search does not wait for nodes that do
     /// not respond.
     ///
@@ -404,72 +378,6 @@ impl Dht {
         }
     }
 
-    /// Stores a value under a name for `ttl`, signed by this node. Returns the sequence number,
-    /// which is greater than that of the stored record, and the result at each node.
-    ///
-    /// With a quorum of most or all nodes, the put waits until this node knows its mesh.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`] if `condition` does not hold; [`Error`].
-    pub async fn put(
-        &self,
-        (space, name): (&str, &[u8]),
-        value: Bytes,
-        ttl: Duration,
-        condition: RecordCondition,
-        quorum: Quorum,
-    ) -> Result<(u64, PutRecordOk), Error> {
-        check_ttl(ttl, self.0.rules.limits.record_ttl_max)?;
-        self.checked_key(space, name)?;
-        self.wait_for_members(quorum).await?;
-        let mut before = match condition {
-            RecordCondition::Sequence(sequence) => sequence,
-            RecordCondition::Absent => 0,
-            RecordCondition::Any => {
-                let stored = self.get(space, name, true).await?.record;
-                stored.map_or(0, |record| record.record().sequence)
-            }
-        };
-        let mut attempts = 0;
-        loop {
-            let sequence = before.checked_add(1).ok_or(Error::Exhausted(before))?;
-            let record = Record {
-                realm: self.0.rules.realm,
-                space: space.to_owned(),
-                name: name.to_vec(),
-                author: self.0.own.node,
-                sequence,
-                expires_at: self.since_epoch() + ttl,
-                value: value.clone(),
-            };
-            let signed = record.sign(self.0.credentials.keypair())?;
-            attempts += 1;
-            match self.put_signed(signed, condition, quorum).await {
-                // A concurrent put was faster, which does not matter without a condition.
-                Err(Error::Conflict { stored })
-                    if condition == RecordCondition::Any && attempts < PUT_ATTEMPTS_MAX =>
-                {
-                    before = stored.max(sequence);
-                }
-                stored => return Ok((sequence, stored?)),
-            }
-        }
-    }
-
-    /// Waits until this node knows the members of its mesh, if the quorum depends on their number.
-    async fn wait_for_members(&self, quorum: Quorum) -> Result<(), Error> {
-        let is_relative = matches!(quorum, Quorum::Majority | Quorum::All);
-        let Some(knows_mesh) = self.0.knows_mesh.get().filter(|_| is_relative) else {
-            return Ok(());
-        };
-        let (within, mut knows_mesh) = (self.0.within, knows_mesh.clone());
-        let known = tokio::time::timeout(within, knows_mesh.wait_for(|knows| *knows)).await;
-        let known = known.map_err(|_elapsed| MembersUnknown { within })?;
-        // A membership ends with its node.
-        known.map(drop).map_err(|_ended| Error::Restarting)
-    }
-
     /// Stores a record that is already signed.
     ///
     /// # Errors
@@ -481,8 +389,18 @@ impl Dht {
         condition: RecordCondition,
         quorum: Quorum,
     ) -> Result<PutRecordOk, Error> {
+        self.put_record(self.0.within, record, condition, quorum).await
+    }
+
+    async fn put_record(
+        &self,
+        timeout: Duration,
+        record: record::SignedRecordEnvelope,
+        condition: RecordCondition,
+        quorum: Quorum,
+    ) -> Result<PutRecordOk, Error> {
         let command = Command::Put { record: record.clone(), condition, quorum };
-        let stored = self.stored(command).await?;
+        let stored = self.store(timeout, command).await?;
         if let Some(stored) = conflict(&stored) {
             return Err(Error::Conflict { stored });
         }
@@ -493,125 +411,9 @@ impl Dht {
         Ok(stored)
     }
 
-    /// Publishes this node as a provider of a name, until [`stop_providing`](Self::stop_providing).
-    ///
-    /// # Errors
-    ///
-    /// [`Error`]. The node still publishes the provider as soon as possible, unless the provider is
-    /// invalid or the node publishes its maximum (`dht.published.count_max`).
-    pub async fn start_providing(
-        &self,
-        (space, name): (&str, &[u8]),
-        metadata: Bytes,
-        ttl: Duration,
-        quorum: Quorum,
-    ) -> Result<PutRecordOk, Error> {
-        check_ttl(ttl, self.0.rules.limits.provider_ttl_max)?;
-        let key = self.checked_key(space, name)?;
-        if !self.0.published.lock().reserve(key, &self.0.quota) {
-            return Err(Error::Failed(DhtQueryError::Busy(QUOTA_USED)));
-        }
-        self.publish_provider((space, name), metadata, ttl, quorum).await
-    }
-
-    /// Publishes a provider whose owner has a permit of the quota, or needs none.
-    pub(crate) async fn publish_provider(
-        &self,
-        (space, name): (&str, &[u8]),
-        metadata: Bytes,
-        ttl: Duration,
-        quorum: Quorum,
-    ) -> Result<PutRecordOk, Error> {
-        check_ttl(ttl, self.0.rules.limits.provider_ttl_max)?;
-        let key = self.checked_key(space, name)?;
-        let provider = DhtProviderRecord {
-            realm: self.0.rules.realm,
-            space: space.to_owned(),
-            name: name.to_vec(),
-            contact: self.0.own.clone(),
-            metadata,
-            issued_at: Duration::ZERO,
-            expires_at: Duration::ZERO,
-        };
-        self.0.published.lock().add_provider(&provider, ttl);
-        let stored = self.stored(Command::Provide { provider, ttl, quorum }).await;
-        if matches!(&stored, Err(Error::Failed(DhtQueryError::Refused(why))) if !why.is_of_rules())
-        {
-            self.0.published.lock().remove_provider(&key);
-        }
-        stored
-    }
-
-    /// Withdraws this node as a provider of a name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn stop_providing(
-        &self,
-        (space, name): (&str, &[u8]),
-        quorum: Quorum,
-    ) -> Result<PutRecordOk, Error> {
-        let key = self.checked_key(space, name)?;
-        let withdrawn = self.stored(Command::Withdraw { key, quorum }).await;
-        // If the withdrawal may not have happened, the actor's next incarnation still provides the
-        // name. The caller can then withdraw it again.
-        let may_be_undone = matches!(
-            withdrawn,
-            Err(Error::Restarting
-                | Error::TimedOut { .. }
-                | Error::Failed(DhtQueryError::Busy(FULL)))
-        );
-        if !may_be_undone {
-            self.0.published.lock().remove_provider(&key);
-        }
-        withdrawn
-    }
-
-    async fn stored(&self, command: Command) -> Result<PutRecordOk, Error> {
-        match self.ask(self.0.within, command).await? {
+    async fn store(&self, timeout: Duration, command: Command) -> Result<PutRecordOk, Error> {
+        match self.ask(timeout, command).await? {
             DhtQueryResult::Stored(stored) => Ok(stored),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Returns providers of a name. The search ends early once it has found `max`.
-    /// [`list_providers`](Self::list_providers) also tells whether these are all.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn get_providers(
-        &self,
-        space: &str,
-        name: &[u8],
-        max: usize,
-    ) -> Result<GetProvidersOk, Error> {
-        let ProviderList { providers, answered, .. } =
-            self.list_providers(space, name, max).await?;
-        Ok(GetProvidersOk { providers, answered })
-    }
-
-    /// Returns up to `max` providers of a name, and whether these are all.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn list_providers(
-        &self,
-        space: &str,
-        name: &[u8],
-        max: usize,
-    ) -> Result<ProviderList, Error> {
-        let key = self.checked_key(space, name)?;
-        match self.ask(self.0.within, Command::Find { key, max }).await? {
-            DhtQueryResult::Providers(found) => {
-                for provider in &found.providers {
-                    let contact = &provider.provider().contact;
-                    self.0.book.add_hint(contact.node, &contact.addresses);
-                }
-                Ok(found)
-            }
             other => Err(unexpected(&other)),
         }
     }
@@ -635,11 +437,6 @@ impl Dht {
             Ok(_) | Err(_) => {}
         }
     }
-}
-
-/// Checks a time to live against its limit.
-const fn check_ttl(ttl: Duration, max: Duration) -> Result<(), Error> {
-    if ttl.as_nanos() > max.as_nanos() { Err(Error::TooLasting { ttl, max }) } else { Ok(()) }
 }
 
 /// Reports a result of the wrong kind, which the state machine never returns.
@@ -689,70 +486,5 @@ impl Drop for DhtCommandGuard<'_> {
         if !self.is_answered && self.dht.0.waiting.lock().remove(&self.id).is_some() {
             self.dht.0.actor.send(Input::Forget { id: self.id });
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::dht::MembersUnknown;
-    use std::time::Duration;
-
-    use bytes::Bytes;
-    use macula_core::driver::InputQueue;
-    use tokio::sync::watch;
-
-    use super::{Dht, Error, Quorum, RecordCondition, RecordPolicy, RoutingSnapshot, space};
-    use crate::contact::Contact;
-    use crate::dht::key::RealmId;
-    use crate::dht::proto::node::DhtQueryError;
-    use crate::pool::AddressBook;
-    use crate::stack::tests::{authority, credentials};
-
-    fn dht(within: Duration) -> Dht {
-        let credentials = credentials(&authority(), 1);
-        let own = Contact::new(credentials.node(), []);
-        let (rules, book) = (RecordPolicy::new(RealmId::named("home")), AddressBook::default());
-        Dht::new(credentials, own, rules, RoutingSnapshot::default(), book, within)
-    }
-
-    #[tokio::test]
-    async fn dht_put_with_majority_waits_until_members_are_known() {
-        let within = Duration::from_millis(50);
-        let dht = dht(within);
-        let (tell, knows_mesh) = watch::channel(false);
-        dht.wait_for_mesh(knows_mesh);
-        let name = (space::ANY, &b"name"[..]);
-        let put = |quorum| dht.put(name, Bytes::new(), within, RecordCondition::Absent, quorum);
-        assert_eq!(put(Quorum::Majority).await, Err(MembersUnknown { within }.into()));
-        assert_eq!(put(Quorum::All).await, Err(MembersUnknown { within }.into()));
-        assert_eq!(put(Quorum::One).await, Err(Error::Restarting), "nobody is there");
-        tell.send_replace(true);
-        assert_eq!(put(Quorum::All).await, Err(Error::Restarting), "nobody is there");
-    }
-
-    #[tokio::test]
-    async fn dht_takes_any_duration() {
-        let dht = dht(Duration::MAX);
-        let name = (space::ANY, &b"name"[..]);
-        assert_eq!(dht.lookup(dht.key(name.0, name.1)).await, Err(Error::Restarting));
-        let put = dht.put(name, Bytes::new(), Duration::MAX, RecordCondition::Any, Quorum::One);
-        assert!(matches!(put.await, Err(Error::TooLasting { .. })));
-        let provided = dht.start_providing(name, Bytes::new(), Duration::MAX, Quorum::One);
-        assert!(matches!(provided.await, Err(Error::TooLasting { .. })));
-    }
-
-    #[tokio::test]
-    async fn dht_withdrawal_leaves_provider_published_when_queue_is_full() {
-        let minute = Duration::from_secs(60);
-        let dht = dht(minute);
-        let name = (space::ANY, &b"name"[..]);
-        let provided = dht.start_providing(name, Bytes::new(), minute, Quorum::One).await;
-        assert_eq!(provided, Err(Error::Restarting), "nobody is there");
-        let full = InputQueue::new(0);
-        let _attached = dht.actor().attach(&full);
-        let withdrawn = dht.stop_providing(name, Quorum::One).await;
-        assert!(matches!(withdrawn, Err(Error::Failed(DhtQueryError::Busy(_)))), "{withdrawn:?}");
-        assert_eq!(dht.published().len(), 1, "it is provided still");
-        assert!(full.is_empty());
     }
 }

@@ -98,9 +98,8 @@ impl NameStore for Dht {
                 Some(0) => RecordCondition::Absent,
                 Some(sequence) => RecordCondition::Sequence(sequence),
             };
-            let name = (self.space(), name.as_bytes());
             let ttl = VALUE_TTL.min(self.rules().limits.record_ttl_max);
-            let put = self.put(name, value, ttl, condition, Quorum::Majority);
+            let put = self.entry(self.space(), name).ttl(ttl).condition(condition).put(value);
             let (sequence, stored) = put.await?;
             reached(&stored).map(|()| sequence)
         })
@@ -112,19 +111,14 @@ impl NameStore for Dht {
         metadata: Bytes,
     ) -> BoxedFuture<'a, Result<(), NameStoreError>> {
         Box::pin(async move {
-            let name = (self.space(), name.as_bytes());
-            let quorum = Quorum::Majority;
             // Each renewal dials up to k nodes. A provider ends earlier if its node departs.
             let ttl = self.rules().limits.provider_ttl_max;
-            reached(&self.publish_provider(name, metadata, ttl, quorum).await?)
+            reached(&self.entry(self.space(), name).ttl(ttl).provide_without_quota(metadata).await?)
         })
     }
 
     fn withdraw<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<(), NameStoreError>> {
-        Box::pin(async move {
-            let name = (self.space(), name.as_bytes());
-            reached(&self.stop_providing(name, Quorum::Majority).await?)
-        })
+        Box::pin(async move { reached(&self.entry(self.space(), name).withdraw().await?) })
     }
 
     fn find<'a>(

@@ -1,6 +1,7 @@
 //! Errors of name resolution.
 
 use macula_core::network::NameStoreError;
+use macula_core::topic::InvalidTopic;
 
 /// Maximum number of other nodes that are known for one name.
 // A lookup gets a random choice of 20 providers from each of 20 nodes. These choices rarely miss one of 40.
@@ -10,7 +11,7 @@ pub const NODES_MAX: usize = 40;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LocateError {
-    /// The directory knows of none.
+    /// No node serves the name, as far as the directory knows.
     #[error("no node serves {0:?}")]
     Nobody(String),
     /// The directory does not answer.
@@ -21,4 +22,7 @@ pub enum LocateError {
         "more than {NODES_MAX} nodes serve {0:?}, so only some of them are known: spread them over several names"
     )]
     TooMany(String),
+    /// The name of the procedure is not valid.
+    #[error(transparent)]
+    InvalidName(#[from] InvalidTopic),
 }

@@ -122,6 +122,7 @@ impl PublishBuilder<'_> {
     }
 
     /// Sets the options that differ from their defaults. The others stay as they are.
+    #[doc(hidden)]
     pub const fn options(mut self, options: PublishOptions) -> Self {
         let PublishOptions { qos, priority, expiry, retain, keep } = options;
         if matches!(qos, Qos::AtLeastOnce) {
@@ -222,6 +223,24 @@ impl SubscribeBuilder<'_> {
         self
     }
 
+    /// Begins with the stored messages that are at most this old.
+    pub const fn since(mut self, age_max: Duration) -> Self {
+        self.options.replay.within = Some(age_max);
+        self
+    }
+
+    /// Never makes a publisher wait, even for an at-least-once message. A full queue then has a gap.
+    pub const fn at_most_once(mut self) -> Self {
+        self.options.qos = Qos::AtMostOnce;
+        self
+    }
+
+    /// Sets the maximum length of all queued messages in bytes. The last message may exceed it. Default: 16 MiB.
+    pub const fn queue_bytes(mut self, bytes: usize) -> Self {
+        self.options.queue_bytes = bytes;
+        self
+    }
+
     /// Sets the maximum number of queued messages. Default: 8,192.
     pub const fn queue_len(mut self, messages: usize) -> Self {
         self.options.queue_len = messages;
@@ -237,6 +256,7 @@ impl SubscribeBuilder<'_> {
     }
 
     /// Sets the options that differ from their defaults. The others stay as they are.
+    #[doc(hidden)]
     pub fn options(self, options: SubscribeOptions) -> Self {
         fn changed<T: PartialEq>(earlier: T, later: T, default: T) -> T {
             if later == default { earlier } else { later }

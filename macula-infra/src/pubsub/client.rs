@@ -311,15 +311,16 @@ impl PubSub {
     ///
     /// # Errors
     ///
-    /// [`PublishError::TooManyTopics`].
+    /// [`PublishError::InvalidTopic`] and [`PublishError::TooManyTopics`].
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
-    pub async fn subscribers(&self, topic: &Topic) -> Result<usize, PublishError> {
+    pub async fn subscriber_count(&self, topic: &str) -> Result<usize, PublishError> {
+        let topic = Topic::new(topic)?;
         loop {
             let turn = self.0.publishers.turn.notified();
-            let Some(publisher) = self.open(topic)? else {
+            let Some(publisher) = self.open(&topic)? else {
                 turn.await;
                 continue;
             };
@@ -335,15 +336,15 @@ impl PubSub {
     /// Returns the reason why a topic that this node publishes to may have more subscribers than
     /// are known.
     #[must_use]
-    pub fn uncertainty(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
-        self.0.publishers.uncertainty(topic)
+    pub fn uncertainty(&self, topic: &str) -> Option<SubscriberUncertainty> {
+        self.0.publishers.uncertainty(&Topic::new(topic).ok()?)
     }
 
     /// Returns the delivery report of a topic that this node publishes to. The reports of the last
-    /// 65,536 topics are stored.
+    /// 65,536 topics are stored. The report of any other topic is empty.
     #[must_use]
-    pub fn delivery_report(&self, topic: &Topic) -> DeliveryReport {
-        self.0.publishers.report(topic)
+    pub fn delivery_report_of(&self, topic: &str) -> DeliveryReport {
+        Topic::new(topic).map(|topic| self.0.publishers.report(&topic)).unwrap_or_default()
     }
 
     /// Waits until all deliveries of a topic have ended, and returns the delivery report. While
@@ -353,10 +354,10 @@ impl PubSub {
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
-    pub async fn flush(&self, topic: &Topic) -> DeliveryReport {
+    pub async fn flush_topic(&self, topic: &str) -> DeliveryReport {
         loop {
             let turn = self.0.publishers.turn.notified();
-            let report = self.delivery_report(topic);
+            let report = self.delivery_report_of(topic);
             if report.pending() == 0 {
                 return report;
             }

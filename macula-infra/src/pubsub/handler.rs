@@ -144,11 +144,11 @@ impl IntoFuture for HandlerBuilder<'_> {
     }
 }
 
-/// Subscription with a handler. The subscription lasts as long as the node, even if this is dropped.
+/// Subscription with a handler or an actor. The subscription lasts as long as the node, even if this is dropped.
 #[derive(Debug)]
 pub struct HandlerSubscription {
-    end: CancellationToken,
-    task: JoinHandle<()>,
+    pub(super) end: CancellationToken,
+    pub(crate) task: JoinHandle<()>,
 }
 
 impl HandlerSubscription {

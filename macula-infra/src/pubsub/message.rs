@@ -298,7 +298,7 @@ pub enum DropReason {
 impl DropReason {
     /// Returns the name of the reason in metrics and logs.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::SlowSubscriber => "slow_subscriber",
             Self::Unsubscribed => "unsubscribed",

@@ -229,7 +229,7 @@ impl Drop for Subscription {
 /// An actor that is subscribed until this is dropped.
 #[derive(Debug)]
 #[must_use = "the actor is unsubscribed when this is dropped; call `keep` to stay subscribed"]
-pub struct ActorSubscription(pub(super) tokio::task::AbortHandle);
+pub struct ActorSubscription(pub(crate) tokio::task::AbortHandle);
 
 impl ActorSubscription {
     /// Detaches the subscription, which then lasts for as long as the node runs.

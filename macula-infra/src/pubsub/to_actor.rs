@@ -1,19 +1,24 @@
 //! Subscriptions whose events go to the mailbox of an actor.
 
+use std::future::{Ready, ready};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use futures_util::FutureExt as _;
 use macula_core::supervision::{Handle, SendError};
+use tokio_util::sync::CancellationToken;
 
 use super::builder::SubscribeBuilder;
 use super::error::SubscribeError;
+use super::handler::HandlerSubscription;
 use super::message::Event;
-use super::subscription::ActorSubscription;
+use super::subscription::Subscription;
 
 impl SubscribeBuilder<'_> {
     /// Subscribes an actor. `message` creates the actor's message for each event.
     ///
     /// While the mailbox is full or the actor restarts, events wait in the queue of the subscription. A message counts
-    /// as delivered once it is in the mailbox. The subscription ends when the actor has ended for good.
+    /// as delivered once it is in the mailbox. The subscription lasts until the actor has ended for good, or until
+    /// [`unsubscribe`](HandlerSubscription::unsubscribe).
     ///
     /// # Errors
     ///
@@ -22,27 +27,36 @@ impl SubscribeBuilder<'_> {
         self,
         handle: &Handle<M>,
         message: impl Fn(Event) -> M + Send + Sync + 'static,
-    ) -> Result<ActorSubscription, SubscribeError> {
-        let mut subscription = self.subscribe()?;
-        let handle = handle.clone();
-        let task = tokio::spawn(async move {
-            while let Some(event) = subscription.next_unacknowledged().await {
-                // The closure is user code and may panic.
-                match catch_unwind(AssertUnwindSafe(|| message(event))) {
-                    Ok(message) => {
-                        if !send(&handle, message).await {
-                            // The drop of the subscription gives its messages back.
-                            return;
-                        }
-                    }
-                    Err(_panic) => {
-                        tracing::error!("closure that creates an actor's message panicked");
-                        subscription.reject();
-                    }
+    ) -> Ready<Result<HandlerSubscription, SubscribeError>> {
+        ready(self.subscribe().map(|subscription| {
+            let end = CancellationToken::new();
+            let forwarding = forward(subscription, handle.clone(), message);
+            let task = end.clone().run_until_cancelled_owned(forwarding);
+            HandlerSubscription { end, task: tokio::spawn(task.map(drop)) }
+        }))
+    }
+}
+
+/// Sends the events of a subscription to an actor, until one of the two has ended.
+async fn forward<M: Send + 'static>(
+    mut subscription: Subscription,
+    handle: Handle<M>,
+    message: impl Fn(Event) -> M,
+) {
+    while let Some(event) = subscription.next_unacknowledged().await {
+        // The closure is user code and may panic.
+        match catch_unwind(AssertUnwindSafe(|| message(event))) {
+            Ok(message) => {
+                if !send(&handle, message).await {
+                    // The drop of the subscription gives its messages back.
+                    return;
                 }
             }
-        });
-        Ok(ActorSubscription(task.abort_handle()))
+            Err(_panic) => {
+                tracing::error!("closure that creates an actor's message panicked");
+                subscription.reject();
+            }
+        }
     }
 }
 

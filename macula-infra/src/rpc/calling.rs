@@ -14,7 +14,8 @@ use super::broadcast::Broadcast;
 use super::client::Rpc;
 use super::options::{CallOptions, set_unless_default};
 use super::stream::{StreamReceiver, StreamSender};
-use crate::remote::{CallError, Headers};
+use crate::names::Balance;
+use crate::remote::CallError;
 
 impl Rpc {
     /// Calls a procedure on any node that provides it. Await the result to send the request.
@@ -90,7 +91,40 @@ impl<R> RequestBuilder<'_, R> {
         self
     }
 
+    /// Adds a header, which the handler reads from its [`Context`](crate::remote::Context).
+    ///
+    /// With more than 32 headers, or more than 4 KiB in all, the call fails and is not sent.
+    pub fn header(mut self, name: &str, value: &str) -> Self {
+        if let Err(error) = add_header(&mut self.options, name, value) {
+            self.request = Err(error);
+        }
+        self
+    }
+
+    /// Sets the rule that selects a provider. Default: [`Balance::PowerOfTwo`].
+    pub fn balance(mut self, balance: Balance) -> Self {
+        self.options.balance = balance;
+        self
+    }
+
+    /// Sets the maximum number of providers that are tried, one after the other. Default: 3.
+    ///
+    /// Providers that are not reached, no longer serve the procedure or cannot decode the request do not count.
+    pub const fn attempts_max(mut self, attempts: usize) -> Self {
+        self.options.attempts_max = attempts;
+        self
+    }
+
+    /// Sends a slow call to no second provider.
+    ///
+    /// By default, a call of an idempotent procedure is hedged once it takes longer than 95 % of the recent calls.
+    pub const fn without_hedging(mut self) -> Self {
+        self.options.hedges = false;
+        self
+    }
+
     /// Sets the options that differ from their defaults, and adds the headers. Other options stay as they were set before.
+    #[doc(hidden)]
     pub fn options(mut self, options: CallOptions) -> Self {
         if let Err(error) = merge(&mut self.options, options) {
             self.request = Err(error);
@@ -98,7 +132,7 @@ impl<R> RequestBuilder<'_, R> {
         self
     }
 
-    /// Sends the request to all providers, at most [`NODES_MAX`](crate::names::NODES_MAX) besides this node.
+    /// Sends the request to all providers, at most 40 besides this node.
     /// [`Broadcast::lookup_error`] tells if there may be more.
     ///
     /// Each provider gets the request once. The options for load balancing and attempts have no effect.
@@ -156,7 +190,28 @@ impl<Q, R> StreamBuilder<'_, Q, R> {
         self
     }
 
+    /// Adds a header, as [`RequestBuilder::header`] does.
+    pub fn header(mut self, name: &str, value: &str) -> Self {
+        if let Err(error) = add_header(&mut self.options, name, value) {
+            self.name = Err(error);
+        }
+        self
+    }
+
+    /// Sets the rule that selects a provider. Default: [`Balance::PowerOfTwo`].
+    pub fn balance(mut self, balance: Balance) -> Self {
+        self.options.balance = balance;
+        self
+    }
+
+    /// Sets the maximum number of providers that are tried, one after the other. Default: 3.
+    pub const fn attempts_max(mut self, attempts: usize) -> Self {
+        self.options.attempts_max = attempts;
+        self
+    }
+
     /// As [`RequestBuilder::options`].
+    #[doc(hidden)]
     pub fn options(mut self, options: CallOptions) -> Self {
         if let Err(error) = merge(&mut self.options, options) {
             self.name = Err(error);
@@ -183,8 +238,11 @@ fn merge(set: &mut CallOptions, options: CallOptions) -> Result<(), CallError> {
     set_unless_default(&mut set.balance, balance, &default.balance);
     set_unless_default(&mut set.attempts_max, attempts_max, &default.attempts_max);
     set_unless_default(&mut set.hedges, hedges, &default.hedges);
-    let add = |all: Headers, (name, value): (&str, &str)| all.with(name, value);
-    let all = headers.iter().try_fold(std::mem::take(&mut set.headers), add);
-    set.headers = all.map_err(|error| CallError::Unsupported(error.to_string()))?;
+    headers.iter().try_for_each(|(name, value)| add_header(set, name, value))
+}
+
+fn add_header(options: &mut CallOptions, name: &str, value: &str) -> Result<(), CallError> {
+    let headers = std::mem::take(&mut options.headers).with(name, value);
+    options.headers = headers.map_err(|error| CallError::Unsupported(error.to_string()))?;
     Ok(())
 }

@@ -68,6 +68,8 @@ impl From<AnnouncedProvider> for ProcedureProvider {
 }
 
 /// Advertisement of a procedure, until it is dropped or [kept](Self::keep).
+///
+/// After the drop, new calls are refused and open calls go on.
 #[derive(Debug)]
 #[must_use = "the procedure is withdrawn when this is dropped; call `keep` to advertise it permanently"]
 pub struct Advertisement(ServiceRegistration);
@@ -83,10 +85,6 @@ impl Advertisement {
     pub fn keep(self) {
         self.0.keep();
     }
-
-    /// Withdraws the advertisement, as dropping it does. New calls are refused, calls under way go
-    /// on, and the directory is updated.
-    pub fn unadvertise(self) {}
 }
 
 impl Debug for Rpc {
@@ -147,13 +145,13 @@ impl Rpc {
     ///
     /// # Errors
     ///
-    /// [`LocateError`] if the list may be incomplete. [`known_providers`](Self::known_providers) returns such a list.
+    /// [`LocateError`] if the name is invalid, or the list may be incomplete. [`list_known_providers`](Self::list_known_providers) returns such a list.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
-    pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
-        match self.known_providers(topic).await {
+    pub async fn list_providers(&self, name: &str) -> Result<Vec<ProcedureProvider>, LocateError> {
+        match self.list_known_providers(name).await {
             (found, Some(error)) if found.is_empty() || !self.0.names.is_alone() => Err(error),
             // A node without a mesh needs no directory to find itself.
             (found, _) => Ok(found),
@@ -166,11 +164,15 @@ impl Rpc {
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
-    pub async fn known_providers(
+    pub async fn list_known_providers(
         &self,
-        topic: &Topic,
+        name: &str,
     ) -> (Vec<ProcedureProvider>, Option<LocateError>) {
-        let (found, error) = self.0.names.known_providers(&procedure(topic)).await;
+        let topic = match Topic::new(name) {
+            Ok(topic) => topic,
+            Err(error) => return (Vec::new(), Some(error.into())),
+        };
+        let (found, error) = self.0.names.known_providers(&procedure(&topic)).await;
         (found.into_iter().map(ProcedureProvider::from).collect(), error)
     }
 

@@ -3,6 +3,7 @@
 use std::fmt::{Debug, Display};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::supervision::{Handle, Tasks};
 use macula_core::topic::Topic;
@@ -164,18 +165,29 @@ impl ProcedureBuilder<'_> {
     }
 
     /// Sets the maximum number of calls that are handled at the same time. Default: 256.
+    ///
+    /// One calling node gets at most seven eighths of them. Each depth of nested calls has this limit and a queue of its own.
     pub const fn concurrency_max(mut self, calls: usize) -> Self {
         self.options.concurrency_max = calls;
         self
     }
 
     /// Sets the maximum number of queued calls. Further ones are refused. Default: 1,024.
+    ///
+    /// For an actor, the limit of its mailbox applies.
     pub const fn queue_max(mut self, calls: usize) -> Self {
         self.options.queue_max = calls;
         self
     }
 
+    /// Sets at most 512 bytes that callers see in [`Rpc::list_providers`]. Default: none.
+    pub fn metadata(mut self, metadata: impl Into<Bytes>) -> Self {
+        self.options.metadata = metadata.into();
+        self
+    }
+
     /// Sets the options that differ from their defaults. The others stay as they were set before.
+    #[doc(hidden)]
     pub fn options(mut self, options: Options) -> Self {
         let Options { idempotent, concurrency_max, queue_max, metadata } = options;
         let (set, default) = (&mut self.options, Options::default());

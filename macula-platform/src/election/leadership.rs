@@ -66,9 +66,9 @@ impl Replaced {
 }
 
 impl LossReason {
-    /// Returns the reason as one word, for metrics and messages.
+    /// Returns the name of the reason in metrics and messages.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Resigned => "resigned",
             Self::Asked => "asked",

@@ -8,6 +8,7 @@ mod deletion;
 pub(super) mod discovery;
 pub(super) mod error;
 mod forwarder;
+pub(super) mod key;
 pub(crate) mod known_voters;
 pub(super) mod lease_list;
 pub(super) mod map;
@@ -173,32 +174,6 @@ impl Kv {
         Self { used_cluster: Arc::default(), ..self.clone() }
     }
 
-    /// Returns the current value of a key, or `None` if the key does not exist. The read is
-    /// linearizable.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        self.get_at(key, Consistency::Linearizable).await
-    }
-
-    /// Returns the value of a key, with a given read consistency.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn get_at(
-        &self,
-        key: impl Into<Bytes>,
-        level: Consistency,
-    ) -> Result<Option<KeyValue>, Error> {
-        let key = key.into();
-        validate::key(&key)?;
-        let reply = self.read(&KvRequest::Get { key, level, group: None }, level).await?;
-        expected!(reply, KvResponse::Got { item, .. } => item)
-    }
-
     /// Returns a page of keys and values, as they are at one moment: the keys from `from` on, and before `to`.
     ///
     /// The page has at most `max` and [`PAGE_MAX`](super::limits::PAGE_MAX) keys. The next page begins after its last
@@ -228,34 +203,6 @@ impl Kv {
         let from: Bytes = prefix.into();
         let to = after_prefix(&from);
         Pages { kv: self.clone(), next: Some(from), to }
-    }
-
-    /// Sets the value of a key. Returns the revision of the change.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn put(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-    ) -> Result<Revision, Error> {
-        self.put_with_lease(key, value, None).await
-    }
-
-    /// Sets the value of a key. If a lease is given, the key is deleted when the lease ends.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn put_with_lease(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        lease: Option<LeaseId>,
-    ) -> Result<Revision, Error> {
-        let op = TxnOp::Put { key: key.into(), value: value.into(), lease };
-        Ok(self.txn(Txn { then: vec![op], ..Txn::default() }).await?.revision)
     }
 
     /// Deletes a key. Returns its last value, or `None` if the key did not exist.
@@ -303,7 +250,7 @@ impl Kv {
 
     /// Grants a lease with a TTL in milliseconds ([`LEASE_TTL_MS`](super::limits::LEASE_TTL_MS)).
     /// All keys that were put with the lease are deleted when it ends. For the TTL of one key, use
-    /// [`put_with_ttl`](Self::put_with_ttl): a lease that is granted here lasts for its TTL even without keys.
+    /// [`PutBuilder::ttl`](super::PutBuilder::ttl): a lease that is granted here lasts for its TTL even without keys.
     ///
     /// # Errors
     ///

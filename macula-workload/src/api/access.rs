@@ -20,13 +20,12 @@
 
 #[doc(inline)]
 pub use macula_infra::access::Authorizer;
+#[doc(no_inline)]
+pub use macula_infra::access::{Action, PermissionRule, RuleEffect, RuleSet};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::access::{
-    AUDITED_MAX, Action, Audit, ChangeRecord, DenialRecord, PermissionRule, RULES_MAX, RuleEffect,
-    RuleSet,
-};
+pub use macula_infra::access::{AUDITED_MAX, Audit, ChangeRecord, DenialRecord, RULES_MAX};
 
 // Names of release 546fc10.
 #[doc(hidden)]

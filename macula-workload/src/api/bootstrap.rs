@@ -11,7 +11,9 @@
 //! ```
 
 #[doc(inline)]
-pub use macula_infra::bootstrap::{Config, InvalidSeed, Seed};
+pub use macula_infra::bootstrap::Seed;
+#[doc(no_inline)]
+pub use macula_infra::bootstrap::{Config, InvalidSeed};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]

@@ -13,10 +13,13 @@
 //! ```
 
 #[doc(inline)]
+pub use macula_platform::consensus::ClusterRole;
+#[doc(no_inline)]
 pub use macula_platform::consensus::{
-    ClusterFormation, ClusterRole, Config, Error, InvalidClusterConfig, RebuildError, RecoverError,
-    Recovery, StoreSize,
+    ClusterFormation, Config, Error, InvalidClusterConfig, StoreSize,
 };
+#[doc(hidden)]
+pub use macula_platform::consensus::{RebuildError, RecoverError, Recovery};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]

@@ -17,12 +17,18 @@
 //! ```
 
 #[doc(inline)]
-pub use macula_platform::crdt::{
-    ChangeEvent, ConsistencyLevel, Crdt, Crdts, Error, KeySubscription, KeySubscriptionUpdate,
-    ReplicatedKey, ReplicationConfig, Session, UpdateFailure,
-};
+pub use macula_platform::crdt::guide;
+#[doc(no_inline)]
+pub use macula_platform::crdt::types;
 #[doc(inline)]
-pub use macula_platform::crdt::{guide, types};
+pub use macula_platform::crdt::{
+    ChangeEvent, ConsistencyLevel, Crdts, Error, KeySubscription, KeySubscriptionUpdate,
+    ReplicatedKey, Session,
+};
+#[doc(no_inline)]
+pub use macula_platform::crdt::{Crdt, ReplicationConfig, UpdateFailure};
+#[doc(no_inline)]
+pub use macula_platform::crdt::{proto::UpdateOutcome, traits::Delta, write::MutationContext};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
@@ -77,7 +83,7 @@ pub mod contract {
 
 /// Limits of replicated types.
 pub mod limits {
-    #[doc(inline)]
+    #[doc(no_inline)]
     pub use macula_platform::crdt::limits::{
         DEPTH_CAP, ELEMENT_LEN_CAP, InvalidLimit, KEY_LEN_CAP, UpdateRefused, VALUE_LEN_CAP,
     };

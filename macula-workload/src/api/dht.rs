@@ -3,27 +3,30 @@
 //! A Kademlia table over all nodes of the mesh. Records are signed by their author, versioned, and expire. Use the
 //! [key-value store](crate::kv) for data that needs agreement.
 //!
-//! ```no_run
-//! use std::time::Duration;
+//! ```
+//! use macula_workload::Node;
 //!
-//! use macula_workload::dht::Quorum;
-//!
-//! # async fn example(node: macula_workload::Node) -> Result<(), macula_workload::dht::Error> {
-//! let (dht, report) = (node.mesh().dht(), ("files", &b"report.pdf"[..]));
-//! dht.start_providing(report, "page 1 to 7".into(), Duration::from_secs(3_600), Quorum::One).await?;
-//! let providers = dht.get_providers("files", b"report.pdf", 10).await?;
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> macula_workload::Result<()> {
+//! let node = Node::start().await?;
+//! let report = node.mesh().dht().entry("any", "report.pdf");
+//! report.provide("pages 1 to 7").await?;
+//! assert_eq!(report.providers(10).await?.providers.len(), 1);
+//! # node.shutdown().await?;
 //! # Ok(())
 //! # }
 //! ```
 
+#[doc(no_inline)]
+pub use macula_infra::dht::MembersUnknown;
+#[doc(hidden)]
+pub use macula_infra::dht::proto::node::GetProvidersOk;
 #[doc(inline)]
-pub use macula_infra::dht::proto::node::{
-    GetProvidersOk, GetRecordOk, ProviderList, PutRecordOk, Quorum,
-};
+pub use macula_infra::dht::proto::node::{GetRecordOk, ProviderList, PutRecordOk, Quorum};
 #[doc(inline)]
 pub use macula_infra::dht::proto::records::RecordCondition;
 #[doc(inline)]
-pub use macula_infra::dht::{Dht, Error, MembersUnknown};
+pub use macula_infra::dht::{Dht, DhtEntry, Error};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]

@@ -20,14 +20,16 @@
 //! # }
 //! ```
 
+#[doc(no_inline)]
+pub use macula_platform::election::Replaced;
 #[doc(inline)]
 pub use macula_platform::election::fence;
 #[doc(inline)]
-pub use macula_platform::election::observation::LeaderUpdate;
+pub use macula_platform::election::observation::{Leader, LeaderUpdate, Observation};
 #[doc(inline)]
 pub use macula_platform::election::{
     ActorCampaign, Candidacy, Elections, Error, Event, FencingToken, LeaderDeposed, Leadership,
-    LossReason, Options, Replaced,
+    LossReason, Options,
 };
 
 // Internals, which programs could reach in release 546fc10.

@@ -28,12 +28,17 @@
 //! | [`Backup`] | all keys of one revision, for a restore |
 //! | [`ClusterAdmin`] | voters and leader |
 
+#[doc(no_inline)]
+pub use macula_platform::kv::state::KeyPage;
 #[doc(inline)]
 pub use macula_platform::kv::{
-    Backup, ClusterAdmin, ClusterMemberStatus, Config, Consistency, Entries, Entry, Error,
-    ForEachLive, ForeignVoter, InvalidBackup, InvalidStoreConfig, Kv, LeaseGrant, LeasePage,
-    LeaseStatus, LiveMap, LostVoter, Map, Pages, Presence, Restore, RestoreReport, TxnResponse,
-    VoterHealth, Watch, WatchError, WatchUpdate, encode_value,
+    Backup, ClusterAdmin, Consistency, Entries, Entry, Error, ForEachLive, GetBuilder,
+    InvalidBackup, Kv, LeaseGrant, LeasePage, LeaseStatus, LiveMap, Map, Pages, Presence,
+    PutBuilder, Restore, RestoreReport, TxnResponse, Watch, WatchError, WatchUpdate, encode_value,
+};
+#[doc(no_inline)]
+pub use macula_platform::kv::{
+    ClusterMemberStatus, Config, ForeignVoter, InvalidStoreConfig, LostVoter, VoterHealth,
 };
 
 // Internals, which programs could reach in release 546fc10.
@@ -55,7 +60,7 @@ pub use macula_platform::kv::{
 
 /// Limits of keys, values, transactions and leases.
 pub mod limits {
-    #[doc(inline)]
+    #[doc(no_inline)]
     pub use macula_platform::kv::limits::{
         ALL_LEN_MAX, FOUND_LEN_MAX, KEY_LEN_MAX, LEASE_KEYS_MAX, LEASE_TTL_MS, LEASES_MAX, OPS_MAX,
         PAGE_MAX, TXN_LEN_MAX, VALUE_LEN_MAX,

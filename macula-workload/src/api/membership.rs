@@ -8,8 +8,10 @@
 //! # }
 //! ```
 
+#[doc(no_inline)]
+pub use macula_infra::membership::Config;
 #[doc(inline)]
-pub use macula_infra::membership::{Config, DepartureKind, Event, Member, Membership};
+pub use macula_infra::membership::{DepartureKind, Event, Member, Membership};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]

@@ -1,6 +1,6 @@
 //! Calls by name to whichever node serves an actor or procedure.
 //!
-//! [`Node::serve`](crate::Node::serve) gives an actor a name in the mesh, and [`Node::named`](crate::Node::named) returns a
+//! [`Node::register`](crate::Node::register) gives an actor a name in the mesh, and [`Node::named`](crate::Node::named) returns a
 //! handle to it.
 //!
 //! ```no_run
@@ -11,10 +11,12 @@
 //! # }
 //! ```
 
+#[doc(no_inline)]
+pub use macula_infra::names::NODES_MAX;
 #[doc(inline)]
 pub use macula_infra::names::service::{ActorService, ServiceClient, ServiceRequest};
 #[doc(inline)]
-pub use macula_infra::names::{LocateError, NODES_MAX, NamedHandle};
+pub use macula_infra::names::{LocateError, NamedHandle, RegisterBuilder};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]

@@ -12,9 +12,11 @@
 //! # }
 //! ```
 
+#[doc(no_inline)]
+pub use macula_infra::nat::Config;
 #[doc(inline)]
 #[expect(
     clippy::module_name_repetitions,
     reason = "`Kind` alone would not differ from `PathKind`"
 )]
-pub use macula_infra::nat::{Config, Nat, NatKind, PathKind, PeerPath, Reachability, RelayReason};
+pub use macula_infra::nat::{Nat, NatKind, PathKind, PeerPath, Reachability, RelayReason};

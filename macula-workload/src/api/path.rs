@@ -1,4 +1,6 @@
 //! Paths of actors in the supervision tree, such as `workload/rooms/blue`.
 
+#[doc(no_inline)]
+pub use macula_core::path::ID_LEN_MAX;
 #[doc(inline)]
-pub use macula_core::path::{ChildId, ID_LEN_MAX, InvalidId, Path};
+pub use macula_core::path::{ChildId, InvalidId, Path};

@@ -2,8 +2,10 @@
 //!
 //! For pools of workers, see [`WorkerPool`](crate::supervision::WorkerPool).
 
-#[doc(inline)]
-pub use macula_infra::pool::{Config, ConnectError, Pool, ProtectReason, Stats};
+#[doc(hidden)]
+pub use macula_infra::pool::Pool;
+#[doc(no_inline)]
+pub use macula_infra::pool::{Config, ConnectError, ProtectReason, Stats};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]

@@ -17,13 +17,17 @@
 //! # }
 //! ```
 
+#[doc(hidden)]
+pub use macula_infra::pubsub::{ActorSubscription, PublishOptions, Replay, SubscribeOptions};
+#[doc(no_inline)]
+pub use macula_infra::pubsub::{
+    Config, DEAD_LETTERS_MAX, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, QUEUE_LEN_MAX, SUBSCRIPTIONS_MAX,
+};
 #[doc(inline)]
 pub use macula_infra::pubsub::{
-    ActorSubscription, Config, DEAD_LETTERS_MAX, DeadLetter, DeliveryReport, DropReason, Event,
-    GROUP_LEN_MAX, Gap, GapReason, HandlerBuilder, HandlerSubscription, InvalidPayload, Message,
-    PAYLOAD_LEN_MAX, Priority, PubSub, PublishBuilder, PublishError, PublishOptions,
-    PublishOutcome, QUEUE_LEN_MAX, Qos, Replay, SUBSCRIPTIONS_MAX, SubscribeBuilder,
-    SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription,
+    DeadLetter, DeliveryReport, DropReason, Event, Gap, GapReason, HandlerBuilder,
+    HandlerSubscription, InvalidPayload, Message, Priority, PubSub, PublishBuilder, PublishError,
+    PublishOutcome, Qos, SubscribeBuilder, SubscribeError, SubscriberUncertainty, Subscription,
 };
 
 // Internals, which programs could reach in release 546fc10.

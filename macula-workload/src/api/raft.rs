@@ -1,6 +1,6 @@
 //! Settings of the Raft node below the key-value store.
 
-#[doc(inline)]
+#[doc(no_inline)]
 pub use macula_platform::raft::{ClusterMembers, Config};
 
 // Internals, which programs could reach in release 546fc10.

@@ -4,13 +4,13 @@
 
 #[doc(inline)]
 pub use macula_platform::registers::{
-    ChangeOrigin, Error, Register, RegisterChange, RegisterChangeEvent, RegisterSubscription,
-    Registers,
+    ChangeOrigin, Error, Message, Register, RegisterChange, RegisterChangeEvent,
+    RegisterSubscription, Registers,
 };
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::registers::{BUCKET, Message, worker};
+pub use macula_platform::registers::{BUCKET, worker};
 
 // Names of release 546fc10.
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 //! A relay forwards encrypted packets. A direct connection replaces a relayed one as soon as it is possible. Nodes use and
 //! offer relays by their [configuration](crate::config).
 
-#[doc(inline)]
+#[doc(no_inline)]
 pub use macula_infra::relay::{ClientMode, Config, ForwardingStats, Relay};
 
 // Internals, which programs could reach in release 546fc10.

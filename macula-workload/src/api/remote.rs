@@ -14,7 +14,7 @@
 //! }
 //!
 //! # async fn example(node: Node, other: Node, scores: Handle<ScoreMessage>) -> macula_workload::Result<()> {
-//! node.serve("scores", &scores, ScoreMessage::Total)?.keep();
+//! node.register("scores", &scores, ScoreMessage::Total).await?;
 //!
 //! // On another node:
 //! let scores = other.remote(node.id()).handle::<String, u32>("scores");
@@ -23,12 +23,17 @@
 //! # }
 //! ```
 
+#[doc(hidden)]
+pub use macula_infra::remote::ServedName;
 #[expect(clippy::module_name_repetitions, reason = "programs use the name")]
 #[doc(inline)]
 pub use macula_infra::remote::{
-    CallError, CallRefusal, Context, Down, DownReason, HEADERS_LEN_MAX, HEADERS_MAX, Headers,
-    Interruption, Monitor, Remote, RemoteHandle, ReplyTo, ServeError, ServedName,
-    ServiceRegistration, TRACEPARENT, TRACESTATE, TooManyHeaders, Unavailability,
+    CallError, CallRefusal, Context, Down, DownReason, Headers, Interruption, Monitor, Remote,
+    RemoteHandle, ReplyTo, ServeError, ServiceRegistration, Unavailability,
+};
+#[doc(no_inline)]
+pub use macula_infra::remote::{
+    HEADERS_LEN_MAX, HEADERS_MAX, TRACEPARENT, TRACESTATE, TooManyHeaders,
 };
 
 // Internals, which programs could reach in release 546fc10.

@@ -22,9 +22,13 @@
 
 #[doc(inline)]
 pub use macula_infra::rpc::{
-    Advertisement, Balance, Broadcast, CallOptions, METADATA_LEN_MAX, Options, ProcedureBuilder,
-    ProcedureProvider, RequestBuilder, Rpc, StreamBuilder, StreamReceiver, StreamSender, TASKS_MAX,
+    Advertisement, Balance, Broadcast, ProcedureBuilder, ProcedureProvider, RequestBuilder, Rpc,
+    StreamBuilder, StreamReceiver, StreamSender,
 };
+#[doc(hidden)]
+pub use macula_infra::rpc::{CallOptions, Options};
+#[doc(no_inline)]
+pub use macula_infra::rpc::{METADATA_LEN_MAX, TASKS_MAX};
 
 // Names of release 546fc10.
 #[doc(hidden)]

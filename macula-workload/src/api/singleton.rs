@@ -24,8 +24,10 @@
 //! # }
 //! ```
 
+#[doc(no_inline)]
+pub use macula_platform::singleton::ElectedChildError;
 #[doc(inline)]
-pub use macula_platform::singleton::{ElectedChildError, Singleton};
+pub use macula_platform::singleton::Singleton;
 
 // Names of release 546fc10.
 #[doc(hidden)]

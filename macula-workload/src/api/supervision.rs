@@ -69,14 +69,17 @@
 
 #[doc(inline)]
 pub use macula_core::supervision::{
-    ActorCallError, AdminError, AutoShutdown, Availability, Backoff, BackoffOverride, ChildCounts,
-    ChildInfo, ChildKind, ChildPolicy, ChildSpec, ChildState, CrashReport, Event, ExitReason,
-    Handle, Ignore, Init, Mailbox, MailboxStats, Observer, Overflow, Override, Overrides,
-    PARTITIONS_MAX, POOL_WORKERS_MAX, PartitionError, PartitionSupervisor, Partitions, PoolError,
-    PoolHandle, Restart, RunTask, RunningTree, SendError, Shutdown, Start, StartContext,
-    StartError, StartedChild, Strategy, Supervisor, SupervisorFlags, SupervisorHandle, Target,
-    Task, TaskStream, TaskSupervisor, TaskWorker, Tasks, TreeEventKind, TreeNode, TreeOptions,
-    WhileRestarting, Worker, WorkerPool,
+    ActorCallError, AdminError, AutoShutdown, Availability, Backoff, ChildCounts, ChildInfo,
+    ChildKind, ChildSpec, ChildState, Event, ExitReason, Handle, Ignore, Init, Mailbox,
+    MailboxStats, Overflow, PartitionError, PartitionSupervisor, Partitions, PoolError, PoolHandle,
+    Restart, SendError, Shutdown, Start, StartContext, StartError, StartedChild, Strategy,
+    Supervisor, SupervisorHandle, Target, Task, TaskStream, TaskSupervisor, Tasks, TreeEventKind,
+    TreeNode, WhileRestarting, Worker, WorkerPool,
+};
+#[doc(no_inline)]
+pub use macula_core::supervision::{
+    BackoffOverride, ChildPolicy, CrashReport, Observer, Override, Overrides, PARTITIONS_MAX,
+    POOL_WORKERS_MAX, RunTask, RunningTree, SupervisorFlags, TaskWorker, TreeOptions,
 };
 
 // Internals, which programs could reach in release 546fc10.

@@ -10,6 +10,8 @@
 
 #[expect(clippy::module_name_repetitions, reason = "programs use the name")]
 #[doc(inline)]
-pub use macula_core::topic::{
-    InvalidTopic, Pattern, SEGMENTS_MAX, Segment, TOPIC_LEN_MAX, Topic, pattern_here,
-};
+pub use macula_core::topic::{InvalidTopic, Pattern, Topic};
+#[doc(no_inline)]
+pub use macula_core::topic::{SEGMENTS_MAX, TOPIC_LEN_MAX};
+#[doc(hidden)]
+pub use macula_core::topic::{Segment, pattern_here};

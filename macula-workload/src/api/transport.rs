@@ -2,7 +2,7 @@
 //!
 //! All connections use TLS 1.3, and both sides prove their identity. [`identity`](crate::identity) has the credentials.
 
-#[doc(inline)]
+#[doc(no_inline)]
 pub use macula_infra::transport::{
     AdmissionLimits, CloseCode, Closed, Config, Congestion, DialError, Side,
 };
@@ -44,7 +44,7 @@ pub mod lane {
 
 /// Credentials of a node, and its trust in peers.
 pub mod tls {
-    #[doc(inline)]
+    #[doc(no_inline)]
     pub use macula_infra::transport::tls::{
         Credentials, Enforcement, IncompleteCredentials, InvalidJoinToken, JoinToken, KeyAndChain,
         PeerVerifyError, RealmAuthorities, Trust,

@@ -156,7 +156,7 @@ impl Node {
     }
 
     /// Stops the node in order: the workload first, then the platform, then the infrastructure. The
-    /// node stops for all clones of this handle.
+    /// node stops for all clones of this handle. If another task already stops it, the call waits for the end.
     ///
     /// Actors of the workload first handle their queued messages, within 10 s by default. Running jobs
     /// are dropped: [`drain`](Self::drain) waits for them.
@@ -165,16 +165,6 @@ impl Node {
     ///
     /// [`StopError::TooSlow`] if it takes longer than the bound of its configuration; what is left
     /// is then killed.
-    pub async fn stop(self) -> Result<ExitReason, StopError> {
-        self.shutdown().await
-    }
-
-    /// Stops the node as [`stop`](Self::stop) does, without a handle of one's own. If another task
-    /// already stops it, waits for the end.
-    ///
-    /// # Errors
-    ///
-    /// As [`stop`](Self::stop).
     ///
     /// # Cancel safety
     ///

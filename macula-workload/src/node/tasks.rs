@@ -33,7 +33,7 @@ impl Node {
     /// let node = Node::start().await?;
     /// let shared = node.clone();
     /// node.spawn_task("measure", move || measure(shared.clone())).await?;
-    /// # node.stop().await?;
+    /// # node.shutdown().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -113,7 +113,7 @@ impl Node {
     /// let shout = |text: String| async move { text.to_uppercase() };
     /// let pool = node.spawn_pool(WorkerPool::new("shout", 4, shout)?).await?;
     /// assert_eq!(pool.call("hello".to_owned()).await?, "HELLO");
-    /// # node.stop().await?;
+    /// # node.shutdown().await?;
     /// # Ok(())
     /// # }
     /// ```

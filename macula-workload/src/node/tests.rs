@@ -1,5 +1,6 @@
-//! Tests of the findings about a program's own work.
+//! Tests of a whole node.
 
+mod builders;
 mod deprecated;
 mod services;
 mod stop;

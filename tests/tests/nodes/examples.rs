@@ -63,7 +63,7 @@ fn supervise() {
 #[test]
 fn policy() {
     let said = run("policy");
-    assert!(said.contains("life number 4"), "{said}");
+    assert!(said.contains("as incarnation 4"), "{said}");
     assert!(said.contains("policy:2:1") && said.contains("intensity"), "{said}");
 }
 
@@ -77,7 +77,7 @@ fn remote_call() {
     let said = run("remote_call");
     assert!(said.contains("ada has 7 points"), "{said}");
     assert!(said.contains("no response within 100ms"), "{said}");
-    assert!(said.contains("life 1 of scoreboard is down"), "{said}");
+    assert!(said.contains("incarnation 1 of scoreboard is down"), "{said}");
     assert!(said.ends_with("after a restart: ada has 5 points\n"), "{said}");
 }
 

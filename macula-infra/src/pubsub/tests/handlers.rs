@@ -51,7 +51,7 @@ async fn actor_subscription_waits_for_start_and_mailbox_and_rejects_on_panic() {
         Event::Message(message) => message.decode::<u32>().unwrap(),
         other => panic!("{other:?}"),
     };
-    let subscription = pubsub.receive("feed").to_actor(&actor, number).unwrap();
+    let subscription = pubsub.receive("feed").to_actor(&actor, number).await.unwrap();
     for number in [1, 2, -3, 4, 5] {
         pubsub.send("feed", &number).at_least_once().await.unwrap();
     }
@@ -62,8 +62,7 @@ async fn actor_subscription_waits_for_start_and_mailbox_and_rejects_on_panic() {
     assert_eq!(*numbers.lock(), [1, 2, 4, 5]);
     let report = pubsub.delivery_report(&feed());
     assert_eq!((report.delivered, report.dropped), (4, [(DropReason::Failed, 1)].into()));
-    drop(subscription);
-    pass(1).await;
+    subscription.unsubscribe().await;
     assert_eq!(pubsub.subscriptions(), 0);
     tree.stop().await;
     node.root.stop().await;

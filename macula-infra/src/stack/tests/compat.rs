@@ -151,6 +151,7 @@ async fn compat_rpc_passes_options_of_providers_and_callers() {
     ];
     for name in &names {
         assert_eq!(rpc.providers(name).await.unwrap()[0].metadata, "eu", "{name}");
+        assert_eq!(rpc.known_providers(name).await.0[0].metadata, "eu", "{name}");
     }
     assert_eq!(rpc.call(actor, &3).await, Ok(3));
     assert_eq!(rpc.call(function, &()).await, Ok(false));
@@ -175,11 +176,12 @@ async fn compat_pubsub_acknowledges_on_arrival() {
         let sender = sender.clone();
         Box::new(move || sender.try_send(event).unwrap()) as Job
     };
-    let _actor = pubsub.subscribe_actor(&pattern, &options, &hands(&node).await, forward).unwrap();
+    let actor = pubsub.subscribe_actor(&pattern, &options, &hands(&node).await, forward).unwrap();
     let accepted = Ok(PublishOutcome::Accepted { subscribers: 1 });
     assert_eq!(pubsub.publish(&news, "first", PublishOptions::at_least_once()).await, accepted);
     assert_eq!(pubsub.try_publish(&news, "second", PublishOptions::at_least_once()), accepted);
     assert_eq!(pubsub.settled(&news).await.delivered, 2);
+    assert_eq!([pubsub.flush(&news).await.delivered, pubsub.delivery_report(&news).delivered], [2, 2]);
     for payload in ["first", "second"] {
         for event in [subscription.next().await, of_actor.recv().await] {
             let Some(Event::Message(message)) = event else { panic!("{event:?}") };
@@ -187,6 +189,8 @@ async fn compat_pubsub_acknowledges_on_arrival() {
         }
     }
     assert_eq!(pubsub.doubt(&news), None);
+    drop(actor);
+    until(|| pubsub.subscriptions() == 1).await;
     node.root.stop().await;
 }
 

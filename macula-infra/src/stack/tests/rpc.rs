@@ -127,7 +127,7 @@ async fn procedure_is_called_on_any_provider_node() {
     // An actor of the same name is separate from the procedure.
     let actor = one.infra.mesh.named::<u64, u64>("game.double").call(&1).await;
     assert!(matches!(actor, Err(CallError::Unavailable(Unavailability::NotServed(_)))));
-    advertised.unadvertise();
+    drop(advertised);
     let gone: Result<u64, _> = call(&one, "game.double", &4_u64).await;
     let not_served = Unavailability::NotServed("!game.double".to_owned());
     assert_eq!(gone, Err(CallError::Unavailable(not_served)), "whoever believed it finds out");
@@ -166,10 +166,9 @@ async fn call_moves_to_another_provider_after_node_stop() {
     let [one, two, three] = three().await;
     let _on_two = advertise_name(&two, "who", 2).await;
     let _on_three = advertise_name(&three, "who", 3).await;
-    let round_robin = CallOptions { balance: Balance::RoundRobin, ..CallOptions::default() };
     let mut who = BTreeSet::new();
     for _ in 0..2 {
-        let said = one.infra.mesh.rpc().request("who", &()).options(round_robin.clone()).await;
+        let said = one.infra.mesh.rpc().request("who", &()).balance(Balance::RoundRobin).await;
         who.insert(said.unwrap());
     }
     assert_eq!(who, BTreeSet::from([2_u64, 3]));
@@ -204,21 +203,16 @@ async fn calls_reach_healthy_provider_beside_failing_provider() {
     let _bad = advertise(&two, "try", idempotent, panics(&asked)).await;
     let _good = advertise_name(&three, "try", 3).await;
     let _once = advertise(&two, "once", Options::default(), panics(&asked)).await;
-    let options = CallOptions {
-        balance: Balance::RoundRobin,
-        hedges: false,
-        within: WITHIN,
-        ..CallOptions::default()
-    };
     let rpc = one.infra.mesh.rpc();
+    let request = |name| rpc.request(name, &()).balance(Balance::RoundRobin).without_hedging().timeout(WITHIN);
     for _ in 0..20 {
-        assert_eq!(rpc.request("try", &()).options(options.clone()).await, Ok(3_u64));
+        assert_eq!(request("try").await, Ok(3_u64));
     }
     // The provider was selected ten times. Its circuit opened after five, and is probed now and
     // then.
     let tried = asked.swap(0, Ordering::Relaxed);
     assert!((5..10).contains(&tried), "{tried}");
-    let once: Result<u64, _> = rpc.request("once", &()).options(options.clone()).await;
+    let once: Result<u64, _> = request("once").await;
     assert_eq!(once, Err(CallError::RemotePanic));
     assert_eq!(asked.load(Ordering::Relaxed), 1);
     stop([one, two, three]).await;

@@ -41,24 +41,7 @@ struct TtlPut<'a> {
 }
 
 impl Kv {
-    /// Sets the value of a key, which is deleted after `ttl` unless it is put again. Returns the revision of the change.
-    ///
-    /// The key takes one lease, however often it is put. The lease ends when the key is deleted, or put without it.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn put_with_ttl(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        ttl: Duration,
-    ) -> Result<Revision, Error> {
-        Ok(self.put_with_ttl_if(key.into(), value.into(), ttl, None).await?.done.revision)
-    }
-
-    /// As [`put_with_ttl`](Self::put_with_ttl), if the key's last change was at the revision `expected`. Revision 0 is a
-    /// key that does not exist.
+    /// Puts a key with a TTL, if its last change was at the revision `expected`. Revision 0 is a key that does not exist.
     #[doc(hidden)]
     pub fn put_with_ttl_if(
         &self,

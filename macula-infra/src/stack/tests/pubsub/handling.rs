@@ -196,9 +196,8 @@ async fn actor_that_has_ended_gives_back_its_jobs() {
     let [one, two] = mesh::<2>().await;
     let ended = two.counter.clone();
     stop([two]).await;
-    let options = SubscribeOptions { group: Some("workers".to_owned()), ..<_>::default() };
     let message = |_event| Ask::Add(1, RpcReplyPort::from(oneshot::channel().0).into());
-    of(&one).receive("jobs").options(options.clone()).to_actor(&ended, message).unwrap().keep();
+    of(&one).receive("jobs").group("workers").to_actor(&ended, message).await.unwrap();
     publish(&one, 0..20).await;
     until("the subscription ends", || of(&one).subscriptions() == 0).await;
     let handled = Handled::default();

@@ -1,0 +1,167 @@
+//! The builders of all subsystems follow the same conventions.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use macula_core::supervision::{Handle, Worker};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::kv::Consistency;
+use crate::names::LocateError;
+use crate::pubsub::{DeliveryReport, Event, PublishError};
+use crate::remote::{CallError, Context, ReplyTo, ServeError, Unavailability};
+use crate::rpc::{StreamReceiver, StreamSender};
+use crate::tests::{node_with, until};
+use crate::{ErrorCode, Node};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Actor that runs the function in each message.
+struct Executor;
+
+pub(super) type Job = Box<dyn FnOnce() + Send>;
+
+impl Actor for Executor {
+    type Msg = Job;
+    type State = ();
+    type Arguments = ();
+
+    async fn pre_start(&self, _: ActorRef<Job>, (): ()) -> Result<(), ActorProcessingErr> {
+        Ok(())
+    }
+
+    async fn handle(&self, _: ActorRef<Job>, job: Job, (): &mut ()) -> Result<(), ActorProcessingErr> {
+        job();
+        Ok(())
+    }
+}
+
+pub(super) async fn executor(node: &Node) -> Handle<Job> {
+    node.spawn(Worker::new("executor", || (Executor, ())).unwrap()).await.unwrap()
+}
+
+pub(super) fn double(number: u32, reply: ReplyTo<u32>) -> Job {
+    Box::new(move || reply.send(2 * number).unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn registered_name_lasts_unless_it_is_scoped() {
+    let node = node_with("").await;
+    let actor = executor(&node).await;
+    let call = async |name| node.named::<u32, u32>(name).call(&4).await;
+    let not_served = |name: &str| Err(CallError::Unavailable(Unavailability::NotServed(name.to_owned())));
+
+    drop(node.register("never", &actor, double));
+    node.register("lasting", &actor, double).await.unwrap();
+    assert_eq!(node.mesh().unannounced(), 0, "the name was not published before the return");
+    let scoped = node.register("scoped", &actor, double).scoped().unwrap();
+    assert_eq!(call("scoped").await, Ok(8));
+    drop(scoped);
+
+    assert_eq!(call("lasting").await, Ok(8));
+    assert_eq!(call("scoped").await, not_served("scoped"));
+    assert_eq!(call("never").await, not_served("never"));
+    let taken = node.register("lasting", &actor, double).await;
+    assert_eq!(taken, Err(ServeError::Taken("lasting".to_owned())));
+    let invalid = node.register("", &actor, double).await;
+    assert!(matches!(invalid, Err(ServeError::InvalidName { .. })), "{invalid:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscribed_actor_lasts_until_unsubscribe() {
+    let node = node_with("").await;
+    let (pubsub, actor) = (node.pubsub(), executor(&node).await);
+    let (sender, mut events) = mpsc::channel(8);
+    let forward = move |event: Event| {
+        let sender = sender.clone();
+        Box::new(move || sender.try_send(event).unwrap()) as Job
+    };
+    drop(pubsub.receive("lasting").to_actor(&actor, forward.clone()).await.unwrap());
+    pubsub.receive("ended").to_actor(&actor, forward).await.unwrap().unsubscribe().await;
+
+    assert_eq!(pubsub.subscriptions(), 1);
+    pubsub.send("lasting", &1).at_least_once().await.unwrap();
+    assert!(matches!(events.recv().await, Some(Event::Message(message)) if message.decode() == Ok(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn headers_of_requests_and_streams_add_up_to_their_limit() {
+    let node = node_with("").await;
+    let rpc = node.rpc();
+    let headers = || {
+        let context = Context::current().unwrap();
+        context.headers().iter().map(|(name, value)| format!("{name}={value};")).collect::<String>()
+    };
+    rpc.serve("request", move |(): ()| async move { Ok::<_, Infallible>(headers()) }).await.unwrap();
+    let send = move |_: StreamReceiver<()>, mut items: StreamSender<String>| async move {
+        items.send(&headers()).await
+    };
+    rpc.serve_stream("stream", send).metadata("eu").await.unwrap();
+    assert_eq!(rpc.list_providers("stream").await.unwrap()[0].metadata, "eu");
+
+    let request = || rpc.request::<_, String>("request", &()).header("a", "1").timeout(MINUTE);
+    let stream = || rpc.stream::<(), String>("stream").header("a", "1").timeout(MINUTE);
+    assert_eq!(request().header("b", "2").await.unwrap(), "a=1;b=2;");
+    let (_sender, mut items) = stream().header("b", "2").await.unwrap();
+    assert_eq!(items.next().await.unwrap().unwrap(), "a=1;b=2;");
+
+    let long = "x".repeat(5_000);
+    let errors = [
+        request().header("b", &long).header("c", "3").await.unwrap_err(),
+        stream().header("b", &long).header("c", "3").await.unwrap_err(),
+    ];
+    for error in errors {
+        assert!(!error.may_have_run() && error.to_string().contains("maximum 32 headers"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_names_are_errors_or_have_empty_reports() {
+    let node = node_with("").await;
+    let error = node.rpc().list_providers("a..b").await.unwrap_err();
+    assert!(matches!(error, LocateError::InvalidName(_)), "{error}");
+    assert_eq!(error.code(), ErrorCode::Invalid);
+    assert!(matches!(node.pubsub().subscriber_count("a.*").await, Err(PublishError::InvalidTopic(_))));
+    assert_eq!(node.pubsub().flush_topic("a.*").await, DeliveryReport::default());
+    assert_eq!(node.pubsub().uncertainty("a.*"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_replays_only_messages_since_its_maximum_age() {
+    let node = node_with("").await;
+    node.pubsub().send("log", "old").keep().await.unwrap();
+    sleep(2 * MINUTE).await;
+    node.pubsub().send("log", "recent").keep().await.unwrap();
+    let mut log = node.pubsub().receive("log").since(MINUTE).await.unwrap();
+    assert_eq!(log.next_value::<String>().await.unwrap(), "recent");
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_subscription_with_at_most_once_holds_up_no_publisher() {
+    let node = node_with("").await;
+    let feed = node.pubsub().receive("feed").at_most_once().queue_bytes(1_000).await.unwrap();
+    for _ in 0..20 {
+        node.pubsub().send_bytes("feed", vec![0; 600]).at_least_once().await.unwrap();
+    }
+    tokio::time::timeout(MINUTE, node.pubsub().flush_topic("feed")).await.expect("the publisher waits");
+    assert!(feed.len() < 5, "the queue has {} events", feed.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_and_writes_of_keys_are_futures_that_begin_at_their_first_poll() {
+    let node = node_with("").await;
+    let kv = node.kv();
+    drop(kv.put("never", "1"));
+    let (first, second) = futures_util::future::join(kv.put("a", "1"), kv.put("b", "2")).await;
+    assert_ne!(first.unwrap(), second.unwrap());
+    assert_eq!(kv.get("never").await, Ok(None));
+    assert_eq!(kv.get("a").consistency(Consistency::Stale).await.unwrap().unwrap().value, "1");
+
+    kv.put("a", "3").ttl(MINUTE).await.unwrap();
+    let lease = kv.grant(10 * MINUTE).await.unwrap().lease;
+    kv.put("b", "4").lease(lease).await.unwrap();
+    until(async || kv.get("a").await == Ok(None)).await;
+    assert_eq!(kv.get("b").await.unwrap().unwrap().lease, Some(lease));
+}

@@ -39,7 +39,7 @@ fn documented_errors_have_codes_and_convert_into_program_error() {
         all.iter().filter(move |source| is_wanted(source)).map(code)
     };
     let exports = of(|source| source.is_in("macula-workload/src/api")).map(|code| {
-        let inline = code.split("#[doc(inline)]").skip(1);
+        let inline = code.split("inline)]").skip(1);
         inline.filter_map(|export| export.split(';').next()).collect::<Vec<_>>().join(" ")
     });
     let documented = identifiers(exports);

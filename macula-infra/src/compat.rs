@@ -32,8 +32,8 @@ use crate::remote::{
     CallError, Context, Remote, RemoteHandle, ReplyTo, ServeError, ServiceRegistration,
 };
 use crate::rpc::{
-    Advertisement, Broadcast, CallOptions, Options, ProcedureProvider, RequestBuilder, Rpc, StreamReceiver,
-    StreamSender,
+    Advertisement, Broadcast, CallOptions, Options, ProcedureProvider, RequestBuilder, Rpc,
+    StreamReceiver, StreamSender,
 };
 use crate::transport::tls::{
     Credentials, Enforcement, IncompleteCredentials, PeerVerifyError, Trust,
@@ -366,7 +366,10 @@ impl Rpc {
 
     #[doc(hidden)]
     #[deprecated(note = "use `list_known_providers`")]
-    pub async fn known_providers(&self, topic: &Topic) -> (Vec<ProcedureProvider>, Option<LocateError>) {
+    pub async fn known_providers(
+        &self,
+        topic: &Topic,
+    ) -> (Vec<ProcedureProvider>, Option<LocateError>) {
         self.list_known_providers(topic).await
     }
 

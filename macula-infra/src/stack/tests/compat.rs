@@ -181,7 +181,10 @@ async fn compat_pubsub_acknowledges_on_arrival() {
     assert_eq!(pubsub.publish(&news, "first", PublishOptions::at_least_once()).await, accepted);
     assert_eq!(pubsub.try_publish(&news, "second", PublishOptions::at_least_once()), accepted);
     assert_eq!(pubsub.settled(&news).await.delivered, 2);
-    assert_eq!([pubsub.flush(&news).await.delivered, pubsub.delivery_report(&news).delivered], [2, 2]);
+    assert_eq!(
+        [pubsub.flush(&news).await.delivered, pubsub.delivery_report(&news).delivered],
+        [2, 2]
+    );
     for payload in ["first", "second"] {
         for event in [subscription.next().await, of_actor.recv().await] {
             let Some(Event::Message(message)) = event else { panic!("{event:?}") };

@@ -204,7 +204,9 @@ async fn calls_reach_healthy_provider_beside_failing_provider() {
     let _good = advertise_name(&three, "try", 3).await;
     let _once = advertise(&two, "once", Options::default(), panics(&asked)).await;
     let rpc = one.infra.mesh.rpc();
-    let request = |name| rpc.request(name, &()).balance(Balance::RoundRobin).without_hedging().timeout(WITHIN);
+    let request = |name| {
+        rpc.request(name, &()).balance(Balance::RoundRobin).without_hedging().timeout(WITHIN)
+    };
     for _ in 0..20 {
         assert_eq!(request("try").await, Ok(3_u64));
     }

@@ -32,7 +32,12 @@ impl Actor for Executor {
         Ok(())
     }
 
-    async fn handle(&self, _: ActorRef<Job>, job: Job, (): &mut ()) -> Result<(), ActorProcessingErr> {
+    async fn handle(
+        &self,
+        _: ActorRef<Job>,
+        job: Job,
+        (): &mut (),
+    ) -> Result<(), ActorProcessingErr> {
         job();
         Ok(())
     }
@@ -51,7 +56,8 @@ async fn registered_name_lasts_unless_it_is_scoped() {
     let node = node_with("").await;
     let actor = executor(&node).await;
     let call = async |name| node.named::<u32, u32>(name).call(&4).await;
-    let not_served = |name: &str| Err(CallError::Unavailable(Unavailability::NotServed(name.to_owned())));
+    let not_served =
+        |name: &str| Err(CallError::Unavailable(Unavailability::NotServed(name.to_owned())));
 
     drop(node.register("never", &actor, double));
     node.register("lasting", &actor, double).await.unwrap();
@@ -83,7 +89,9 @@ async fn subscribed_actor_lasts_until_unsubscribe() {
 
     assert_eq!(pubsub.subscriptions(), 1);
     pubsub.send("lasting", &1).at_least_once().await.unwrap();
-    assert!(matches!(events.recv().await, Some(Event::Message(message)) if message.decode() == Ok(1)));
+    assert!(
+        matches!(events.recv().await, Some(Event::Message(message)) if message.decode() == Ok(1))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -94,7 +102,9 @@ async fn headers_of_requests_and_streams_add_up_to_their_limit() {
         let context = Context::current().unwrap();
         context.headers().iter().map(|(name, value)| format!("{name}={value};")).collect::<String>()
     };
-    rpc.serve("request", move |(): ()| async move { Ok::<_, Infallible>(headers()) }).await.unwrap();
+    rpc.serve("request", move |(): ()| async move { Ok::<_, Infallible>(headers()) })
+        .await
+        .unwrap();
     let send = move |_: StreamReceiver<()>, mut items: StreamSender<String>| async move {
         items.send(&headers()).await
     };
@@ -113,7 +123,10 @@ async fn headers_of_requests_and_streams_add_up_to_their_limit() {
         stream().header("b", &long).header("c", "3").await.unwrap_err(),
     ];
     for error in errors {
-        assert!(!error.may_have_run() && error.to_string().contains("maximum 32 headers"), "{error}");
+        assert!(
+            !error.may_have_run() && error.to_string().contains("maximum 32 headers"),
+            "{error}"
+        );
     }
 }
 
@@ -123,7 +136,10 @@ async fn invalid_names_are_errors_or_have_empty_reports() {
     let error = node.rpc().list_providers("a..b").await.unwrap_err();
     assert!(matches!(error, LocateError::InvalidName(_)), "{error}");
     assert_eq!(error.code(), ErrorCode::Invalid);
-    assert!(matches!(node.pubsub().subscriber_count("a.*").await, Err(PublishError::InvalidTopic(_))));
+    assert!(matches!(
+        node.pubsub().subscriber_count("a.*").await,
+        Err(PublishError::InvalidTopic(_))
+    ));
     assert_eq!(node.pubsub().flush_topic("a.*").await, DeliveryReport::default());
     assert_eq!(node.pubsub().uncertainty("a.*"), None);
 }
@@ -145,7 +161,9 @@ async fn full_subscription_with_at_most_once_holds_up_no_publisher() {
     for _ in 0..20 {
         node.pubsub().send_bytes("feed", vec![0; 600]).at_least_once().await.unwrap();
     }
-    tokio::time::timeout(MINUTE, node.pubsub().flush_topic("feed")).await.expect("the publisher waits");
+    tokio::time::timeout(MINUTE, node.pubsub().flush_topic("feed"))
+        .await
+        .expect("the publisher waits");
     assert!(feed.len() < 5, "the queue has {} events", feed.len());
 }
 

@@ -49,7 +49,10 @@ async fn member_of_a_realm_starts_and_locates_no_unknown_name() {
 #[test]
 fn member_as_refuses_an_invalid_role() {
     let realm = EphemeralRealm::new().unwrap();
-    assert_eq!([&["operator"], &["no role"]].map(|roles| realm.member_as(roles).is_ok()), [true, false]);
+    assert_eq!(
+        [&["operator"], &["no role"]].map(|roles| realm.member_as(roles).is_ok()),
+        [true, false]
+    );
 }
 
 #[test]
@@ -62,7 +65,8 @@ fn word_is_the_name_of_a_reason() {
 async fn served_names_end_with_their_registration() {
     let node = node_with("").await;
     let actor = executor(&node).await;
-    let served = [node.serve("a", &actor, double).unwrap(), node.mesh().serve("b", &actor, double).unwrap()];
+    let served =
+        [node.serve("a", &actor, double).unwrap(), node.mesh().serve("b", &actor, double).unwrap()];
     let advertised = node.rpc().serve_actor("c", &actor, double).scoped().unwrap();
     let count_served = async || {
         let mut responses = vec![node.rpc().request("c", &1).await];
@@ -94,7 +98,8 @@ async fn store_and_dht_take_options_as_parameters() {
         let found = dht.get(name.0, name.1, fresh).await.unwrap().record.unwrap();
         assert_eq!(found.record().value, "1");
     }
-    let count_providers = async || dht.get_providers(name.0, name.1, 8).await.unwrap().providers.len();
+    let count_providers =
+        async || dht.get_providers(name.0, name.1, 8).await.unwrap().providers.len();
     dht.start_providing(name, "".into(), ttl, Quorum::One).await.unwrap();
     assert_eq!(count_providers().await, 1);
     dht.stop_providing(name, Quorum::One).await.unwrap();

@@ -22,6 +22,7 @@ mod drain;
 mod election;
 mod endpoint;
 mod entity;
+mod environment;
 mod health;
 mod home;
 mod host;

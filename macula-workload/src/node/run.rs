@@ -256,7 +256,8 @@ impl Node {
     /// # Errors
     ///
     /// [`RunError`]. After a second signal the node may still be running in part, and the process
-    /// exits with code 1 unless the program ends it within 0.3 s.
+    /// exits with code 1 unless the program ends it within 0.3 s. The same signal again within 0.5 s is no
+    /// second signal.
     ///
     /// # Cancel safety
     ///

@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use macula_core::clock::{Clock as _, TokioClock};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -21,6 +22,9 @@ const EXIT_AFTER: Duration = Duration::from_millis(300);
 
 /// Minimum time for a program to handle a stop signal.
 const GRACE_MIN: Duration = Duration::from_secs(2);
+
+/// Time in which the same stop signal counts as one request. `timeout` signals both a process and its group.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 static STATE: LazyLock<watch::Sender<SignalState>> = LazyLock::new(watch::Sender::default);
 
@@ -197,6 +201,17 @@ impl SignalReceivers {
         }
     }
 
+    /// Waits for a stop signal that is no immediate repetition of `first`.
+    async fn next_stop_after(&mut self, first: StopSignal) -> StopSignal {
+        let repeats_until = TokioClock.now() + REPEAT_INTERVAL;
+        loop {
+            let signal = self.next_stop().await;
+            if signal != first || TokioClock.now() >= repeats_until {
+                return signal;
+            }
+        }
+    }
+
     async fn run(mut self) -> std::convert::Infallible {
         let code = loop {
             let first = self.next_stop().await;
@@ -204,7 +219,7 @@ impl SignalReceivers {
             tokio::select! {
                 biased;
                 () = until(|state| state.first.is_none().then_some(())) => {}
-                second = self.next_stop() => {
+                second = self.next_stop_after(first) => {
                     STATE.send_modify(|state| state.second = Some(second));
                     break 1;
                 }

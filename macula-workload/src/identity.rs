@@ -11,6 +11,7 @@ use macula_core::identity::{
     Authority, Certificate, IssueError, MalformedCertificate, NoEntropy, NodeId, Validity,
     crl_from_pem, self_signed,
 };
+use macula_core::os::{PRIVATE_MODE, create_file};
 use macula_infra::transport::tls::{
     Credentials, Enforcement, IncompleteCredentials, InvalidJoinToken, JoinToken, KeyAndChain,
     RealmAuthorities, Trust,
@@ -283,10 +284,12 @@ impl Tls {
             let path = folder.join(name);
             let mut options = File::options();
             options.read(true).write(is_ours).create(is_ours).truncate(false);
-            match options.open(&path).map_err(TryLockError::Error).and_then(|file| {
-                file.try_lock()?;
-                Ok(file)
-            }) {
+            match create_file(&options, &path, PRIVATE_MODE).map_err(TryLockError::Error).and_then(
+                |file| {
+                    file.try_lock()?;
+                    Ok(file)
+                },
+            ) {
                 Ok(file) => locked.files.push(file),
                 Err(TryLockError::WouldBlock) => return Err(Error::InUse { path }),
                 Err(TryLockError::Error(error)) => refused = Some((path, error)),

@@ -7,6 +7,8 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use macula_core::os::{PRIVATE_MODE, create_file};
+
 use crate::health::DiskSpace;
 use crate::os::disk::allocate;
 
@@ -47,5 +49,8 @@ fn reserve(folder: &Path, len: u64) -> io::Result<()> {
     if DiskSpace::of(folder).is_some_and(|space| space.free_bytes < FREE_FACTOR * len) {
         return Err(ErrorKind::StorageFull.into());
     }
-    allocate(File::create(path)?, len)
+    allocate(
+        create_file(File::options().write(true).create(true).truncate(true), &path, PRIVATE_MODE)?,
+        len,
+    )
 }

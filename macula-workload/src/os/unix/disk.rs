@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use macula_core::os::{PRIVATE_MODE, create_file};
 use rustix::io::Errno;
 
 /// True if a locked file can still be read.
@@ -34,7 +35,8 @@ pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
         }
     }
     let path = folder.join(name);
-    let file = File::create(&path)?;
+    let file =
+        create_file(File::options().write(true).create(true).truncate(true), &path, PRIVATE_MODE)?;
     // A file that stays is used again.
     drop(std::fs::remove_file(path));
     Ok(file)

@@ -1,12 +1,13 @@
 //! Checks of the disk: free space, and the latency of synchronous writes.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::os::device;
+use macula_core::os::{PRIVATE_MODE, create_file, device};
 use macula_workload::health::DiskSpace;
 
 use super::{CheckContext, Finding, existing};
@@ -70,7 +71,8 @@ fn sync_in(folder: &Path) -> Vec<Finding> {
 
 /// The median time to store a page.
 fn measure(path: &Path) -> std::io::Result<Duration> {
-    let mut file = std::fs::File::create(path)?;
+    let mut file =
+        create_file(File::options().write(true).create(true).truncate(true), path, PRIVATE_MODE)?;
     let mut times = Vec::with_capacity(ROUNDS);
     for _ in 0..ROUNDS {
         let began = TokioClock.now();

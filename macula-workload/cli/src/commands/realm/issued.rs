@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use macula_core::identity::file::{read_public, write_private};
 use macula_core::identity::{NodeId, X509Fields};
+use macula_core::os::{PRIVATE_MODE, create_file};
 use macula_workload::identity::REALM_KEY;
 
 use crate::output::say;
@@ -76,7 +77,9 @@ const LOCK: &str = "realm.lock";
 /// Locks the files of a realm against other commands until the locks are dropped. Otherwise each
 /// command would lose the other's changes. Earlier releases lock the key.
 pub(in crate::commands) fn lock(folder: &Path) -> Vec<File> {
-    let own = File::options().write(true).create(true).truncate(false).open(folder.join(LOCK));
+    let path = folder.join(LOCK);
+    let own =
+        create_file(File::options().write(true).create(true).truncate(false), &path, PRIVATE_MODE);
     let files = [own, File::open(folder.join(REALM_KEY))].into_iter();
     let locked = files.filter_map(|file| file.and_then(|file| file.lock().map(|()| file)).ok());
     let locked: Vec<File> = locked.collect();

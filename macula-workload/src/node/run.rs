@@ -66,6 +66,8 @@ impl Builder {
     /// SIGHUP [reloads](Node::reload) the node. SIGTERM and SIGINT wait for [`Node::run_until_signal`], so the program
     /// completes its own start and then stops in order. If the program has neither called that method nor ended after
     /// `node.drain`, the node is drained and stopped, and the process exits with 128 plus the number of the signal.
+    ///
+    /// A write beyond the limit on file size (`ulimit -f`) returns an error, and SIGXFSZ does not end the process.
     #[must_use]
     pub fn handle_signals(self) -> Self {
         Self { handles_signals: true, ..self }

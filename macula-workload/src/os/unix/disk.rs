@@ -45,8 +45,10 @@ pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
 /// Gives an empty file its blocks. A sparse file would reserve nothing.
 pub(crate) fn allocate(mut file: File, len: u64) -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    if rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len).is_ok() {
-        return Ok(());
+    if let result @ (Ok(()) | Err(Errno::FBIG)) =
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len)
+    {
+        return Ok(result?);
     }
     io::copy(&mut io::Read::take(io::repeat(1), len), &mut file).map(drop)
 }

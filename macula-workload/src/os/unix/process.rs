@@ -30,6 +30,8 @@ pub(crate) struct UnixSignals {
 
 impl UnixSignals {
     pub(crate) fn new() -> io::Result<Self> {
+        // SIGXFSZ ends a process by default. With a handler, which outlasts its receiver, the write fails instead.
+        drop(signal(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()))?);
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,

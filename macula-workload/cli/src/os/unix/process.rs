@@ -5,10 +5,13 @@ use std::path::PathBuf;
 use std::process::{Child, ExitCode};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Prepares the process, and runs the command.
 pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
     disable_core_dumps();
+    // The command also works without the handler.
+    drop(handle_file_size_signal());
     command()
 }
 
@@ -27,6 +30,14 @@ pub(crate) fn open_files_max() -> Option<u64> {
 /// Asks a process to stop in order.
 pub(crate) fn terminate(process: &Child) -> io::Result<()> {
     Ok(kill_process(Pid::from_child(process), Signal::TERM)?)
+}
+
+/// Makes a write beyond the limit on file size fail. By default, SIGXFSZ ends the process.
+fn handle_file_size_signal() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let _entered = runtime.enter();
+    // The handler outlasts its receiver and the runtime.
+    signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).map(drop)
 }
 
 /// Switches core dumps off, because they would contain keys. An administrator can allow them again with

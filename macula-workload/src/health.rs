@@ -27,6 +27,7 @@ mod limits;
 mod metrics;
 mod monitor;
 mod store;
+mod threads;
 
 pub(crate) use certificates::endpoint_certificate;
 pub(crate) use check::HealthCheck;
@@ -38,3 +39,5 @@ pub use kind::FindingKind;
 pub(crate) use limits::NodeLimits;
 pub(crate) use metrics::METRICS;
 pub(crate) use monitor::monitor;
+#[doc(hidden)]
+pub use threads::check_thread_limit;

@@ -1,6 +1,10 @@
 //! Standard input of the process, its runtime, and failures by exit code.
 
 use std::io::Read as _;
+use std::num::NonZero;
+
+use anyhow::Context as _;
+use macula_workload::health::check_thread_limit;
 
 /// Failure of a command, by its exit code.
 #[derive(Debug)]
@@ -45,7 +49,11 @@ pub(crate) fn input(max: usize) -> Result<String, CommandFailure> {
     })
 }
 
-/// The runtime that a command runs its node on.
+/// Starts the runtime for the nodes of a command.
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    let configured =
+        std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|count| count.parse().ok());
+    let workers = configured.or_else(|| std::thread::available_parallelism().ok());
+    check_thread_limit(workers.map_or(1, NonZero::get)).context("cannot start the runtime")?;
     Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
 }

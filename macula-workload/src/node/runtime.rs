@@ -17,6 +17,8 @@ use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::oneshot;
 
+use crate::health::check_thread_limit;
+
 /// Time in which the tasks that are left after the last node can end by themselves.
 const TASKS_END_WITHIN: Duration = Duration::from_secs(10);
 
@@ -60,8 +62,10 @@ impl RuntimeLease {
         if let Some(lease) = leases.iter().filter_map(Weak::upgrade).find(is_own) {
             return Ok(lease);
         }
+        let workers = program.metrics().num_workers();
+        check_thread_limit(workers)?;
         let runtime = runtime::Builder::new_multi_thread()
-            .worker_threads(program.metrics().num_workers())
+            .worker_threads(workers)
             .thread_name("macula-node")
             .enable_all()
             .build()?;

@@ -95,7 +95,7 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
         return Ok(());
     }
     let (started, result) = sync_channel(1);
-    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
+    let receive = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let Err(error) = runtime.and_then(|runtime| {
             runtime.block_on(async {
@@ -105,7 +105,10 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
             })
         });
         drop(started.send(Err(error)));
-    })?;
+    };
+    let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(receive);
+    thread
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
     result.recv().map_err(io::Error::other)??;
     *is_listening = true;
     Ok(())

@@ -3,7 +3,7 @@
 mod format;
 
 use std::io::{IsTerminal as _, Write as _};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
 use tracing::Subscriber;
@@ -88,8 +88,10 @@ pub struct LogGuard(SyncSender<LogEntry>);
 impl Drop for LogGuard {
     fn drop(&mut self) {
         let (lines, (done, is_done)) = (self.0.clone(), sync_channel(1));
-        // A full queue holds up the sender until the log is read.
-        std::thread::spawn(move || drop(lines.send(LogEntry::End(done))));
+        if let Err(TrySendError::Full(end)) = lines.try_send(LogEntry::End(done)) {
+            // A full queue holds up the sender until the log is read. Without a thread, the last lines are lost.
+            drop(std::thread::Builder::new().spawn(move || drop(lines.send(end))));
+        }
         let _in_time = is_done.recv_timeout(READ_WITHIN);
     }
 }

@@ -28,7 +28,7 @@ const LARGE: usize = 1_000_000;
 
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
     let place = ScratchDir::new(folder)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = crate::process::runtime()?;
     let results = runtime.block_on(async {
         let mut cluster = KvTestbed::start(&place, &["--host-bench-entities"]).await?;
         moves::balanced(&cluster).await?;

@@ -43,7 +43,7 @@ struct KeyValueSamples {
 /// Runs the suite, with its files in a folder of its own in `folder`.
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
     let place = disk::ScratchDir::new(folder)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = crate::process::runtime()?;
     let (samples, failovers) = runtime.block_on(measure(amounts.scale, &place))?;
     let disk = place.described();
     Ok(Suite { disk: Some(disk), ..Suite::new("kv", report(samples, failovers)) })

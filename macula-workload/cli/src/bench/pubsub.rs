@@ -41,7 +41,7 @@ const SUBSCRIPTIONS: usize = 100_000;
 
 /// Runs the suite.
 pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = crate::process::runtime()?;
     let results = runtime.block_on(measure(amounts.scale))?;
     Ok(Suite::new("pubsub", results))
 }

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use macula_workload::health::check_thread_limit;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_otlp::{SpanExporter, WithHttpConfig as _};
@@ -49,6 +50,8 @@ where
     let Some((_name, endpoint)) = exporter_variable("ENDPOINT").filter(|_| !is_disabled) else {
         return Ok(None);
     };
+    // The exporter panics without its thread.
+    check_thread_limit(0).context("cannot export traces")?;
     let client = client::http_client(&endpoint).context("cannot export traces")?;
     let exporter = SpanExporter::builder().with_http().with_http_client(client).build();
     let exporter =

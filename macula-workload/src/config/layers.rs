@@ -90,6 +90,11 @@ fn parse_file(config: &mut Config, path: &std::path::Path) -> Result<(), Error> 
     let name: Arc<str> = path.display().to_string().into();
     let whole =
         |problem| Diagnostic { place: SourceLocation::WholeFile(Arc::clone(&name)), problem };
+    // Relative paths in the file start at the folder in `name`.
+    if path.to_str().is_none() {
+        let error = io::Error::other("the path is not valid UTF-8: rename the file or its folder");
+        return Err(whole(Problem::Unreadable { error }).into());
+    }
     let bytes = read(path).map_err(|error| whole(Problem::Unreadable { error }))?;
     if u64::try_from(bytes.len()).unwrap_or(u64::MAX) > FILE_LEN_MAX {
         return Err(whole(Problem::TooLarge { max: FILE_LEN_MAX }).into());

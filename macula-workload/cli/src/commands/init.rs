@@ -200,6 +200,13 @@ pub(super) fn found(folder: &Path, name: Option<&str>) -> anyhow::Result<()> {
 }
 
 fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
+    let mut folders = [&args.directory].into_iter().chain(&args.join).chain(&args.authority);
+    if let Some(folder) = folders.find(|folder| folder.to_str().is_none()) {
+        bail!(
+            "nothing was created: the path {} is not valid UTF-8: choose another one",
+            folder.display()
+        );
+    }
     let of_node = [NODE_KEY, NODE_CERTIFICATE, CONFIGURATION];
     let mut existing =
         realm::present(&args.directory, &[&of_node[..], &realm::AUTHORITY_FILES].concat());

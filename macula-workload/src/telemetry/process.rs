@@ -23,6 +23,9 @@ macula_core::metrics! {
 
 /// Records the usage of this process.
 pub(super) fn record() {
+    // 0 stands for no limit.
+    metrics::gauge!(MAX_FDS).set(real(os::process::open_files_max().unwrap_or(0)));
+    metrics::gauge!(VIRTUAL_MEMORY_MAX).set(real(os::process::virtual_bytes_max().unwrap_or(0)));
     let Some(usage) = os::process_usage() else { return };
     metrics::counter!(CPU).absolute(usage.cpu_s);
     metrics::gauge!(VIRTUAL_MEMORY).set(real(usage.virtual_bytes));
@@ -36,9 +39,6 @@ pub(super) fn record() {
     if let Some(open) = os::open_files() {
         metrics::gauge!(OPEN_FDS).set(real(open));
     }
-    // 0 stands for no limit.
-    metrics::gauge!(MAX_FDS).set(real(os::process::open_files_max().unwrap_or(0)));
-    metrics::gauge!(VIRTUAL_MEMORY_MAX).set(real(os::process::virtual_bytes_max().unwrap_or(0)));
 }
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are approximate")]

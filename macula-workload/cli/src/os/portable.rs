@@ -11,8 +11,8 @@ pub(crate) fn kernel() -> Option<String> {
 }
 
 /// Returns `None`: only Linux has a low limit of receive buffers by default.
-pub(crate) const fn receive_buffer_len_max() -> Option<u64> {
-    None
+pub(crate) const fn receive_buffer_len_max() -> anyhow::Result<Option<u64>> {
+    Ok(None)
 }
 
 pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {

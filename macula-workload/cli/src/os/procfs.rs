@@ -10,8 +10,11 @@ pub(crate) fn kernel() -> Option<String> {
 }
 
 /// Returns the limit of a socket's receive buffer, in bytes.
-pub(crate) fn receive_buffer_len_max() -> Option<u64> {
-    std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?.trim().parse().ok()
+pub(crate) fn receive_buffer_len_max() -> anyhow::Result<Option<u64>> {
+    anyhow::ensure!(Path::new("/proc/self").exists(), "/proc is not mounted");
+    // Older kernels hide the file in network namespaces.
+    let limit = std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok();
+    Ok(limit.and_then(|limit| limit.trim().parse().ok()))
 }
 
 pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {

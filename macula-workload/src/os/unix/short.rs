@@ -1,6 +1,8 @@
 //! Paths of sockets that are longer than the system takes.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use crate::os::common::SOCKET_PATH_LEN_MAX;
@@ -34,30 +36,34 @@ impl Short {
 #[derive(Debug)]
 struct FolderAlias {
     path: PathBuf,
-    #[cfg(target_os = "linux")]
-    _open: std::fs::File,
+    /// The open folder for a path in `/proc`, or `None` for a link.
+    open: Option<File>,
 }
 
 impl FolderAlias {
-    #[cfg(target_os = "linux")]
     fn new(folder: &Path) -> io::Result<Self> {
-        use std::os::fd::AsRawFd as _;
-        let open = std::fs::File::open(folder)?;
-        Ok(Self { path: format!("/proc/self/fd/{}", open.as_raw_fd()).into(), _open: open })
-    }
-
-    /// Creates a link in `/tmp`, where only its owner can replace it. `TMPDIR` is too long on macOS.
-    #[cfg(not(target_os = "linux"))]
-    fn new(folder: &Path) -> io::Result<Self> {
+        if cfg!(target_os = "linux") && Path::new("/proc/self/fd").exists() {
+            let open = File::open(folder)?;
+            return Ok(Self {
+                path: format!("/proc/self/fd/{}", open.as_raw_fd()).into(),
+                open: Some(open),
+            });
+        }
+        // In `/tmp` only its owner can replace the link. `TMPDIR` is too long on macOS.
         let path = format!("/tmp/macula-{:016x}", getrandom::u64().map_err(io::Error::other)?);
-        std::os::unix::fs::symlink(folder.canonicalize()?, &path)?;
-        Ok(Self { path: path.into() })
+        std::os::unix::fs::symlink(folder.canonicalize()?, &path).map_err(|error| {
+            io::Error::other(format!(
+                "a path above {SOCKET_PATH_LEN_MAX} bytes needs /proc or a link in /tmp ({error}): set admin.socket to a shorter path"
+            ))
+        })?;
+        Ok(Self { path: path.into(), open: None })
     }
 }
 
-#[cfg(not(target_os = "linux"))]
 impl Drop for FolderAlias {
     fn drop(&mut self) {
-        drop(std::fs::remove_file(&self.path));
+        if self.open.is_none() {
+            drop(std::fs::remove_file(&self.path));
+        }
     }
 }

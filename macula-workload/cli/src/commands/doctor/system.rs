@@ -28,11 +28,16 @@ pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
 /// The system allows receive buffers that hold a burst.
 pub(super) fn udp_buffers(_facts: &CheckContext) -> Vec<Finding> {
     match os::receive_buffer_len_max() {
-        Some(size) if size < BUFFER_MIN => {
+        Ok(Some(size)) if size < BUFFER_MIN => {
             let found = format!("the receive buffer of a socket is limited to {} KiB", size >> 10);
             let advice = "raise the limit, or fast links lose packets: `sysctl -w net.core.rmem_max=7500000`";
             vec![Finding::warning("UDP buffers", found, advice)]
         }
-        _ => Vec::new(),
+        Err(error) => {
+            let found = format!("cannot read the limit of receive buffers: {error}");
+            let advice = "mount /proc. Without it, a node also cannot report its memory, CPU time and open files";
+            vec![Finding::warning("UDP buffers", found, advice)]
+        }
+        Ok(_) => Vec::new(),
     }
 }

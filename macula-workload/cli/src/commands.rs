@@ -30,6 +30,7 @@ mod realm;
 mod report;
 mod rpc;
 mod run;
+mod shell;
 mod top;
 mod topics;
 mod typed;

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::passphrase::PassphraseArgs;
 use super::realm::{self, CONFIGURATION, issued};
 use super::report::{aligned, report};
-use super::{CommandFailure, print, print_json, say};
+use super::{CommandFailure, print, print_json, say, shell};
 
 /// Minimum validity of a realm's own certificate, in days.
 const REALM_DAYS: u32 = 3_650;
@@ -99,6 +99,7 @@ struct NodeFolderPlan {
     /// Name of the node.
     name: String,
     configuration: String,
+    listen: SocketAddr,
     /// Seeds of the mesh.
     seeds: Vec<SocketAddr>,
 }
@@ -152,13 +153,20 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
                 "the node has no seeds and cannot join by itself: {other} has no address with a fixed port. Set transport.listen there, and mesh.seeds in {configuration}"
             ),
             Some(seed) if seed.ip().is_loopback() => format!(
-                "the node joins through {seed}, which only this machine can reach. To run the node on another machine, set mesh.seeds in {configuration}"
+                "the node joins through {seed}, which only this machine can reach. To run the node on another machine, set transport.listen and mesh.seeds in {configuration}"
             ),
             Some(seed) => format!(
                 "the node joins through {seed}. Add more seeds to mesh.seeds in {configuration}, so that the node can join when that one is down"
             ),
         };
         say(&escape::line(&hint));
+        if plan.listen.ip().is_loopback() && plan.seeds.iter().any(|seed| !seed.ip().is_loopback())
+        {
+            say(&escape::line(&format!(
+                "the node listens on {}, which only this machine can reach: set transport.listen in {configuration}",
+                plan.listen
+            )));
+        }
     }
     if let (Some(folder), Some(_new)) = (&args.authority, &plan.realm_key) {
         let folder = folder.display();
@@ -167,7 +175,7 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
         );
         say(&escape::line(&hint));
     }
-    let folder = args.directory.display();
+    let folder = shell::quote_path(&args.directory);
     let mut hint = format!("start the node with: macula run {folder}");
     if Path::new("Cargo.toml").exists() {
         hint.push_str(&format!(", or with a program of `macula new`: cargo run -- {folder}"));
@@ -261,6 +269,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         certificate,
         name,
         configuration,
+        listen,
         seeds,
     })
 }
@@ -286,7 +295,9 @@ fn free_address(node: NodeId) -> SocketAddr {
     let [first, second, ..] = *node.as_bytes();
     let begin = usize::from(u16::from_be_bytes([first, second])) % PORTS.len();
     let mut ports = PORTS.cycle().skip(begin).take(PORTS.len());
-    let at = |port| SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port);
+    let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let ip = loopbacks.into_iter().find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
+    let at = |port| SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port);
     at(ports.find(|port| UdpSocket::bind(at(*port)).is_ok()).unwrap_or(0))
 }
 

@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::ask::{TargetArgs, ask, exchange, len, list, millis, tell, text, within};
 use super::follow::{EventDisposition, Resume, StreamRequest, follow_from};
 use super::report::{count, field, number, report, table};
+use super::shell;
 use super::typed::{self, add_json};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, say};
 use crate::output::is_raw;
@@ -347,25 +348,9 @@ fn found(target: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), C
         })?,
     }
     if let Some(last) = found.get("next_after").and_then(Value::as_str).filter(|_| !target.json) {
-        say(&format!("there are more keys: continue with --after {}", quoted(last)));
+        say(&format!("there are more keys: continue with --after {}", shell::quote(last)));
     }
     Ok(())
-}
-
-/// A text as shells take it.
-fn quoted(text: &str) -> String {
-    if !text.chars().any(escape::is_hidden) {
-        return format!("'{}'", text.replace('\'', "'\\''"));
-    }
-    let escaped = text.chars().map(|of| match of {
-        '\'' | '\\' => format!("\\{of}"),
-        _ if escape::is_hidden(of) => {
-            of.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect()
-        }
-        _ => of.to_string(),
-    });
-    let escaped: String = escaped.collect();
-    format!("$'{escaped}'")
 }
 
 /// Changes a key, on a condition that may not hold. `verb` describes the change.

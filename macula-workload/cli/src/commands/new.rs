@@ -132,6 +132,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         let verdict = format!("created the project {name} in {}", escape::line(&folder));
         print(&report(&verdict, &aligned(&details), ""))?;
     }
+    let folder = super::shell::quote_path(&args.folder);
     say(&escape::line(&format!("continue with: cd {folder} && cargo test && cargo run")));
     Ok(())
 }

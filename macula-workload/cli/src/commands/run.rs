@@ -56,7 +56,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
 fn realm_key_warning(tls: &Tls) -> Option<String> {
     let folder = tls.directory.as_ref()?;
     let key = realm::present(folder, &[REALM_KEY]).pop()?;
-    let (key, folder) = (key.display(), folder.display());
+    let (key, folder) = (key.display(), super::shell::quote_path(folder));
     Some(format!(
         "the realm's key {key} is in the folder of this node: a stolen disk or backup of this machine is enough to create nodes with any role. Move the key to another place with: macula identity move-authority --dir {folder} --authority DIR"
     ))

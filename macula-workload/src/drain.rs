@@ -17,14 +17,14 @@ use macula_platform::crdt::Crdts;
 use macula_platform::tier::Platform;
 use tokio::sync::Mutex;
 
-/// The supervisor of the actor that looks after candidacies. The actor resigns when it is stopped in order.
+/// Path of the supervisor of the election actor, which resigns when it is stopped in order.
 const CONSENSUS: &str = "platform/consensus";
 
-/// The actor that looks after candidacies.
+/// Id of the actor that runs the candidacies.
 const ELECTION: &str = "election";
 
 /// Interval at which open work is counted.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Work that a drained node has not finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,15 +79,15 @@ impl NodeDrain {
         }
     }
 
-    /// Drains the node, and returns the work that is left after `within`, or at a cancellation.
-    pub(crate) fn run(&self, within: Duration) -> BoxFuture<'_, OpenWork> {
+    /// Drains the node, and returns the work that is left after `timeout`, or at a cancellation.
+    pub(crate) fn run(&self, timeout: Duration) -> BoxFuture<'_, OpenWork> {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
             let began = TokioClock.now();
-            drop(tokio::time::timeout(within, self.finish_work()).await);
+            drop(tokio::time::timeout(timeout, self.finish_work()).await);
             // The work that has just ended may have written replicated data.
             let took = TokioClock.now().saturating_duration_since(began);
-            let buckets = self.crdts.hand_over(within.saturating_sub(took)).await;
+            let buckets = self.crdts.hand_over(timeout.saturating_sub(took)).await;
             let mut holds = self.signal().holds();
             holds.extend(buckets.iter().map(|bucket| (format!("bucket {bucket}").into(), 1)));
             self.open_work(holds)
@@ -134,7 +134,7 @@ impl NodeDrain {
         while self.signal().is_draining()
             && !self.open_work(self.signal().holds()).left.is_complete()
         {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -148,7 +148,7 @@ impl NodeDrain {
         self.mesh.drain_signal()
     }
 
-    /// Returns the actor that looks after candidacies. A bootstrap node has none.
+    /// Returns the election actor. A bootstrap node has none.
     fn election_actor(&self) -> Option<(SupervisorHandle, ChildId)> {
         let supervisor = self.tree.get()?.supervisor(&Path::parse(CONSENSUS).ok()?)?;
         Some((supervisor, ChildId::new(ELECTION).ok()?))

@@ -40,7 +40,7 @@ pub const REALM_KEY: &str = "realm.key";
 pub const REVOKED: &str = "revoked.pem";
 
 /// Validity of generated certificates.
-const EPHEMERAL: Duration = Duration::from_secs(365 * 24 * 3600);
+const EPHEMERAL_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Trust model for peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -114,10 +114,10 @@ pub enum Error {
         "{}: another process on this machine uses this node's identity, and each would close the other's connections: stop that process, or use the identity of another node (macula init --join)", path.display()
     )]
     InUse {
-        /// The key that it has locked.
+        /// Path of the locked file.
         path: PathBuf,
     },
-    /// The parts do not belong together.
+    /// Key, certificate and trust settings do not match.
     #[error(transparent)]
     Incomplete(#[from] IncompleteCredentials),
     /// A certificate cannot be made.
@@ -155,13 +155,13 @@ pub struct EphemeralRealm {
 }
 
 impl EphemeralRealm {
-    /// A new realm.
+    /// Generates a realm.
     ///
     /// # Errors
     ///
     /// [`Error::Issue`] if the system gives no randomness.
     pub fn new() -> Result<Self, Error> {
-        let valid = Validity::from_now(TokioClock.since_epoch(), EPHEMERAL);
+        let valid = Validity::from_now(TokioClock.since_epoch(), EPHEMERAL_VALIDITY);
         Ok(Self { authority: Authority::generate("ephemeral", valid)?, valid })
     }
 
@@ -185,8 +185,8 @@ impl EphemeralRealm {
         let certificate = self.authority.issue(key.node_id(), self.valid, roles)?;
         let authorities = vec![self.authority.certificate().clone()];
         let trust = Trust::Realm(RealmAuthorities { authorities, revocation_lists: Vec::new() });
-        let showing = KeyAndChain { key, chain: vec![certificate] };
-        Ok(credentials(&showing, trust, Enforcement::Enforce)?)
+        let identity = KeyAndChain { key, chain: vec![certificate] };
+        Ok(credentials(&identity, trust, Enforcement::Enforce)?)
     }
 }
 
@@ -199,13 +199,13 @@ pub fn ephemeral() -> Result<Credentials, Error> {
     EphemeralRealm::new()?.issue()
 }
 
-/// The pin of a key: what [`pinned`] and `tls.pins` know a node by.
+/// Returns the pin of a key, by which [`pinned`] and `tls.pins` identify a node.
 ///
 /// # Errors
 ///
 /// [`Error::Issue`] if the system gives no randomness.
 pub fn pin_of(key: &Keypair) -> Result<SpkiPin, Error> {
-    let pin = vouched(key)?.spki_sha256();
+    let pin = self_signed_certificate(key)?.spki_sha256();
     Ok(pin.map_err(IssueError::from)?)
 }
 
@@ -216,25 +216,25 @@ pub fn pin_of(key: &Keypair) -> Result<SpkiPin, Error> {
 ///
 /// [`Error::Incomplete`] without any pins; [`Error::Issue`] if the system gives no randomness.
 pub fn pinned(key: Keypair, pins: impl IntoIterator<Item = SpkiPin>) -> Result<Credentials, Error> {
-    let chain = vec![vouched(&key)?];
+    let chain = vec![self_signed_certificate(&key)?];
     let trust = Trust::Pin { pins: pins.into_iter().collect(), realm: None };
     Ok(credentials(&KeyAndChain { key, chain }, trust, Enforcement::Enforce)?)
 }
 
-fn vouched(key: &Keypair) -> Result<Certificate, Error> {
-    Ok(self_signed(key, Validity::from_now(TokioClock.since_epoch(), EPHEMERAL))?)
+fn self_signed_certificate(key: &Keypair) -> Result<Certificate, Error> {
+    Ok(self_signed(key, Validity::from_now(TokioClock.since_epoch(), EPHEMERAL_VALIDITY))?)
 }
 
 fn credentials(
-    showing: &KeyAndChain,
+    identity: &KeyAndChain,
     trust: Trust,
     enforcement: Enforcement,
 ) -> Result<Credentials, IncompleteCredentials> {
-    Credentials::new(showing, trust, enforcement, || TokioClock.since_epoch())
+    Credentials::new(identity, trust, enforcement, || TokioClock.since_epoch())
 }
 
 impl Tls {
-    /// Reads the files, and makes of them what the node shows and believes.
+    /// Reads the node's identity and its trust in peers from their files.
     ///
     /// # Errors
     ///
@@ -243,14 +243,14 @@ impl Tls {
         if self.directory.is_none() && self.trust == TrustMode::Realm {
             return ephemeral();
         }
-        let showing = match &self.directory {
-            Some(folder) => shown_in(folder)?,
+        let identity = match &self.directory {
+            Some(folder) => read_identity(folder)?,
             None => {
                 let key = Keypair::generate()?;
-                KeyAndChain { chain: vec![vouched(&key)?], key }
+                KeyAndChain { chain: vec![self_signed_certificate(&key)?], key }
             }
         };
-        Ok(credentials(&showing, self.read_trust()?, self.enforcement)?)
+        Ok(credentials(&identity, self.read_trust()?, self.enforcement)?)
     }
 
     /// Reloads the files into credentials that are in use.
@@ -260,8 +260,8 @@ impl Tls {
     /// [`Error`]; the credentials in use are unchanged.
     pub fn reload(&self, credentials: &Credentials) -> Result<(), Error> {
         if let Some(folder) = &self.directory {
-            let showing = shown_in(folder)?;
-            credentials.replace(&showing, self.read_trust()?, self.enforcement)?;
+            let identity = read_identity(folder)?;
+            credentials.replace(&identity, self.read_trust()?, self.enforcement)?;
         } else if self.trust != TrustMode::Realm {
             credentials.set_trust(self.read_trust()?, self.enforcement)?;
         }
@@ -316,9 +316,9 @@ impl Tls {
             return Ok(None);
         }
         let first = certificates(&path)?.into_iter().next();
-        let facts = first.map(|certificate| certificate.parse()).transpose();
-        let facts = facts.map_err(|source| Error::Malformed { path, source })?;
-        Ok(facts.map(|facts| facts.common_name))
+        let fields = first.map(|certificate| certificate.parse()).transpose();
+        let fields = fields.map_err(|source| Error::Malformed { path, source })?;
+        Ok(fields.map(|fields| fields.common_name))
     }
 
     /// Returns the files that [`reload`](Self::reload) may read.
@@ -363,7 +363,7 @@ impl Tls {
 }
 
 /// Returns the identity that the node of a folder presents.
-fn shown_in(folder: &Path) -> Result<KeyAndChain, Error> {
+fn read_identity(folder: &Path) -> Result<KeyAndChain, Error> {
     let key = read_key(&folder.join(NODE_KEY))?;
     let chain = certificates(&folder.join(NODE_CERTIFICATE))?;
     Ok(KeyAndChain { key, chain })

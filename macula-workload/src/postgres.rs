@@ -86,11 +86,11 @@ fn describe(error: &dyn std::error::Error) -> String {
 }
 
 fn store_error(error: tokio_postgres::Error) -> EntityStoreError {
-    let why = format!("PostgreSQL: {}", describe(&error));
+    let reason = format!("PostgreSQL: {}", describe(&error));
     if error.code() == Some(&SqlState::DISK_FULL) {
-        EntityStoreError::Full(why)
+        EntityStoreError::Full(reason)
     } else {
-        EntityStoreError::Failed(why)
+        EntityStoreError::Failed(reason)
     }
 }
 
@@ -151,13 +151,13 @@ impl PostgresStore {
             drop(busy.0.take_if(|_| result.is_ok()));
             result.map_err(store_error)
         };
-        let silent = || {
+        let timed_out = || {
             EntityStoreError::Failed(format!(
                 "PostgreSQL has not responded within {} s",
                 TIMEOUT.as_secs()
             ))
         };
-        tokio::time::timeout(TIMEOUT, operation).await.unwrap_or_else(|_| Err(silent()))
+        tokio::time::timeout(TIMEOUT, operation).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     async fn query(

@@ -20,7 +20,7 @@ mod runtime;
 mod series;
 mod supervision;
 
-pub(crate) use events::{EventLog, Numbered};
+pub(crate) use events::{EventLog, SequencedEvent};
 #[cfg(feature = "log")]
 pub use log::{LogGuard, LogSetupError, log_layer, start_log};
 #[doc(hidden)]

@@ -26,7 +26,7 @@ use super::scope::Grant;
 use super::stream::{EventStream, LAST_EVENT_ID, NOTICES, Resumption};
 use crate::os::socket::{Listener, Stream, WriteHalf, requester, split};
 
-/// Maximum length of a request, in bytes: a line with the longest message, of which JSON may make more.
+/// Maximum length of a request line in bytes: the longest message, with the overhead of JSON.
 const LINE_LEN_MAX: u64 = 8 << 20;
 
 /// Maximum number of concurrent clients. Further ones wait.
@@ -34,24 +34,24 @@ const CLIENTS_MAX: usize = 256;
 
 /// Maximum number of requests that are handled concurrently. A client that has sent no request yet
 /// does not count.
-const ANSWERED_MAX: usize = 16;
+const ACTIVE_MAX: usize = 16;
 
 /// Maximum number of requests that are handled or wait for that. The other clients are a reserve for operators.
 const QUEUED_MAX: usize = CLIENTS_MAX / 4 * 3;
 
 /// Time after which a request beyond [`QUEUED_MAX`] is refused.
-const QUEUE_WITHIN: Duration = Duration::from_secs(1);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay after a failed accept.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Minimum time between two log lines about failed accepts.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time limit for a client to send its request.
-const ASK_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The actor.
+/// Actor that listens at the admin socket.
 #[derive(Debug)]
 pub(crate) struct AdminSocket;
 
@@ -63,11 +63,11 @@ pub(crate) struct AdminSocketParts {
     pub(crate) context: Arc<OnceLock<NodeContext>>,
 }
 
-/// The worker.
+/// Returns the worker of the admin socket, with the id `admin`.
 ///
 /// # Errors
 ///
-/// Never: its id is one.
+/// Never: the id is valid.
 pub(crate) fn worker(
     path: PathBuf,
     context: Arc<OnceLock<NodeContext>>,
@@ -130,23 +130,23 @@ async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) {
     while let Ok(permit) = Arc::clone(&connections).acquire_owned().await {
         let client = match listener.accept().await {
             Ok(client) => client,
-            // The process has too many files open, for instance. That passes.
+            // Temporary errors, such as too many open files.
             Err(error) => {
                 let now = TokioClock.now();
-                if logged_at.is_none_or(|at| now.saturating_duration_since(at) > LOG_EVERY) {
+                if logged_at.is_none_or(|at| now.saturating_duration_since(at) > LOG_INTERVAL) {
                     logged_at = Some(now);
                     tracing::warn!(%error, "admin socket cannot accept a client; retrying");
                 }
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         while clients.try_join_next().is_some() {}
-        if let Err(why) = listener.admit(&client) {
+        if let Err(reason) = listener.admit(&client) {
             if let Some(context) = context.get() {
-                deny(&context.mesh, "admin", &requester(&client), &why);
+                deny(&context.mesh, "admin", &requester(&client), &reason);
             }
-            let refusal = encode(RequestFailure::new(ErrorCode::Forbidden, why).lines());
+            let refusal = encode(RequestFailure::new(ErrorCode::Forbidden, reason).lines());
             // The send buffer has capacity for one line. The node does not wait for a client that
             // does not read it.
             drop(client.try_write(&refusal));
@@ -164,18 +164,18 @@ async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) {
 /// Queue of the requests without a reserve.
 struct RequestQueue {
     queued: Semaphore,
-    answered: Semaphore,
+    active: Semaphore,
 }
 
 impl RequestQueue {
     fn new() -> Self {
-        Self { queued: Semaphore::new(QUEUED_MAX), answered: Semaphore::new(ANSWERED_MAX) }
+        Self { queued: Semaphore::new(QUEUED_MAX), active: Semaphore::new(ACTIVE_MAX) }
     }
 
-    /// Waits for the turn of a request. Returns `None` if the queue stays full.
-    async fn turn(&self) -> Option<[SemaphorePermit<'_>; 2]> {
-        let queued = tokio::time::timeout(QUEUE_WITHIN, self.queued.acquire()).await.ok()?.ok()?;
-        Some([queued, self.answered.acquire().await.ok()?])
+    /// Waits until a request may be handled. Returns `None` if the queue stays full.
+    async fn acquire_slot(&self) -> Option<[SemaphorePermit<'_>; 2]> {
+        let queued = tokio::time::timeout(QUEUE_TIMEOUT, self.queued.acquire()).await.ok()?.ok()?;
+        Some([queued, self.active.acquire().await.ok()?])
     }
 }
 
@@ -205,7 +205,7 @@ async fn serve(
     let client = requester(&stream);
     let (read, mut write) = split(stream);
     let (mut read, mut line) = (BufReader::new(read.take(LINE_LEN_MAX)), Vec::new());
-    let received = tokio::time::timeout(ASK_WITHIN, read.read_until(b'\n', &mut line)).await;
+    let received = tokio::time::timeout(REQUEST_TIMEOUT, read.read_until(b'\n', &mut line)).await;
     received.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
     let (entry, request, resumption) = match parse(&line) {
         Ok(parsed) => parsed,
@@ -216,17 +216,18 @@ async fn serve(
             )
             .await;
         }
-        Err(why) => {
-            return fail(&mut write, RequestFailure::invalid(format!("invalid request: {why}")))
+        Err(reason) => {
+            return fail(&mut write, RequestFailure::invalid(format!("invalid request: {reason}")))
                 .await;
         }
     };
     let waits = !entry.has_reserve && matches!(request, ParsedRequest::Single(_));
-    let turn = if waits { queue.turn().await } else { None };
-    if waits && turn.is_none() {
+    let slot = if waits { queue.acquire_slot().await } else { None };
+    if waits && slot.is_none() {
         context.get().inspect(|node| node.limits.count_refusal("requests"));
-        let why = format!("too many concurrent requests (at most {QUEUED_MAX}): try again later");
-        return fail(&mut write, RequestFailure::new(ErrorCode::Overloaded, why)).await;
+        let reason =
+            format!("too many concurrent requests (at most {QUEUED_MAX}): try again later");
+        return fail(&mut write, RequestFailure::new(ErrorCode::Overloaded, reason)).await;
     }
     let Some(node) = context.get() else {
         return fail(&mut write, RequestFailure::unavailable("the node is not up yet")).await;

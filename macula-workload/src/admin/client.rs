@@ -15,16 +15,16 @@ use super::stream::{LAST_EVENT_ID, NOTICES};
 use crate::os::socket::{BlockingStream, connect};
 
 /// Maximum length of a response, in bytes: all that a transaction found, in hexadecimal.
-const ANSWER_LEN_MAX: u64 = 16 << 20;
+const RESPONSE_LEN_MAX: u64 = 16 << 20;
 
 /// Time limit of a client for a response: longer than any command takes.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same for the status of a node, which responds at once unless its process hangs.
-const STATUS_WITHIN: Duration = Duration::from_secs(5);
+/// Time limit for the status of a node, which responds at once unless its process hangs.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same for requests whose time grows with the number of keys.
-const LONG_WITHIN: Duration = Duration::from_secs(3_600);
+/// Time limit for requests whose duration grows with the number of keys.
+const BULK_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Error of a request to a running node.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum Error {
         /// Error of the operating system.
         source: std::io::Error,
     },
-    /// The node is another user's.
+    /// The node belongs to another user.
     #[error("{}: the node belongs to another user: run the command as that user, or as root", path.display())]
     NotYours {
         /// The socket.
@@ -47,7 +47,7 @@ pub enum Error {
     /// No response in time. The node may carry out the request all the same.
     #[error(
         "{}: no response from the node within {}; the request may still take effect", path.display(),
-        humantime::format_duration(ANSWER_WITHIN)
+        humantime::format_duration(RESPONSE_TIMEOUT)
     )]
     TimedOut {
         /// The socket.
@@ -56,7 +56,7 @@ pub enum Error {
     /// No response in time to a request for many keys. The node may carry out the request all the same.
     #[error(
         "{}: no response from the node within {}; the request may still take effect", path.display(),
-        humantime::format_duration(LONG_WITHIN)
+        humantime::format_duration(BULK_TIMEOUT)
     )]
     Unfinished {
         /// The socket.
@@ -65,7 +65,7 @@ pub enum Error {
     /// The process of the node runs, but does not respond.
     #[error(
         "{}: the node does not respond within {}: its process hangs or is stopped", path.display(),
-        humantime::format_duration(STATUS_WITHIN)
+        humantime::format_duration(STATUS_TIMEOUT)
     )]
     Hangs {
         /// The socket.
@@ -101,7 +101,7 @@ pub enum Error {
         /// Reason in words.
         message: String,
     },
-    /// The same, from a node of release 0.1.0, which sends no code.
+    /// A node of release 0.1.0, which sends no code, refused the request, or the request failed.
     #[error("{0}")]
     Refused(String),
     /// The request is invalid. Nothing was done.
@@ -162,7 +162,7 @@ impl AdminRequest {
         if self.command() == KvBackup::COMMAND {
             let len = response.get("len").and_then(Value::as_u64).unwrap_or_default();
             client.read.get_mut().set_limit(len);
-            client.read.read_to_end(&mut download).map_err(|source| client.cut_off(source))?;
+            client.read.read_to_end(&mut download).map_err(|source| client.io_error(source))?;
             if u64::try_from(download.len()) != Ok(len) {
                 return Err(Error::Ended { path: socket.to_owned() });
             }
@@ -170,16 +170,20 @@ impl AdminRequest {
         Ok((response, download))
     }
 
-    /// Sends the request, and passes the response and each event to `each`, until that returns false.
+    /// Sends the request, and passes the response and each event to `on_item`, until that returns false.
     ///
     /// # Errors
     ///
     /// [`Error`].
-    pub fn follow(&self, socket: &Path, mut each: impl FnMut(Value) -> bool) -> Result<(), Error> {
+    pub fn follow(
+        &self,
+        socket: &Path,
+        mut on_item: impl FnMut(Value) -> bool,
+    ) -> Result<(), Error> {
         let (mut item, mut client) = SocketClient::begin(socket, self, &[])?;
         let stream = client.read.get_ref().get_ref();
-        stream.set_read_timeout(None).map_err(|source| client.cut_off(source))?;
-        while each(item) {
+        stream.set_read_timeout(None).map_err(|source| client.io_error(source))?;
+        while on_item(item) {
             item = client.next()?;
         }
         Ok(())
@@ -191,12 +195,12 @@ impl AdminRequest {
 
     fn timeout(&self) -> Duration {
         match self.command() {
-            Status::COMMAND => STATUS_WITHIN,
+            Status::COMMAND => STATUS_TIMEOUT,
             KvBackup::COMMAND
             | KvRestore::COMMAND
             | KvDeletePrefix::COMMAND
-            | EntityCopy::COMMAND => LONG_WITHIN,
-            _ => ANSWER_WITHIN,
+            | EntityCopy::COMMAND => BULK_TIMEOUT,
+            _ => RESPONSE_TIMEOUT,
         }
     }
 }
@@ -206,7 +210,7 @@ struct SocketClient<'a> {
     path: &'a Path,
     read: BufReader<Take<BlockingStream>>,
     /// Time limit for the response.
-    within: Duration,
+    timeout: Duration,
 }
 
 impl<'a> SocketClient<'a> {
@@ -216,22 +220,22 @@ impl<'a> SocketClient<'a> {
         request: &AdminRequest,
         upload: &[u8],
     ) -> Result<(Value, Self), Error> {
-        let within = request.timeout();
-        let not_there = |source| Error::NotThere { path: path.to_owned(), source };
+        let timeout = request.timeout();
+        let not_listening = |source| Error::NotThere { path: path.to_owned(), source };
         let stream = connect(path).map_err(|source| match source.kind() {
             ErrorKind::PermissionDenied => Error::NotYours { path: path.to_owned() },
-            _ => not_there(source),
+            _ => not_listening(source),
         })?;
-        let read = BufReader::new(stream.take(ANSWER_LEN_MAX));
-        let mut client = Self { path, read, within };
+        let read = BufReader::new(stream.take(RESPONSE_LEN_MAX));
+        let mut client = Self { path, read, timeout };
         let line = serde_json::to_string(&request.0);
-        let line = line.map_err(|error| client.no_answer(error.to_string()))?;
+        let line = line.map_err(|error| client.invalid_response(error.to_string()))?;
         let stream = client.read.get_mut().get_mut();
-        let said = stream
-            .set_read_timeout(Some(within))
-            .and_then(|()| stream.set_write_timeout(Some(within)))
+        let sent = stream
+            .set_read_timeout(Some(timeout))
+            .and_then(|()| stream.set_write_timeout(Some(timeout)))
             .and_then(|()| stream.write_all(format!("{line}\n").as_bytes()));
-        said.map_err(|source| client.cut_off(source))?;
+        sent.map_err(|source| client.io_error(source))?;
         // A node that refuses the request does not read these bytes. Its response has the reason.
         drop(client.read.get_mut().get_mut().write_all(upload));
         Ok((client.next()?, client))
@@ -245,36 +249,38 @@ impl<'a> SocketClient<'a> {
                 Ok(SocketResponse::Code(code)) => Error::Failed { code, message },
                 _ => Error::Refused(message),
             }),
-            SocketResponse::Code(_) => Err(self.no_answer("a code without an error".to_owned())),
+            SocketResponse::Code(_) => {
+                Err(self.invalid_response("a code without an error".to_owned()))
+            }
         }
     }
 
     fn next_line(&mut self) -> Result<SocketResponse, Error> {
-        self.read.get_mut().set_limit(ANSWER_LEN_MAX);
+        self.read.get_mut().set_limit(RESPONSE_LEN_MAX);
         let mut line = String::new();
-        self.read.read_line(&mut line).map_err(|source| self.cut_off(source))?;
+        self.read.read_line(&mut line).map_err(|source| self.io_error(source))?;
         if !line.ends_with('\n')
-            && line.len() < usize::try_from(ANSWER_LEN_MAX).unwrap_or(usize::MAX)
+            && line.len() < usize::try_from(RESPONSE_LEN_MAX).unwrap_or(usize::MAX)
         {
             return Err(Error::Ended { path: self.path.to_owned() });
         }
-        serde_json::from_str(&line).map_err(|error| self.no_answer(error.to_string()))
+        serde_json::from_str(&line).map_err(|error| self.invalid_response(error.to_string()))
     }
 
-    fn cut_off(&self, source: std::io::Error) -> Error {
+    fn io_error(&self, source: std::io::Error) -> Error {
         let path = self.path.to_owned();
         match source.kind() {
-            ErrorKind::WouldBlock | ErrorKind::TimedOut => match self.within {
-                STATUS_WITHIN => Error::Hangs { path },
-                LONG_WITHIN => Error::Unfinished { path },
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => match self.timeout {
+                STATUS_TIMEOUT => Error::Hangs { path },
+                BULK_TIMEOUT => Error::Unfinished { path },
                 _ => Error::TimedOut { path },
             },
             _ => Error::CutOff { path, source },
         }
     }
 
-    fn no_answer(&self, why: String) -> Error {
-        Error::NoAnswer { path: self.path.to_owned(), why }
+    fn invalid_response(&self, reason: String) -> Error {
+        Error::NoAnswer { path: self.path.to_owned(), why: reason }
     }
 }
 

@@ -17,12 +17,12 @@ use crate::health::HealthCheck;
 use crate::setting::Setting;
 use crate::telemetry::EventLog;
 
-/// The current address of a node's endpoint. Clones are the same.
+/// Current address of a node's endpoint. Clones share the address.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AdminEndpointAddress(Arc<Mutex<Option<String>>>);
 
 impl AdminEndpointAddress {
-    /// The address as a URL, if the endpoint listens.
+    /// Returns the URL, if the endpoint listens.
     pub(crate) fn url(&self) -> Option<String> {
         self.0.lock().clone()
     }
@@ -56,7 +56,7 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
-    /// The state of the node's supervision tree, or `None` if the node is starting or stopping.
+    /// Returns the state of the supervision tree, or `None` if the node is starting or stopping.
     pub(super) async fn snapshot(&self) -> Option<TreeNode> {
         self.health.snapshot().await
     }

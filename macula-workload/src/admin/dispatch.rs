@@ -146,8 +146,8 @@ fn end_action(
         .collect::<Vec<_>>()
         .join(" ");
     let refusal = failure.map(|failure| failure.message.clone());
-    if let Some(why) = &refusal {
-        fields.insert("error".to_owned(), why.as_str().into());
+    if let Some(reason) = &refusal {
+        fields.insert("error".to_owned(), reason.as_str().into());
         call.node.events.push("action", Value::Object(fields));
     }
     let origin = RequestOrigin::Operator(call.client.clone());
@@ -160,12 +160,12 @@ fn end_action(
 }
 
 /// Records in the audit that a client of an admin interface was refused.
-pub(super) fn deny(mesh: &Mesh, action: &'static str, client: &str, why: &str) {
+pub(super) fn deny(mesh: &Mesh, action: &'static str, client: &str, reason: &str) {
     mesh.access().audit().record_denial(DenialRecord {
         at: TokioClock.since_epoch(),
         node: None,
         action,
         name: client.to_owned(),
-        why: why.to_owned(),
+        why: reason.to_owned(),
     });
 }

@@ -47,14 +47,15 @@ impl ExactValue {
             is_in_text ^= is_quote;
             is_in_text || !(byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
         };
-        let is_large = |word: &&str| {
-            let digits = word.strip_prefix('-').unwrap_or(word);
+        let is_large = |token: &&str| {
+            let digits = token.strip_prefix('-').unwrap_or(token);
             let is_integer = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-            is_integer && word.parse::<u64>().is_err() && word.parse::<i64>().is_err()
+            is_integer && token.parse::<u64>().is_err() && token.parse::<i64>().is_err()
         };
-        let mut words = json.split(is_separator).filter_map(|word| std::str::from_utf8(word).ok());
-        let Some(large) = words.find(is_large) else { return Ok(()) };
-        let exact = wide(large).map(|_bits| format!(r#"{{"$int128": "{large}"}}, or "#));
+        let mut tokens =
+            json.split(is_separator).filter_map(|token| std::str::from_utf8(token).ok());
+        let Some(large) = tokens.find(is_large) else { return Ok(()) };
+        let exact = parse_int128(large).map(|_bits| format!(r#"{{"$int128": "{large}"}}, or "#));
         let shown: String = large.chars().take(DIGITS_SHOWN_MAX).collect();
         Err(format!(
             "the integer {shown} does not fit into 64 bits: write {}{shown}.0 for a float",
@@ -64,7 +65,7 @@ impl ExactValue {
 }
 
 /// Returns the bits of a signed or unsigned integer.
-fn wide(text: &str) -> Option<u128> {
+fn parse_int128(text: &str) -> Option<u128> {
     text.parse().or_else(|_signed| text.parse().map(i128::cast_unsigned)).ok()
 }
 
@@ -116,7 +117,7 @@ fn serialize_form<S: Serializer>(
     Some(match name {
         "$bytes" => serializer.serialize_bytes(&bytes(content)?),
         "$node" => serializer.serialize_bytes(content.as_str()?.parse::<NodeId>().ok()?.as_bytes()),
-        "$int128" => serializer.serialize_u128(wide(content.as_str()?)?),
+        "$int128" => serializer.serialize_u128(parse_int128(content.as_str()?)?),
         "$float" => serializer.serialize_f64(content.as_str()?.parse().ok()?),
         "$map" => {
             let entries = content.as_array()?.iter().map(pair);

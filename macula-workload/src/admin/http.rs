@@ -47,7 +47,7 @@ use crate::health::{FindingKind, NodeFinding, ReportedFindings};
 use crate::telemetry;
 use clients::{ClientActivity, ClientTable};
 use guard::{Guard, PublicAccess};
-use routes::{HttpClient, REQUEST_WITHIN};
+use routes::{HttpClient, REQUEST_TIMEOUT};
 
 pub(crate) use certificate::EndpointCertificate;
 pub(crate) use token::FILE as TOKEN;
@@ -57,14 +57,14 @@ pub(crate) const ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9464);
 
 /// Delays before the endpoint is restarted after a failure: the first, and the longest.
-const START_AGAIN: Duration = Duration::from_secs(1);
-const START_AGAIN_MAX: Duration = Duration::from_secs(60);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Delay after the system has no further connection for this process.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Delay after a failed accept.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Delay before an address that is in use is tried again.
-const BIND_AGAIN: Duration = Duration::from_secs(5);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Maximum size of the buffers of a connection, and so of the head of a request, in bytes.
 const BUFFER_LEN_MAX: usize = 128 << 10;
@@ -87,11 +87,11 @@ pub(crate) struct AdminEndpointSettings {
     pub(crate) public_metrics: bool,
 }
 
-/// The server has ended, for this reason.
+/// Message that the server has ended, with the reason.
 #[derive(Debug)]
 pub(crate) struct AdminEndpointStopped(String);
 
-/// The actor that serves.
+/// Actor of the admin endpoint.
 #[derive(Debug)]
 pub(crate) struct HttpServer;
 
@@ -99,8 +99,8 @@ pub(crate) struct HttpServer;
 #[derive(Debug, Clone)]
 pub(crate) struct AdminEndpointParts {
     pub(crate) settings: AdminEndpointSettings,
-    pub(crate) reached: AdminEndpointAddress,
-    pub(crate) about: Arc<OnceLock<NodeContext>>,
+    pub(crate) endpoint_address: AdminEndpointAddress,
+    pub(crate) context: Arc<OnceLock<NodeContext>>,
     pub(crate) limits: AdminLimits,
     pub(crate) certificate: Option<EndpointCertificate>,
     pub(crate) reported: ReportedFindings,
@@ -114,18 +114,18 @@ pub(crate) struct AdminEndpointParts {
 pub(crate) fn worker(parts: AdminEndpointParts) -> Result<Worker<HttpServer>, InvalidId> {
     let worker = Worker::new("http", move || (HttpServer, parts.clone()))?;
     // A node works without the endpoint, whose certificate may be missing, for instance.
-    Ok(worker.backoff(Backoff::exponential(START_AGAIN, START_AGAIN_MAX)))
+    Ok(worker.backoff(Backoff::exponential(RESTART_DELAY, RESTART_DELAY_MAX)))
 }
 
 /// The server's tasks and their connections, which end with the actor.
 pub(crate) struct State {
-    reached: AdminEndpointAddress,
+    endpoint_address: AdminEndpointAddress,
     _serving: JoinSet<()>,
 }
 
 impl Drop for State {
     fn drop(&mut self) {
-        self.reached.set(None);
+        self.endpoint_address.set(None);
     }
 }
 
@@ -139,28 +139,29 @@ impl Actor for HttpServer {
         myself: ActorRef<AdminEndpointStopped>,
         parts: AdminEndpointParts,
     ) -> Result<State, ActorProcessingErr> {
-        let (mut serving, reached) = (JoinSet::new(), parts.reached.clone());
+        let (mut serving, endpoint_address) = (JoinSet::new(), parts.endpoint_address.clone());
         serving.spawn(telemetry::upkeep());
         serving.spawn(async move {
             let Err(error) = serve(parts).await;
             drop(myself.cast(AdminEndpointStopped(error.to_string())));
         });
-        Ok(State { reached, _serving: serving })
+        Ok(State { endpoint_address, _serving: serving })
     }
 
     async fn handle(
         &self,
         _myself: ActorRef<AdminEndpointStopped>,
-        AdminEndpointStopped(why): AdminEndpointStopped,
+        AdminEndpointStopped(reason): AdminEndpointStopped,
         _state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        Err(format!("the admin endpoint stopped: {why}").into())
+        Err(format!("the admin endpoint stopped: {reason}").into())
     }
 }
 
 /// Serves until the task is dropped.
 async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
-    let AdminEndpointParts { settings, reached, about, limits, certificate, reported } = parts;
+    let AdminEndpointParts { settings, endpoint_address, context, limits, certificate, reported } =
+        parts;
     let listener = listener(settings.listen, &reported).await;
     reported.set(LISTENER, None);
     let address = listener.local_addr()?;
@@ -175,7 +176,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
         token::load_all(settings.token_file.as_deref(), &settings.tokens),
         public,
     );
-    let router = routes::router(about, guard, limits.clone());
+    let router = routes::router(context, guard, limits.clone());
     certificate.iter().try_for_each(EndpointCertificate::load)?;
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -185,7 +186,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
     } else {
         tracing::info!(console = format!("{url}/console"), "admin endpoint is listening");
     }
-    reached.set(Some(url));
+    endpoint_address.set(Some(url));
     let mut clients = ClientTable::default();
     loop {
         let accepted = tokio::select! {
@@ -204,7 +205,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
             }
             Err(error) => {
                 tracing::debug!(%error, "admin endpoint failed to accept a connection");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -215,7 +216,7 @@ trait ClientStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ClientStream for S {}
 
-/// Answers the requests of a connection. A client that is slow to send one is cut off.
+/// Serves the requests of a connection. A client that is slow to send one is disconnected.
 async fn connection(
     stream: TcpStream,
     from: SocketAddr,
@@ -225,7 +226,7 @@ async fn connection(
 ) {
     let stream: Box<dyn ClientStream> = match tls {
         None => Box::new(stream),
-        Some(tls) => match timeout(REQUEST_WITHIN, tls.accept(stream)).await {
+        Some(tls) => match timeout(REQUEST_TIMEOUT, tls.accept(stream)).await {
             Ok(Ok(stream)) => Box::new(stream),
             Ok(Err(error)) => {
                 tracing::debug!(%from, %error, "TLS handshake of an admin client failed");
@@ -237,20 +238,20 @@ async fn connection(
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request| {
         let client = Arc::clone(&client);
-        client.touch();
+        client.record_use();
         request
             .extensions_mut()
             .insert(HttpClient { address: from, activity: Arc::clone(&client) });
         let response = router.call(request);
         async move {
             let response = response.await;
-            client.touch();
+            client.record_use();
             response.map(routes::with_common_headers)
         }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(REQUEST_WITHIN)
+        .header_read_timeout(REQUEST_TIMEOUT)
         .max_buf_size(BUFFER_LEN_MAX)
         .serve_connection(TokioIo::new(stream), service)
         .await;
@@ -260,25 +261,25 @@ async fn connection(
 }
 
 /// Binds the address, and tries again for as long as another process has it.
-async fn listener(wanted: Option<SocketAddr>, reported: &ReportedFindings) -> TcpListener {
+async fn listener(configured: Option<SocketAddr>, reported: &ReportedFindings) -> TcpListener {
     let mut was_logged = false;
     loop {
-        let error = match TcpListener::bind(wanted.unwrap_or(ADDRESS)) {
+        let error = match TcpListener::bind(configured.unwrap_or(ADDRESS)) {
             Ok(listener) => return listener,
             Err(error) => error,
         };
-        if wanted.is_none()
+        if configured.is_none()
             && let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         {
             return listener;
         }
         if !std::mem::replace(&mut was_logged, true) {
-            let address = wanted.unwrap_or(ADDRESS);
+            let address = configured.unwrap_or(ADDRESS);
             tracing::warn!(%address, %error, "admin endpoint cannot listen and retries: set admin.listen to a free address");
             let reason = format!("the admin endpoint cannot listen at {address}: {error}");
             reported.set(LISTENER, [NodeFinding::new(FindingKind::AdminEndpointDown, reason)]);
         }
-        tokio::time::sleep(BIND_AGAIN).await;
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
     }
 }
 

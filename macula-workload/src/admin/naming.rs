@@ -32,13 +32,13 @@ pub(super) async fn resolve_all(
     Ok(())
 }
 
-/// Returns the nodes that can be meant: those of the mesh, and the members of the cluster, which may be gone.
+/// Returns the nodes that a request may name: those of the mesh, and the members of the cluster, which may be down.
 async fn known(NodeContext { mesh, consensus, .. }: &NodeContext, with_cluster: bool) -> NodeNames {
     let names = mesh.membership().names();
     let members = mesh.membership().members().into_iter().map(|member| member.contact.node);
     let mut nodes: Vec<NodeId> = members.chain(mesh.known_peers().into_keys()).collect();
     nodes.push(mesh.node());
-    // Without an answer only the nodes of the mesh are known.
+    // Without a response only the nodes of the mesh are known.
     if with_cluster && let Ok(status) = consensus.kv.operator().status(None).await {
         let members = status.members.voters.iter().chain(&status.members.learners);
         nodes.extend(members.filter_map(|member| member.node().ok()));
@@ -61,11 +61,11 @@ fn name_all(value: &mut Value, names: &impl Deref<Target = BTreeMap<NodeId, Arc<
     match value {
         Value::Array(all) => all.iter_mut().for_each(|one| name_all(one, names)),
         Value::Object(fields) => {
-            for (field, beside) in NAMES {
+            for (field, name_field) in NAMES {
                 let node = fields.get(field).and_then(Value::as_str).and_then(|id| id.parse().ok());
                 let name = node.and_then(|node: NodeId| names.get(&node));
                 if let Some(name) = name {
-                    fields.insert(beside.to_owned(), name.as_ref().into());
+                    fields.insert(name_field.to_owned(), name.as_ref().into());
                 }
             }
             fields.values_mut().for_each(|value| name_all(value, names));

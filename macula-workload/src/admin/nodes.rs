@@ -5,25 +5,25 @@ use std::sync::Arc;
 
 use macula_core::identity::NodeId;
 
-/// The nodes that can be meant, with their names.
+/// Candidates of a resolution, with their names.
 pub type NodeNames = BTreeMap<NodeId, Option<Arc<str>>>;
 
 /// Maximum number of nodes that an error names.
 const SHOWN_MAX: usize = 8;
 
 /// Minimum length of an id's prefix in characters, so that no mistyped name is taken for one.
-const BEGIN_LEN_MIN: usize = 8;
+const PREFIX_LEN_MIN: usize = 8;
 
 /// Reason why a text identifies no node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeResolveError {
-    /// No node is called so.
+    /// No node matches the text.
     #[error(
-        "no known node matches {0:?}: use a name, a full node id, or at least {BEGIN_LEN_MIN} characters of a known id; `macula peers` and `macula raft status` list the nodes"
+        "no known node matches {0:?}: use a name, a full node id, or at least {PREFIX_LEN_MIN} characters of a known id; `macula peers` and `macula raft status` list the nodes"
     )]
     Unknown(String),
-    /// Several nodes are.
+    /// Several nodes match the text.
     #[error("{text:?} matches several nodes: {}; use more characters of the id", .nodes.join(", "))]
     Ambiguous {
         /// The text.
@@ -33,20 +33,20 @@ pub enum NodeResolveError {
     },
 }
 
-/// Finds the node that is meant. A name goes before the beginning of an id.
+/// Resolves a text to a node. A name takes precedence over the prefix of an id.
 ///
 /// # Errors
 ///
-/// [`NodeResolveError`] if none is, or several are.
+/// [`NodeResolveError`] if no node matches, or several do.
 pub fn resolve(text: &str, known: &NodeNames) -> Result<NodeId, NodeResolveError> {
     if let Ok(node) = text.parse() {
         return Ok(node);
     }
     let named = known.iter().filter(|(_, name)| name.as_deref() == Some(text));
     let mut found: Vec<NodeId> = named.map(|(node, _)| *node).collect();
-    if found.is_empty() && text.len() >= BEGIN_LEN_MIN {
-        let begin = text.to_lowercase();
-        found = known.keys().copied().filter(|id| id.to_string().starts_with(&begin)).collect();
+    if found.is_empty() && text.len() >= PREFIX_LEN_MIN {
+        let prefix = text.to_lowercase();
+        found = known.keys().copied().filter(|id| id.to_string().starts_with(&prefix)).collect();
     }
     match found[..] {
         [] => Err(NodeResolveError::Unknown(text.to_owned())),

@@ -118,9 +118,9 @@ impl Grant {
         }
 
         let check = |action: Action, name: &str| {
-            access.check_roles(roles, action, name).map_err(|why| {
+            access.check_roles(roles, action, name).map_err(|reason| {
                 forbidden(format!(
-                    "the roles of the token may not {action} {:?}: {why}",
+                    "the roles of the token may not {action} {:?}: {reason}",
                     shortened(name)
                 ))
             })

@@ -68,7 +68,7 @@ impl Resumption {
         permit: StreamPermit,
     ) -> (Value, EventStream) {
         let has_notices = self.has_notices;
-        let gap = gap.filter(|_| self.last_id.is_some()).map(|why| Ok(StreamItem::gap(why)));
+        let gap = gap.filter(|_| self.last_id.is_some()).map(|reason| Ok(StreamItem::gap(reason)));
         let items = unfold((source, permit), |(mut source, permit)| async move {
             Some((source.next_item().await?, (source, permit)))
         });
@@ -107,13 +107,13 @@ impl<E> StreamItem<E> {
     }
 
     /// Returns the notice that the client may have missed events.
-    pub(super) fn gap(why: impl Display) -> Self {
-        Self::notice("gap", json!({ "why": why.to_string() }))
+    pub(super) fn gap(reason: impl Display) -> Self {
+        Self::notice("gap", json!({ "why": reason.to_string() }))
     }
 
     /// Returns the notice that an error keeps a candidate from being elected.
-    pub(super) fn blocked(why: impl Display) -> Self {
-        Self::notice("blocked", json!({ "why": why.to_string() }))
+    pub(super) fn blocked(reason: impl Display) -> Self {
+        Self::notice("blocked", json!({ "why": reason.to_string() }))
     }
 
     pub(super) fn with_id(self, id: impl Display) -> Self {

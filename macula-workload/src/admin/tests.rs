@@ -88,7 +88,7 @@ fn operation_entry_parses_and_describes_its_own_type() {
 #[tokio::test]
 async fn operation_refuses_invalid_field_with_its_legal_values() {
     let node = Node::start().await.unwrap();
-    for (command, fields, why) in [
+    for (command, fields, reason) in [
         ("kv_get", json!({ "key": "a", "level": "any" }), "use linearizable, lease or stale"),
         ("kv_get", json!({ "key": "a", "within_ms": 50_001 }), "at most 50s"),
         ("kv_range", json!({ "prefix": "b", "from": "a" }), "does not begin with the prefix"),
@@ -98,7 +98,7 @@ async fn operation_refuses_invalid_field_with_its_legal_values() {
         ("stop_actor", json!({ "path": "infrastructure/telemetry/http" }), "cannot stop itself"),
         ("stop_actor", json!({ "path": "workload/a/b" }), "no supervisor has the path workload/a"),
     ] {
-        assert_fails(ask(&node, command, fields).await, ErrorCode::Invalid, why);
+        assert_fails(ask(&node, command, fields).await, ErrorCode::Invalid, reason);
     }
 }
 

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 const GRACE: Duration = Duration::from_secs(600);
 
 /// Number of leases from which on the expired ones are removed.
-const PRUNED_FROM: usize = 1024;
+const PRUNE_THRESHOLD: usize = 1024;
 
 /// Leases of a token.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl TokenLeases {
     /// Records a grant or a renewal.
     pub(super) fn insert(&self, lease: LeaseId, ttl: Duration, now: Instant) {
         let mut leases = self.0.lock();
-        if leases.until.len() >= PRUNED_FROM.max(2 * leases.pruned_len) {
+        if leases.until.len() >= PRUNE_THRESHOLD.max(2 * leases.pruned_len) {
             leases.until.retain(|_, until| *until > now);
             leases.pruned_len = leases.until.len();
         }
@@ -47,7 +47,7 @@ impl TokenLeases {
 mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
 
-    use super::{Duration, PRUNED_FROM, TokenLeases};
+    use super::{Duration, PRUNE_THRESHOLD, TokenLeases};
 
     #[test]
     fn expired_leases_are_forgotten_and_renewed_ones_stay() {
@@ -59,6 +59,6 @@ mod tests {
             leases.insert(second, ttl, now);
             assert!(leases.contains(0) && leases.contains(second - 1));
         }
-        assert!(leases.0.lock().until.len() <= 2 * PRUNED_FROM);
+        assert!(leases.0.lock().until.len() <= 2 * PRUNE_THRESHOLD);
     }
 }

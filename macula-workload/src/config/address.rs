@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use macula_infra::bootstrap::needs_zone;
 
-/// The port that examples have.
+/// Port in the examples of error messages.
 const PORT: u16 = 7_000;
 
 /// The port of name servers (RFC 1035, section 4.2).
@@ -36,7 +36,7 @@ pub fn dialled(text: &str) -> Result<SocketAddr, String> {
     read(text).ok_or_else(|| format!("not an address with a port{}", hint("advertise", text)))
 }
 
-/// The end of a message about the value `found` of the key `key`: what was meant, perhaps.
+/// Returns a suggestion for the invalid value `found` of `key`, as the end of an error message.
 pub(super) fn hint(key: &str, found: &str) -> String {
     let port = if key == "nameserver" { DNS_PORT } else { PORT };
     if found.contains("fe80:") || found.parse().is_ok_and(needs_zone) {

@@ -52,8 +52,8 @@ impl Config {
         }
         let mut faults = Error::none();
         for (table, key, problem) in problems {
-            let place = self.sources.innermost(&join(table, key));
-            faults.push(Diagnostic { place, problem });
+            let location = self.sources.innermost(&join(table, key));
+            faults.push(Diagnostic { place: location, problem });
         }
         faults.or(self)
     }

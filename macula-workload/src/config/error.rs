@@ -23,9 +23,9 @@ const LEGAL_SHOWN_MAX: usize = 24;
 /// Maximum length of an invalid word in a message, in characters.
 const SHOWN_LEN_MAX: usize = 64;
 
-/// All that is wrong with a configuration. Nothing of it was taken.
+/// All problems of a configuration, none of which was applied.
 ///
-/// It prints as a line for each fault, in the order of the layers and of the text.
+/// `Display` writes a line for each problem, in the order of the layers and of the text.
 #[derive(Debug)]
 pub struct Error {
     faults: Vec<Diagnostic>,
@@ -51,7 +51,7 @@ impl Error {
         }
     }
 
-    /// Takes over what went wrong elsewhere, and gives back what went right.
+    /// Collects the problems of a result, or returns its value.
     pub(super) fn absorb<T>(&mut self, result: Result<T, Self>) -> Option<T> {
         match result {
             Ok(value) => Some(value),
@@ -63,7 +63,7 @@ impl Error {
         }
     }
 
-    /// Puts the faults of one text into its order, whatever order they were found in.
+    /// Sorts the problems of one text by their position.
     pub(super) fn sort(&mut self) {
         self.faults.sort_by_key(|fault| match fault.place {
             SourceLocation::File { line, column, .. } => (line, column),
@@ -115,7 +115,7 @@ pub struct Diagnostic {
 pub enum SourceLocation {
     /// A character of a file.
     File {
-        /// The file, as it was named to us.
+        /// Name of the file, as the user wrote it.
         name: Arc<str>,
         /// The line, from 1.
         line: usize,
@@ -149,7 +149,7 @@ impl Display for SourceLocation {
 /// Kind of problem in a configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum Problem {
-    /// The operating system gives us no file.
+    /// The file cannot be read.
     #[error("cannot read the file: {error}")]
     Unreadable {
         /// Error of the operating system.
@@ -161,7 +161,7 @@ pub enum Problem {
         /// The bound.
         max: u64,
     },
-    /// TOML is UTF-8.
+    /// The file is not valid UTF-8.
     #[error("the file is not UTF-8 text: save the file as UTF-8")]
     NotUtf8,
     /// The text is not TOML.
@@ -170,13 +170,13 @@ pub enum Problem {
     /// A string without quotes in TOML.
     #[error("invalid TOML: `{}` is not a value; put strings in quotes: \"{}\"", shown(.0), shown(.0))]
     Unquoted(String),
-    /// A key that has been there before.
+    /// Duplicate key.
     #[error("duplicate key `{}`: remove one of them", shown(.0))]
     Duplicate(String),
     /// A `--set` or `MACULA_SET` that is not an assignment.
     #[error("not an assignment: write key=value, such as node.shutdown=10s")]
     NotAssignment,
-    /// A key that means nothing here.
+    /// Unknown key.
     #[error(
         "unknown key `{}`; valid keys here: {}{}",
         shown(.key), list(.legal), hint(.near.as_deref())
@@ -184,9 +184,9 @@ pub enum Problem {
     UnknownKey {
         /// The key.
         key: String,
-        /// All keys that mean something here.
+        /// Valid keys of the table.
         legal: Vec<String>,
-        /// The one that was meant, perhaps.
+        /// Nearest valid key.
         near: Option<String>,
     },
     /// A path written as TOML tables in tables.
@@ -200,15 +200,15 @@ pub enum Problem {
         /// The path that was meant.
         path: String,
     },
-    /// A variable of ours that means nothing.
+    /// Unknown variable with the prefix `MACULA_`.
     #[error(
         "unknown variable{}; the variable of a key such as node.name is MACULA_NODE__NAME",
         hint(.near.as_deref())
     )]
     UnknownVariable {
-        /// All variables that mean something.
+        /// Valid variables.
         legal: Vec<String>,
-        /// The one that was meant, perhaps.
+        /// Nearest valid variable.
         near: Option<String>,
     },
     /// A value of another type.
@@ -231,7 +231,7 @@ pub enum Problem {
         /// Value that was found.
         found: String,
     },
-    /// A span of time that no timer is made for.
+    /// Duration above the limit of timers.
     #[error(
         "`{key}` must be at most {}, found {}",
         humantime::format_duration(*.max), humantime::format_duration(*.found)
@@ -249,9 +249,9 @@ pub enum Problem {
     OutOfRange {
         /// Key of the value.
         key: String,
-        /// The least that is legal.
+        /// Minimum.
         min: u64,
-        /// The most that is legal.
+        /// Maximum.
         max: u64,
         /// Value that was found.
         found: String,
@@ -265,9 +265,9 @@ pub enum Problem {
     SpanOutOfRange {
         /// Key of the value.
         key: String,
-        /// The shortest that is legal.
+        /// Minimum.
         min: Duration,
-        /// The longest that is legal.
+        /// Maximum.
         max: Duration,
         /// Value that was found.
         found: Duration,
@@ -277,9 +277,9 @@ pub enum Problem {
     NumberOutOfRange {
         /// Key of the value.
         key: String,
-        /// The least that is legal.
+        /// Minimum.
         min: f64,
-        /// The most that is legal.
+        /// Maximum.
         max: f64,
         /// Value that was found.
         found: f64,
@@ -347,25 +347,25 @@ pub enum Problem {
         /// The text.
         found: String,
     },
-    /// Values of the transport that are each legal, and not together.
+    /// Transport settings that are inconsistent.
     #[error("transport: {0}")]
     Transport(InvalidValue),
-    /// Values of the pool that are each legal, and not together.
+    /// Pool settings that are inconsistent.
     #[error("pool: {0}")]
     Pool(InvalidValue),
-    /// Values of the mesh that are each legal, and not together.
+    /// Mesh settings that are inconsistent.
     #[error("mesh: {0}")]
     Mesh(InvalidValue),
-    /// Values of the membership that are each legal, and not together.
+    /// Membership settings that are inconsistent.
     #[error("membership: {0}")]
     Membership(InvalidValue),
-    /// Values of the table that are each legal, and not together.
+    /// DHT settings that are inconsistent.
     #[error("dht: {0}")]
     Dht(InvalidValue),
-    /// Values of the admin endpoint that are each legal, and not together.
+    /// Admin settings that are inconsistent.
     #[error("admin: {0}")]
     Admin(InvalidValue),
-    /// Rules of access that are each legal, and not together.
+    /// Access rules that are inconsistent.
     #[error("access: {0}")]
     Access(InvalidValue),
     /// A required key is missing.
@@ -374,7 +374,7 @@ pub enum Problem {
         /// The key.
         key: &'static str,
     },
-    /// An array holds more than is taken.
+    /// Array with too many entries.
     #[error("`{}` has {found} entries, at most {max} are allowed", shown(.key))]
     TooMany {
         /// Key of the value.
@@ -406,10 +406,10 @@ pub enum Problem {
         /// The pattern to write.
         here: String,
     },
-    /// Values of relaying that are each legal, and not together.
+    /// Relay settings that are inconsistent.
     #[error("relay: {0}")]
     Relay(InvalidValue),
-    /// Values of pub/sub that are each legal, and not together.
+    /// Pub/sub settings that are inconsistent.
     #[error("pub/sub: {0}")]
     Pubsub(InvalidValue),
     /// Consensus settings that are inconsistent.
@@ -430,7 +430,7 @@ pub enum Problem {
         legal: Vec<String>,
         /// Value that was found.
         found: String,
-        /// The one that was meant, perhaps.
+        /// Nearest valid word.
         near: Option<String>,
     },
     /// A name that no node can have.
@@ -455,14 +455,14 @@ pub enum Problem {
     NoSuchPath {
         /// The path.
         path: Path,
-        /// The part of it that does name something.
+        /// Longest prefix of the path that exists.
         above: Path,
         /// Names of the children below that part.
         legal: Vec<String>,
-        /// The path that was meant, perhaps.
+        /// Nearest valid path.
         near: Option<String>,
     },
-    /// A path below something that declares no children.
+    /// Path below an actor without declared children.
     #[error(
         "no actor has the path `{path}`: {}{}", childless(.above, *.why),
         hint(.near.as_deref())
@@ -470,11 +470,11 @@ pub enum Problem {
     NoChildren {
         /// The path.
         path: Path,
-        /// The part of it that does name something.
+        /// Longest prefix of the path that exists.
         above: Path,
         /// Reason why there are no declared children.
         why: NoChildrenReason,
-        /// The path that was meant, perhaps.
+        /// Nearest valid path.
         near: Option<String>,
     },
     /// A key that only supervisors have.
@@ -554,8 +554,8 @@ fn name(invalid: &InvalidId) -> String {
     }
 }
 
-fn childless(above: &Path, why: NoChildrenReason) -> String {
-    match why {
+fn childless(above: &Path, reason: NoChildrenReason) -> String {
+    match reason {
         NoChildrenReason::Worker => format!("`{above}` is a worker and has no children"),
         NoChildrenReason::Empty => format!("`{above}` has no children"),
         NoChildrenReason::Dynamic => format!(

@@ -28,7 +28,7 @@ const SEPARATOR: &str = "__";
 /// The variable that holds assignments, as `--set` does.
 const SET: &str = "MACULA_SET";
 
-/// Variables of ours that are no configuration, such as the filter of the log.
+/// Variables with the prefix that are no configuration, such as the filter of the log.
 const OTHERS: &[&str] =
     &["MACULA_HOME", "MACULA_LOG", "MACULA_LOG_FORMAT", "MACULA_REALM_PASSPHRASE", "MACULA_SEED"];
 
@@ -129,7 +129,7 @@ fn apply(config: &mut Config, text: &Text<'_>) -> Result<(), Error> {
     })
 }
 
-/// Takes our variables, by name, and the assignments in [`SET`] after all others.
+/// Applies the variables of single keys, sorted by name, and then the assignments in [`SET`].
 ///
 /// A variable without [`SEPARATOR`] is not configuration: Kubernetes sets `MACULA_PORT` and others for a service
 /// that is called `macula`. One that looks like a mistyped key is added to the warnings of the configuration.
@@ -171,10 +171,10 @@ fn mistyped(name: &str) -> Option<String> {
 }
 
 fn variable(config: &mut Config, name: &str, value: &str) -> Result<(), Error> {
-    let place = SourceLocation::Environment(name.into());
+    let location = SourceLocation::Environment(name.into());
     let legal = variables();
     match legal.iter().find(|(legal, _)| legal == name) {
-        Some((_, key)) => assign(config, key, value, place),
+        Some((_, key)) => assign(config, key, value, location),
         None => {
             let near = nearest(name, legal.iter().map(|(legal, _)| legal.as_str()));
             // A path has signs that the name of a variable cannot have.
@@ -182,7 +182,8 @@ fn variable(config: &mut Config, name: &str, value: &str) -> Result<(), Error> {
             let near = near.or(path).map(str::to_owned);
             let fixed = [SET].iter().chain(OTHERS).map(|&other| other.to_owned());
             let legal = legal.iter().map(|(legal, _)| legal.clone()).chain(fixed).collect();
-            Err(Diagnostic { place, problem: Problem::UnknownVariable { legal, near } }.into())
+            Err(Diagnostic { place: location, problem: Problem::UnknownVariable { legal, near } }
+                .into())
         }
     }
 }
@@ -203,7 +204,7 @@ fn sets(config: &mut Config, value: &str) -> Result<(), Error> {
     faults.or(())
 }
 
-/// Takes one assignment from the command line.
+/// Applies one assignment from the command line.
 pub(super) fn flag(config: &mut Config, text: &str) -> Result<(), Error> {
     set(config, text.trim(), |key| SourceLocation::Flag(key.into()))
 }
@@ -211,24 +212,29 @@ pub(super) fn flag(config: &mut Config, text: &str) -> Result<(), Error> {
 fn set(
     config: &mut Config,
     text: &str,
-    place: impl Fn(&str) -> SourceLocation,
+    location: impl Fn(&str) -> SourceLocation,
 ) -> Result<(), Error> {
     let key = split_unquoted(text, '=').first().copied().unwrap_or_default();
     let value = text.get(key.len() + 1..);
     let key = key.trim();
-    // A key is one that TOML takes for one in a line of its own.
+    // The key is valid if TOML accepts it on a line of its own.
     let alone = format!("{key} = 0");
     let table = DeTable::parse(&alone).ok().filter(|_| !key.contains(['\n', '\r']));
     match value {
         Some(value) if table.is_some_and(|table| !table.get_ref().is_empty()) => {
-            assign(config, key, value, place(key))
+            assign(config, key, value, location(key))
         }
-        _ => Err(Diagnostic { place: place(text), problem: Problem::NotAssignment }.into()),
+        _ => Err(Diagnostic { place: location(text), problem: Problem::NotAssignment }.into()),
     }
 }
 
 /// Sets `key` to `value`. A value that is not TOML, and does not begin like it, is a string.
-fn assign(config: &mut Config, key: &str, value: &str, place: SourceLocation) -> Result<(), Error> {
+fn assign(
+    config: &mut Config,
+    key: &str,
+    value: &str,
+    location: SourceLocation,
+) -> Result<(), Error> {
     let value = value.trim();
     // An address of IPv6 begins like an array.
     let addresses = value.split(',').all(|part| part.trim().parse::<SocketAddr>().is_ok());
@@ -239,7 +245,7 @@ fn assign(config: &mut Config, key: &str, value: &str, place: SourceLocation) ->
     } else {
         format!("{key} = {}", toml::Value::String(value.to_owned()))
     };
-    apply(config, &Text::new(ConfigSource::Assignment(place), &body))
+    apply(config, &Text::new(ConfigSource::Assignment(location), &body))
 }
 
 /// Splits a text at the separators outside of quotes.

@@ -49,8 +49,8 @@ macula_core::settings! {
     /// assert_eq!(config.node.name, "red");
     ///
     /// let error = Config::load(None, [], &["node.nmae=red".to_owned()]).unwrap_err();
-    /// let told = error.to_string();
-    /// assert!(told.starts_with("--set node.nmae: unknown key `nmae`") && told.ends_with("(did you mean `name`?)"));
+    /// let text = error.to_string();
+    /// assert!(text.starts_with("--set node.nmae: unknown key `nmae`") && text.ends_with("(did you mean `name`?)"));
     /// # Ok::<(), macula_workload::config::Error>(())
     /// ```
     #[derive(Debug, Clone, PartialEq)]

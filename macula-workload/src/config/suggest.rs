@@ -21,9 +21,9 @@ pub(super) fn nearest<'a>(
         // The parents in a path are mostly correct, and their length would hide that the name is a
         // different one.
         let name = letters.rsplit(|letter| *letter == '/').next().unwrap_or_default();
-        let most = (name.len() / 3).max(1);
+        let distance_max = (name.len() / 3).max(1);
         let distance = distance(&word, &letters);
-        (distance <= most).then_some((distance, candidate))
+        (distance <= distance_max).then_some((distance, candidate))
     });
     near.min_by(|a, b| a.0.cmp(&b.0).then(Ordering::Less)).map(|(_, candidate)| candidate)
 }
@@ -40,9 +40,9 @@ fn distance(a: &[char], b: &[char]) -> usize {
         for (column, &letter_b) in b.iter().enumerate() {
             let at = |line: &[usize], index: usize| line.get(index).copied().unwrap_or(usize::MAX);
             let replaced = at(&above, column) + usize::from(letter_a != letter_b);
-            let put_in = at(&current, column) + 1;
-            let taken_out = at(&above, column + 1) + 1;
-            let mut least = replaced.min(put_in).min(taken_out);
+            let inserted = at(&current, column) + 1;
+            let deleted = at(&above, column + 1) + 1;
+            let mut least = replaced.min(inserted).min(deleted);
             if column > 0 && last_a == Some(letter_b) && last_b == Some(letter_a) {
                 least = least.min(at(&before, column - 1).saturating_add(1));
             }

@@ -42,7 +42,7 @@ impl<'a> Text<'a> {
     /// Returns the source location of a byte.
     pub(super) fn location(&self, byte: usize) -> SourceLocation {
         let name = match &self.origin {
-            ConfigSource::Assignment(place) => return place.clone(),
+            ConfigSource::Assignment(location) => return location.clone(),
             ConfigSource::File(name) => Arc::clone(name),
         };
         let line = self.lines.partition_point(|start| *start <= byte);
@@ -79,8 +79,11 @@ impl<'a> Text<'a> {
             // Later errors of a line are mostly consequences of the first.
             let line = self.lines.partition_point(|start| *start <= span.start);
             if last.replace(line) != Some(line) {
-                let place = self.location(span.start);
-                faults.push(Diagnostic { place, problem: self.syntax(error.message(), span) });
+                let location = self.location(span.start);
+                faults.push(Diagnostic {
+                    place: location,
+                    problem: self.syntax(error.message(), span),
+                });
             }
         }
         faults.or(table)

@@ -77,8 +77,8 @@ fn overrides(
         if let Some(child) = declared.get(path) {
             misplaced(path, sources, child).into_iter().for_each(|fault| faults.push(fault));
         } else if !starts_at_run_time(path, &declared) && !fits_declared_workload(path, &declared) {
-            let place = sources.innermost(&section_path(path));
-            faults.push(Diagnostic { place, problem: unknown_path(path, &declared) });
+            let location = sources.innermost(&section_path(path));
+            faults.push(Diagnostic { place: location, problem: unknown_path(path, &declared) });
         }
         overrides.set(path.clone(), section.to_override());
         overrides.set_backoff(path.clone(), section.to_backoff_override());
@@ -103,11 +103,11 @@ fn overrides(
 
 fn declared(root: &ChildSpec) -> DeclaredChildren<'_> {
     let mut declared = DeclaredChildren::new();
-    let mut ahead = vec![(Path::root(), DeclaredChild { spec: root, parent: None })];
-    while let Some((path, child)) = ahead.pop() {
+    let mut pending = vec![(Path::root(), DeclaredChild { spec: root, parent: None })];
+    while let Some((path, child)) = pending.pop() {
         for spec in child.spec.children() {
             let parent = Some(path.clone());
-            ahead.extend(spec.id().map(|id| (path.join(id), DeclaredChild { spec, parent })));
+            pending.extend(spec.id().map(|id| (path.join(id), DeclaredChild { spec, parent })));
         }
         declared.insert(path, child);
     }
@@ -148,14 +148,14 @@ fn misplaced(path: &Path, sources: &Sources, child: &DeclaredChild<'_>) -> Vec<D
         (false, false) => return Vec::new(),
     };
     let misplaced = invalid.into_iter().filter_map(|key| {
-        let place = sources.get(&join(&section_path(path), key))?.clone();
+        let location = sources.get(&join(&section_path(path), key))?.clone();
         let legal = valid.iter().map(|&key| key.to_owned()).collect();
         let problem = if is_worker {
             Problem::WorkerFlag { key, path: path.clone(), legal }
         } else {
             Problem::RootPolicy { key, legal }
         };
-        Some(Diagnostic { place, problem })
+        Some(Diagnostic { place: location, problem })
     });
     misplaced.collect()
 }
@@ -170,7 +170,7 @@ fn unknown_path(path: &Path, declared: &DeclaredChildren<'_>) -> Problem {
     let deepest = nearest_declared(&path, declared);
     let above = deepest.map(|(above, _)| above.clone()).unwrap_or_default();
     let near = near.filter(|near| *near != above.as_str()).map(str::to_owned);
-    let why = match deepest.map(|(_, child)| child.spec.supervisor()) {
+    let reason = match deepest.map(|(_, child)| child.spec.supervisor()) {
         Some(None) => NoChildrenReason::Worker,
         Some(Some((_, true))) => NoChildrenReason::Dynamic,
         Some(Some((_, false))) | None => NoChildrenReason::Empty,
@@ -178,7 +178,7 @@ fn unknown_path(path: &Path, declared: &DeclaredChildren<'_>) -> Problem {
     let below = declared.iter().filter(|(_, child)| child.parent.as_ref() == Some(&above));
     let legal: Vec<String> = below.map(|(below, _)| below.to_string()).collect();
     if legal.is_empty() {
-        Problem::NoChildren { path, above, why, near }
+        Problem::NoChildren { path, above, why: reason, near }
     } else {
         Problem::NoSuchPath { path, above, legal, near }
     }
@@ -237,8 +237,8 @@ fn diagnostic(
     parent: Option<&Path>,
     sources: &Sources,
 ) -> Option<Diagnostic> {
-    let place = cause(&source, path, parent, sources)?.clone();
-    Some(Diagnostic { place, problem: Problem::Illegal { path: path.clone(), source } })
+    let location = cause(&source, path, parent, sources)?.clone();
+    Some(Diagnostic { place: location, problem: Problem::Illegal { path: path.clone(), source } })
 }
 
 fn auto_shutdown(path: &Path, policy: &Override, declared: &DeclaredChildren<'_>) -> AutoShutdown {

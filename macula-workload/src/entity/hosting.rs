@@ -121,11 +121,11 @@ impl Node {
         let mut handlers = BTreeMap::new();
         for (name, handler) in entities.handlers {
             if handlers.insert(name, handler).is_some() {
-                let why = format!(
+                let reason = format!(
                     "the kind {:?} has two requests named {name}: override `Request::name`",
                     E::KIND
                 );
-                return Err(Error::Invalid(why).into());
+                return Err(Error::Invalid(reason).into());
             }
         }
         let kind = KindHandlers {

@@ -28,7 +28,7 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
         let request: R = wire::decode(&body).map_err(|error| {
             Error::Invalid(format!("the request is no {name} of the kind {kind:?}: {error}"))
         })?;
-        let why = match request.handle(state, cx).await {
+        let reason = match request.handle(state, cx).await {
             Ok(reply) => match wire::encode_readable(&reply) {
                 Ok(reply) => return Ok(reply),
                 Err(error) => format!("the reply cannot be encoded: {error}"),
@@ -36,7 +36,7 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
             Err(crate::Error::Entity(cycle @ Error::Cycle(_))) => return Err(cycle),
             Err(error) => format!("{error:?}"),
         };
-        Err(Error::Failed(format!("{kind}/{} has failed to handle {name}: {why}", cx.id())))
+        Err(Error::Failed(format!("{kind}/{} has failed to handle {name}: {reason}", cx.id())))
     })
 }
 

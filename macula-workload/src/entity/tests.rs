@@ -113,7 +113,7 @@ async fn policy_of_a_kind_delays_one_entity_and_no_other() {
     node.spawn_entities(carts()).await.unwrap();
     let (mut events, broken) = (node.events(), node.entity::<Cart>("acme/ada"));
     assert!(
-        matches!(broken.call(&CartOp::Panic).await, Err(Error::Failed(why)) if why.contains("out of tea"))
+        matches!(broken.call(&CartOp::Panic).await, Err(Error::Failed(reason)) if reason.contains("out of tea"))
     );
     let delay_ms = loop {
         let event = events.recv().await.unwrap();

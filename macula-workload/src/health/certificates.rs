@@ -11,7 +11,7 @@ use super::kind::FindingKind;
 use super::metrics;
 
 /// Time before the end of a certificate from which the node warns.
-const NOTICE: Duration = DAY.saturating_mul(30);
+const WARNING_PERIOD: Duration = DAY.saturating_mul(30);
 
 /// Returns the findings about the certificates of the node and of its realm, and records their ends.
 pub(super) fn findings(mesh: &Mesh) -> Vec<NodeFinding> {
@@ -22,7 +22,7 @@ pub(super) fn findings(mesh: &Mesh) -> Vec<NodeFinding> {
     let is_expired = until < now;
     let kind =
         if is_expired { FindingKind::CertificateExpired } else { FindingKind::CertificateExpiring };
-    findings.extend(ending(kind, "this node", until, now));
+    findings.extend(expiry_finding(kind, "this node", until, now));
     // Without enforcement the nodes accept certificates that they do not trust.
     if !is_expired
         && mesh.access().requires_authentication()
@@ -34,7 +34,8 @@ pub(super) fn findings(mesh: &Mesh) -> Vec<NodeFinding> {
     if let Some(until) = credentials.realm_valid_until() {
         metrics::record_expiry("realm", until);
         // Nodes still trust an authority that has expired.
-        let finding = ending(FindingKind::CertificateExpiring, "the realm's authority", until, now);
+        let finding =
+            expiry_finding(FindingKind::CertificateExpiring, "the realm's authority", until, now);
         let remedy = "renew the certificate, and replace it in realm.pem on all nodes".to_owned();
         findings.extend(finding.map(|finding| NodeFinding { remedy, ..finding }));
     }
@@ -44,12 +45,17 @@ pub(super) fn findings(mesh: &Mesh) -> Vec<NodeFinding> {
 /// Returns the finding about the certificate of the admin endpoint, and records its end.
 pub(crate) fn endpoint_certificate(until: Duration, now: Duration) -> Option<NodeFinding> {
     metrics::record_expiry("admin", until);
-    ending(FindingKind::AdminCertificateExpiring, "the admin endpoint", until, now)
+    expiry_finding(FindingKind::AdminCertificateExpiring, "the admin endpoint", until, now)
 }
 
-/// Returns a finding if a certificate has expired, or expires within [`NOTICE`].
-fn ending(kind: FindingKind, owner: &str, until: Duration, now: Duration) -> Option<NodeFinding> {
-    (until < now.saturating_add(NOTICE)).then(|| {
+/// Returns a finding if a certificate has expired, or expires within [`WARNING_PERIOD`].
+fn expiry_finding(
+    kind: FindingKind,
+    owner: &str,
+    until: Duration,
+    now: Duration,
+) -> Option<NodeFinding> {
+    (until < now.saturating_add(WARNING_PERIOD)).then(|| {
         let (verb, date) =
             (if until < now { "expired" } else { "expires" }, format_date(until.as_secs()));
         NodeFinding::new(kind, format!("the certificate of {owner} {verb} on {date}"))

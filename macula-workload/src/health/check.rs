@@ -15,10 +15,10 @@ use super::{certificates, metrics};
 use crate::drain::is_stopped_by_drain;
 
 /// The tiers without which a node does not do its work. A workload may fail alone.
-const NEEDED: [&str; 2] = ["infrastructure", "platform"];
+const REQUIRED_TIERS: [&str; 2] = ["infrastructure", "platform"];
 
 /// Minimum interval of periodic checks.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Ratio of the pause after a periodic check to its duration, which grows with the supervision tree.
 const PAUSE_RATIO: u32 = 100;
@@ -55,13 +55,13 @@ impl HealthCheck {
         health
     }
 
-    /// Passes the health to `each` every few seconds, until the future is dropped.
-    pub(crate) async fn periodically(&self, mut each: impl FnMut(&Health)) {
+    /// Passes the health to `on_health` every few seconds, until the future is dropped.
+    pub(crate) async fn periodically(&self, mut on_health: impl FnMut(&Health)) {
         loop {
             let began = TokioClock.now();
-            each(&self.now().await);
+            on_health(&self.now().await);
             let took = TokioClock.now().saturating_duration_since(began);
-            tokio::time::sleep(took.saturating_mul(PAUSE_RATIO).clamp(CHECK_EVERY, PAUSE_MAX))
+            tokio::time::sleep(took.saturating_mul(PAUSE_RATIO).clamp(CHECK_INTERVAL, PAUSE_MAX))
                 .await;
         }
     }
@@ -74,7 +74,7 @@ impl HealthCheck {
             findings.push(NodeFinding::new(FindingKind::Draining, reason));
         }
         for tier in &tree.children {
-            match NEEDED.contains(&tier.path.name()) {
+            match REQUIRED_TIERS.contains(&tier.path.name()) {
                 true => add_stopped_actors(tier, is_draining, &mut findings),
                 false => findings.extend(failing_workload(tier)),
             }
@@ -96,16 +96,17 @@ impl HealthCheck {
 fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding> {
     let failing: Vec<_> =
         entities.local_kinds().into_iter().flat_map(|kind| kind.failing).collect();
-    let failing = failing.first().map(|(first, why)| {
+    let failing = failing.first().map(|(first, reason)| {
         let others = if failing.len() > 1 {
             format!(" (and {} more)", failing.len() - 1)
         } else {
             String::new()
         };
-        NodeFinding::new(FindingKind::EntityFailing, format!("{first}{others}: {why}"))
+        NodeFinding::new(FindingKind::EntityFailing, format!("{first}{others}: {reason}"))
     });
-    let store =
-        entities.store_problem().map(|why| NodeFinding::new(FindingKind::EntityStoreFailing, why));
+    let store = entities
+        .store_problem()
+        .map(|reason| NodeFinding::new(FindingKind::EntityStoreFailing, reason));
     failing.into_iter().chain(store)
 }
 

@@ -10,7 +10,7 @@ use super::metrics;
 use crate::os;
 
 /// Interval of the test writes.
-const WRITE_EVERY: Duration = Duration::from_secs(2);
+const WRITE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Duration of a test write from which its disk counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
@@ -89,7 +89,7 @@ pub(super) async fn watch(
             }
         }
         reported.set(SOURCE, findings);
-        tokio::time::sleep(WRITE_EVERY).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
 }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::kind::FindingKind;
 
 /// Maximum number of findings of one kind in a result.
-const OF_KIND_MAX: usize = 32;
+const PER_KIND_MAX: usize = 32;
 
 /// Remedy for the effects of a certificate that other nodes refuse.
 const CERTIFICATE_FIRST: &str =
@@ -56,7 +56,7 @@ impl Health {
         findings.sort_by_key(|finding| finding.kind);
         let of_kinds = findings.chunk_by(|one, other| one.kind == other.kind);
         let mut findings: Vec<_> =
-            of_kinds.flat_map(|of_kind| of_kind.iter().take(OF_KIND_MAX)).cloned().collect();
+            of_kinds.flat_map(|of_kind| of_kind.iter().take(PER_KIND_MAX)).cloned().collect();
         let is_refused = findings.iter().any(|finding| {
             matches!(finding.kind, Kind::CertificateExpired | Kind::CertificateRefused)
         });
@@ -140,7 +140,7 @@ impl ReportedFindings {
 
 #[cfg(test)]
 mod tests {
-    use super::{CERTIFICATE_FIRST, FindingKind as Kind, Health, NodeFinding, OF_KIND_MAX};
+    use super::{CERTIFICATE_FIRST, FindingKind as Kind, Health, NodeFinding, PER_KIND_MAX};
 
     fn health(kinds: &[Kind]) -> Health {
         Health::new(kinds.iter().map(|kind| NodeFinding::new(*kind, "reason")).collect())
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn many_findings_of_one_kind_hide_no_other_kind() {
         let health = health(&[vec![Kind::SubsystemDown; 100], vec![Kind::VoterBehind]].concat());
-        assert_eq!(health.findings().len(), OF_KIND_MAX + 1);
-        assert_eq!(health.findings()[OF_KIND_MAX].kind, Kind::VoterBehind);
+        assert_eq!(health.findings().len(), PER_KIND_MAX + 1);
+        assert_eq!(health.findings()[PER_KIND_MAX].kind, Kind::VoterBehind);
     }
 }

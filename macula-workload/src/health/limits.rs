@@ -18,7 +18,7 @@ use super::store;
 use crate::os;
 
 /// Interval of the samples.
-const SAMPLE_EVERY: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Number of the latest samples that count.
 const SAMPLES: u32 = 5;
@@ -28,7 +28,7 @@ const REFUSING_SAMPLES_MIN: u32 = 3;
 
 /// Time for which entries that the DHT has refused or evicted are a finding. Their nodes send them again only after
 /// minutes, so the refusals need not repeat in a few samples.
-const CROWDED_FOR: Duration = Duration::from_secs(300);
+const DHT_EVICTION_WINDOW: Duration = Duration::from_secs(300);
 
 /// Maximum number of members that a finding names.
 const NAMED_MAX: usize = 5;
@@ -81,12 +81,12 @@ struct LastGrowth {
 }
 
 impl LastGrowth {
-    /// Adds a sample, and returns true if the counter has grown within [`CROWDED_FOR`].
+    /// Adds a sample, and returns true if the counter has grown within [`DHT_EVICTION_WINDOW`].
     fn is_recent(&mut self, now: Instant, count: u64) -> bool {
         if count > std::mem::replace(&mut self.count, count) {
             self.at = Some(now);
         }
-        self.at.is_some_and(|at| now.saturating_duration_since(at) < CROWDED_FOR)
+        self.at.is_some_and(|at| now.saturating_duration_since(at) < DHT_EVICTION_WINDOW)
     }
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
         findings.extend(clocks.map(|warning| NodeFinding::new(Kind::ClockSkew, warning)));
         findings.extend(check.consensus.voter.iter().flat_map(store::near_limits));
         check.reported.set("limits", findings);
-        tokio::time::sleep(SAMPLE_EVERY).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }
 
@@ -136,8 +136,8 @@ fn unreachable(check: &HealthCheck) -> Option<NodeFinding> {
 
 /// Returns the states that are a finding if they last, each with whether it holds now.
 fn states(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, bool); 9] {
-    let (mesh, gives) = (&check.mesh, &limits.relay.gives);
-    let (is_alone, carried) =
+    let (mesh, relay_limits) = (&check.mesh, &limits.relay.gives);
+    let (is_alone, relayed) =
         (mesh.membership().peers().borrow().is_empty(), mesh.relay().carried());
     let needs_relay = mesh.listening().is_empty() && limits.relay.uses != relay::ClientMode::Never;
     [
@@ -155,8 +155,8 @@ fn states(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, boo
         (
             Kind::RelayLimit,
             "this relay has its maximum number of reservations or relayed connections",
-            carried.reservations >= gives.reservations_max
-                || carried.circuits >= gives.circuits_max,
+            relayed.reservations >= relay_limits.reservations_max
+                || relayed.circuits >= relay_limits.circuits_max,
         ),
         (
             Kind::NoRelay,
@@ -224,14 +224,14 @@ fn has_few_files_left() -> bool {
 mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
 
-    use super::{CROWDED_FOR, LastGrowth, SampleHistory};
+    use super::{DHT_EVICTION_WINDOW, LastGrowth, SampleHistory};
 
     #[test]
     fn one_eviction_is_a_finding_for_some_minutes() {
         let (mut growth, now) = (LastGrowth::default(), TokioClock.now());
         assert!(!growth.is_recent(now, 0));
-        assert!(growth.is_recent(now, 1) && growth.is_recent(now + CROWDED_FOR / 2, 1));
-        assert!(!growth.is_recent(now + CROWDED_FOR, 1));
+        assert!(growth.is_recent(now, 1) && growth.is_recent(now + DHT_EVICTION_WINDOW / 2, 1));
+        assert!(!growth.is_recent(now + DHT_EVICTION_WINDOW, 1));
     }
 
     #[test]

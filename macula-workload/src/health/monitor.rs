@@ -22,7 +22,7 @@ const NOT_LOGGED: [FindingKind; 6] = [
     FindingKind::AdminEndpointDown,
 ];
 
-/// Starts the tasks. A node asks the voters only if it has the `sync_interval` of its membership to go by.
+/// Starts the tasks. The node polls the voters only if `sync_interval`, that of its membership, is given.
 pub(crate) fn monitor(
     tasks: &mut JoinSet<()>,
     check: &HealthCheck,
@@ -48,8 +48,9 @@ struct FindingLog {
 
 impl FindingLog {
     fn update(&mut self, health: &Health) {
-        let findings = health.findings().iter().filter(|of| !NOT_LOGGED.contains(&of.kind));
-        let current: BTreeSet<FindingKind> = findings.clone().map(|of| of.kind).collect();
+        let findings =
+            health.findings().iter().filter(|finding| !NOT_LOGGED.contains(&finding.kind));
+        let current: BTreeSet<FindingKind> = findings.clone().map(|finding| finding.kind).collect();
         for finding in findings {
             if self.previous.contains(&finding.kind) && self.logged.insert(finding.kind) {
                 let state = if finding.kind.affects_readiness() { "not ready: " } else { "" };

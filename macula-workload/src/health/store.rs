@@ -10,8 +10,8 @@ use super::check::HealthCheck;
 use super::finding::NodeFinding;
 use super::kind::FindingKind;
 
-/// Minimum interval at which a node asks for the state of the voters.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+/// Minimum interval at which a node polls the voters.
+const POLL_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
 /// Interval for each member of the mesh, so that all members together ask at most 20 times a second.
 const PER_MEMBER: Duration = Duration::from_millis(50);
@@ -19,8 +19,8 @@ const PER_MEMBER: Duration = Duration::from_millis(50);
 /// Maximum interval of a client in a mesh without changes, as a multiple of `membership.sync_interval`.
 const QUIET_SYNCS: u32 = 20;
 
-/// Time limit for the answers of the voters.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Time limit for the responses of the voters.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Share of a limit from which the node warns, in percent. A single node gets seven eighths of the leases.
 const WARN_FROM_PERCENT: u8 = 80;
@@ -29,11 +29,11 @@ const WARN_FROM_PERCENT: u8 = 80;
 ///
 /// A client asks less and less often while all voters respond and no member joins or departs.
 pub(super) async fn watch_voters(check: HealthCheck, sync_interval: Duration) {
-    let (mut pause, mut has_found_cluster) = (ASK_EVERY, false);
+    let (mut pause, mut has_found_cluster) = (POLL_INTERVAL_MIN, false);
     let mut peers = check.mesh.membership().peers();
     loop {
         let members = u32::try_from(peers.borrow_and_update().len()).unwrap_or(u32::MAX);
-        let pause_min = ASK_EVERY.max(PER_MEMBER.saturating_mul(members));
+        let pause_min = POLL_INTERVAL_MIN.max(PER_MEMBER.saturating_mul(members));
         tokio::time::sleep(pause_min).await;
         let has_changed = tokio::select! {
             biased;
@@ -41,13 +41,14 @@ pub(super) async fn watch_voters(check: HealthCheck, sync_interval: Duration) {
             () = tokio::time::sleep(pause.saturating_sub(pause_min)) => false,
         };
         let operator = check.consensus.kv.operator();
-        let voters = tokio::time::timeout(ANSWER_WITHIN, operator.health()).await.ok().flatten();
+        let voters = tokio::time::timeout(RESPONSE_TIMEOUT, operator.health()).await.ok().flatten();
         has_found_cluster |= voters.is_some();
         pause = pause.saturating_mul(2);
         if has_found_cluster {
             let finding = lost_voters(voters.as_ref());
-            let is_quiet = !has_changed && finding.is_none() && check.consensus.voter.is_none();
-            pause = if is_quiet { pause.min(sync_interval * QUIET_SYNCS) } else { ASK_EVERY };
+            let is_stable = !has_changed && finding.is_none() && check.consensus.voter.is_none();
+            pause =
+                if is_stable { pause.min(sync_interval * QUIET_SYNCS) } else { POLL_INTERVAL_MIN };
             check.reported.set("voters", finding);
         } else {
             // A realm may have no cluster.

@@ -16,7 +16,7 @@ use crate::os::disk::allocate;
 const FILE: &str = "ballast";
 
 /// Interval at which a missing file is created again.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Free space that the creation needs, as a multiple of the file. So the file does not return right after its removal.
 const FREE_FACTOR: u64 = 4;
@@ -25,8 +25,8 @@ const FREE_FACTOR: u64 = 4;
 pub(super) async fn maintain(folder: PathBuf, len: u64) {
     let mut was_missing = false;
     loop {
-        let within = folder.clone();
-        let reserved = tokio::task::spawn_blocking(move || reserve(&within, len)).await;
+        let target = folder.clone();
+        let reserved = tokio::task::spawn_blocking(move || reserve(&target, len)).await;
         // The voter may not have created its folder yet.
         let error =
             reserved.ok().and_then(Result::err).filter(|error| error.kind() != ErrorKind::NotFound);
@@ -37,7 +37,7 @@ pub(super) async fn maintain(folder: PathBuf, len: u64) {
             );
         }
         was_missing = error.is_some();
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 

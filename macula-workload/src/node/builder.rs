@@ -62,8 +62,8 @@ impl Builder {
         self
     }
 
-    /// Makes a replicated type of the program's own known, so that its states can be read. Others hold and
-    /// pass on what they cannot read.
+    /// Registers a CRDT type of the program, so that its states can be read. Nodes without the type still store and
+    /// replicate its states.
     #[must_use]
     pub fn register_crdt<C: Crdt>(self) -> Self {
         Self { kinds: self.kinds.with::<C>(), ..self }

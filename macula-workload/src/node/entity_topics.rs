@@ -32,8 +32,8 @@ struct State {
     len: usize,
 }
 
-fn warn(topic: &str, why: &dyn std::fmt::Display) {
-    tracing::warn!(topic, %why, "a message of an entity was not published");
+fn warn(topic: &str, reason: &dyn std::fmt::Display) {
+    tracing::warn!(topic, why = %reason, "a message of an entity was not published");
 }
 
 impl QueueingPublisher {

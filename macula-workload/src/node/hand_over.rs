@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::Node;
 
 /// Time that is reserved for the stop of the tree, unless that is more than half of `node.shutdown`.
-const TREE_WITHIN: Duration = Duration::from_secs(2);
+const TREE_STOP_RESERVE: Duration = Duration::from_secs(2);
 
 /// Ends of the steps, as shares of the other time: with the default `node.shutdown`, in seconds.
 const MAILBOXES_END: u32 = 10;
@@ -23,32 +23,32 @@ const VOTE_END: u32 = 27;
 const DIRECTORY_END: u32 = 28;
 
 /// Time limit of the handover of replicated data.
-const BUCKETS_WITHIN: Duration = Duration::from_secs(5);
+const BUCKETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Stops the workload, and hands over what the node holds for others. The whole stop may take `bound`.
     pub(super) async fn hand_over(&self, began: Instant, bound: Duration) {
         let root = &self.0.root;
-        let share = (bound - TREE_WITHIN.min(bound / 2)) / DIRECTORY_END;
-        let until = |end: u32| {
+        let share = (bound - TREE_STOP_RESERVE.min(bound / 2)) / DIRECTORY_END;
+        let time_left = |end: u32| {
             deadline_after(began, share * end).saturating_duration_since(TokioClock.now())
         };
         // Each actor logs the messages that are left at its end.
         // Entities finish their requests while their supervisors, which began later, still run.
         if let Ok(host) = ChildId::new(macula_platform::entity::HOST_ID) {
-            drop(timeout(until(MAILBOXES_END), self.workload().terminate_child(host)).await);
+            drop(timeout(time_left(MAILBOXES_END), self.workload().terminate_child(host)).await);
         }
-        drop(timeout(until(MAILBOXES_END), root.flush_mailboxes()).await);
-        drop(timeout(until(SUBSCRIBERS_END), self.pubsub().leave()).await);
+        drop(timeout(time_left(MAILBOXES_END), root.flush_mailboxes()).await);
+        drop(timeout(time_left(SUBSCRIBERS_END), self.pubsub().leave()).await);
         // Actors may publish, and write replicated data, until they have ended. The stop of the tree waits for the rest.
         if let Ok(workload) = ChildId::new("workload") {
-            drop(timeout(until(WORKLOAD_END), root.handle().terminate_child(workload)).await);
+            drop(timeout(time_left(WORKLOAD_END), root.handle().terminate_child(workload)).await);
         }
-        drop(timeout(until(MESSAGES_END), self.pubsub().leave()).await);
+        drop(timeout(time_left(MESSAGES_END), self.pubsub().leave()).await);
         // The buckets that reach no other node are logged.
-        drop(self.crdt().leave_all(until(BUCKETS_END).min(BUCKETS_WITHIN)).await);
-        drop(timeout(until(VOTE_END), self.consensus().depart()).await);
+        drop(self.crdt().leave_all(time_left(BUCKETS_END).min(BUCKETS_TIMEOUT)).await);
+        drop(timeout(time_left(VOTE_END), self.consensus().depart()).await);
         // The steps before may still announce or withdraw names.
-        drop(timeout(until(DIRECTORY_END), self.mesh().dht().leave()).await);
+        drop(timeout(time_left(DIRECTORY_END), self.mesh().dht().leave()).await);
     }
 }

@@ -14,10 +14,10 @@ use crate::config::Config;
 const RESERVED: [&str; 3] = ["macula.raft.change", "macula.lease.change", "macula.replica.retire"];
 
 /// Interval of the warning that peers are not authenticated.
-const WARN_EVERY: Duration = HOUR;
+const WARN_INTERVAL: Duration = HOUR;
 
 /// Time for a program to start the children whose policies are configured.
-const CHILDREN_WITHIN: Duration = Duration::from_secs(60);
+const CHILDREN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Logs the warnings of a node that has started. `awaited` are the paths with policies whose children
 /// the program starts. `events` returns those of the supervision tree from now on.
@@ -47,7 +47,7 @@ async fn warn_of_unused_policies(awaited: Vec<Path>, events: broadcast::Receiver
     }
 }
 
-/// Returns the paths at which no child has started within [`CHILDREN_WITHIN`].
+/// Returns the paths at which no child has started within [`CHILDREN_TIMEOUT`].
 async fn unused_policies(
     mut awaited: Vec<Path>,
     mut events: broadcast::Receiver<Event>,
@@ -61,7 +61,7 @@ async fn unused_policies(
             }
         }
     };
-    drop(tokio::time::timeout(CHILDREN_WITHIN, all_started).await);
+    drop(tokio::time::timeout(CHILDREN_TIMEOUT, all_started).await);
     awaited
 }
 
@@ -95,7 +95,7 @@ async fn warn_of_missing_authentication(
         let ended = async {
             while !matches!(events.recv().await, Err(broadcast::error::RecvError::Closed)) {}
         };
-        if tokio::time::timeout(WARN_EVERY, ended).await.is_ok() {
+        if tokio::time::timeout(WARN_INTERVAL, ended).await.is_ok() {
             return;
         }
     }

@@ -25,7 +25,7 @@ use crate::telemetry::EventLog;
 #[derive(Debug)]
 pub(super) struct AdminInterfaces {
     /// Parts of the node, once it has been built.
-    about: Arc<OnceLock<NodeContext>>,
+    context: Arc<OnceLock<NodeContext>>,
     address: AdminEndpointAddress,
     limits: AdminLimits,
     certificate: Option<http::EndpointCertificate>,
@@ -36,7 +36,7 @@ impl AdminInterfaces {
     pub(super) fn new(config: &Config) -> Self {
         let files = config.admin_endpoint().and_then(|endpoint| endpoint.tls);
         Self {
-            about: Arc::default(),
+            context: Arc::default(),
             address: AdminEndpointAddress::default(),
             limits: AdminLimits::new(config.endpoint.connections_max, config.endpoint.streams_max),
             certificate: files.map(|(chain, key)| http::EndpointCertificate::new(chain, key)),
@@ -44,17 +44,17 @@ impl AdminInterfaces {
         }
     }
 
-    /// Returns the actors that answer operators.
+    /// Returns the actors of the admin socket and the admin endpoint.
     pub(super) fn workers(&self, config: &Config) -> Result<Vec<ChildSpec>, Error> {
         let mut children = Vec::new();
         if let Some(path) = config.admin_socket() {
-            children.push(admin::worker(path, Arc::clone(&self.about))?.into());
+            children.push(admin::worker(path, Arc::clone(&self.context))?.into());
         }
         if let Some(settings) = config.admin_endpoint() {
             let parts = http::AdminEndpointParts {
                 settings,
-                reached: self.address.clone(),
-                about: Arc::clone(&self.about),
+                endpoint_address: self.address.clone(),
+                context: Arc::clone(&self.context),
                 limits: self.limits.clone(),
                 certificate: self.certificate.clone(),
                 reported: self.reported.clone(),
@@ -81,7 +81,7 @@ impl AdminInterfaces {
             tree: Arc::clone(&tree),
             reported: self.reported.clone(),
         };
-        let about = NodeContext {
+        let context = NodeContext {
             mesh: mesh.clone(),
             consensus: consensus.clone(),
             crdts: platform.types.crdts.clone(),
@@ -95,7 +95,7 @@ impl AdminInterfaces {
             settings: config.settings().clone(),
             started_at,
         };
-        self.about.get_or_init(|| about).clone()
+        self.context.get_or_init(|| context).clone()
     }
 
     pub(super) fn reloader(
@@ -116,15 +116,15 @@ impl AdminInterfaces {
     }
 
     /// Connects the interfaces to the tree that has started.
-    pub(super) fn observe(about: &NodeContext, root: &RunningTree) {
-        let (members, entities) = (about.mesh.membership().events(), about.entities.clone());
+    pub(super) fn observe(context: &NodeContext, root: &RunningTree) {
+        let (members, entities) = (context.mesh.membership().events(), context.entities.clone());
         tokio::spawn(
-            about
+            context
                 .events
                 .clone()
                 .record(root.events(), members, move |path| entities.supervisor_of(path)),
         );
-        drop(about.tree.set(root.observer()));
+        drop(context.tree.set(root.observer()));
     }
 
     /// Starts the background tasks of a node, which end when the set is dropped.

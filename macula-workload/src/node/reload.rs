@@ -17,7 +17,7 @@ use crate::config::{self, Config, Tls};
 use crate::health::{self, FindingKind, NodeFinding, ReportedFindings};
 
 /// Interval at which the files are compared with those in use.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Function that reads the configuration again.
 pub(super) struct ConfigReader(
@@ -194,7 +194,7 @@ impl Reloader {
     /// Loads changed certificate files, until the future is dropped.
     pub(super) async fn watch_files(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let reloader = Arc::clone(&self);
             drop(spawn_blocking(move || reloader.load_changed_files()).await);
         }

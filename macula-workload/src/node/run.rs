@@ -19,10 +19,10 @@ use crate::drain::OpenWork;
 use crate::telemetry;
 
 /// Time limit for open calls after Ctrl-C: a person waits at the terminal.
-const DRAIN_AT_A_TERMINAL: Duration = Duration::from_secs(1);
+const INTERRUPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time after a stop signal in which a start may still complete. The node then stops in order.
-const START_AFTER_SIGNAL: Duration = Duration::from_secs(1);
+const START_GRACE: Duration = Duration::from_secs(1);
 
 impl Builder {
     /// Sets the configuration of a folder, as [`Config::open`] reads it. [`Node::reload`] reads the
@@ -103,7 +103,7 @@ async fn start_with_signals(
     starting.spawn(start);
     let interrupted = async {
         let signal = signals::stop_requested().await;
-        tokio::time::sleep(START_AFTER_SIGNAL).await;
+        tokio::time::sleep(START_GRACE).await;
         Error::Interrupted { signal: signal.name() }
     };
     let node = tokio::select! {
@@ -190,7 +190,8 @@ impl Node {
         let node = self.clone();
         Box::pin(async move {
             // The stop has a task of its own, since its caller may be part of the workload, which ends first.
-            let stopped = self.0.runtime.handle().spawn(async move { node.stopped().await }).await;
+            let stopped =
+                self.0.runtime.handle().spawn(async move { node.stop_in_order().await }).await;
             match stopped.map_err(JoinError::try_into_panic) {
                 Ok(stopped) => stopped,
                 Err(Ok(panic)) => std::panic::resume_unwind(panic),
@@ -200,7 +201,7 @@ impl Node {
         })
     }
 
-    async fn stopped(&self) -> Result<ExitReason, StopError> {
+    async fn stop_in_order(&self) -> Result<ExitReason, StopError> {
         let RunningNode { root, infrastructure, config, files, .. } = &*self.0;
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
@@ -319,12 +320,12 @@ impl Node {
 
     async fn drain_and_stop(&self, signal: StopSignal) -> Result<(), RunError> {
         tracing::info!(signal = signal.name(), "shutting down");
-        let within = match signal {
+        let timeout = match signal {
             StopSignal::Terminate => self.0.config.node.drain,
-            StopSignal::Interrupt => self.0.config.node.drain.min(DRAIN_AT_A_TERMINAL),
+            StopSignal::Interrupt => self.0.config.node.drain.min(INTERRUPT_DRAIN_TIMEOUT),
         };
         self.0.drain.make_final().await;
-        let OpenWork { left, holds } = self.0.drain.run(within).await;
+        let OpenWork { left, holds } = self.0.drain.run(timeout).await;
         if !left.is_complete() {
             tracing::warn!(
                 calls = left.calls,

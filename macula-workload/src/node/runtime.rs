@@ -20,13 +20,13 @@ use tokio::sync::oneshot;
 use crate::health::check_thread_limit;
 
 /// Time in which the tasks that are left after the last node can end by themselves.
-const TASKS_END_WITHIN: Duration = Duration::from_secs(10);
+const TASKS_END_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval at which these tasks are counted.
-const TASKS_CHECK_EVERY: Duration = Duration::from_millis(50);
+const TASKS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for which the end of the runtime waits for threads that write to a disk.
-const THREADS_END_WITHIN: Duration = Duration::from_secs(30);
+const THREADS_END_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Leases of the process, at most one for each runtime of the program.
 static LEASES: Mutex<Vec<Weak<RuntimeLease>>> = Mutex::new(Vec::new());
@@ -115,10 +115,10 @@ impl RuntimeOwner {
         let Err(_dropped) = released.await;
         let idle = async {
             while self.0.as_ref().is_some_and(|runtime| runtime.metrics().num_alive_tasks() > 0) {
-                tokio::time::sleep(TASKS_CHECK_EVERY).await;
+                tokio::time::sleep(TASKS_CHECK_INTERVAL).await;
             }
         };
-        drop(tokio::time::timeout(TASKS_END_WITHIN, idle).await);
+        drop(tokio::time::timeout(TASKS_END_TIMEOUT, idle).await);
         tokio::task::spawn_blocking(move || drop(self));
     }
 }
@@ -127,7 +127,7 @@ impl Drop for RuntimeOwner {
     fn drop(&mut self) {
         // Tokio refuses the wait on a thread of another runtime.
         std::thread::scope(|scope| {
-            let end = || self.0.take().map(|runtime| runtime.shutdown_timeout(THREADS_END_WITHIN));
+            let end = || self.0.take().map(|runtime| runtime.shutdown_timeout(THREADS_END_TIMEOUT));
             drop(std::thread::Builder::new().spawn_scoped(scope, end));
         });
         // The system has started no thread.

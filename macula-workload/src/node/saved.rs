@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 /// Interval at which the table is written even if its size is unchanged.
-const WRITE_EVERY: Duration = Duration::from_secs(30);
+const WRITE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Interval at which the table's size is checked.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads a routing table. An unreadable file is logged and left unchanged, because the node can
 /// start without it.
@@ -45,50 +45,53 @@ pub(super) struct RoutingTableSaver {
     mesh: Mesh,
     task: AbortHandle,
     /// The error that was logged last.
-    said: Arc<Mutex<Option<String>>>,
+    last_error: Arc<Mutex<Option<String>>>,
 }
 
 impl Drop for RoutingTableSaver {
     fn drop(&mut self) {
         self.task.abort();
-        say(&self.said, write(&self.path, &self.mesh).err());
+        log_once(&self.last_error, write(&self.path, &self.mesh).err());
     }
 }
 
 /// Logs an error once, for as long as it stays the same.
-fn say(said: &Mutex<Option<String>>, failed: Option<String>) {
-    let mut said = said.lock();
-    if failed != *said {
-        failed.iter().for_each(|error| unsaved(error));
-        *said = failed;
+fn log_once(last_error: &Mutex<Option<String>>, failed: Option<String>) {
+    let mut last_error = last_error.lock();
+    if let Some(error) = failed.as_deref().filter(|_| failed != *last_error) {
+        tracing::warn!(
+            error,
+            "the routing table was not saved: set mesh.table_file to a path that the node may write to, or to \"none\""
+        );
     }
+    *last_error = failed;
 }
 
 impl RoutingTableSaver {
     pub(super) fn start(path: PathBuf, mesh: Mesh) -> Self {
-        let (to, of) = (path.clone(), mesh.clone());
-        let said = Arc::<Mutex<Option<String>>>::default();
-        let last = Arc::clone(&said);
+        let (task_path, task_mesh) = (path.clone(), mesh.clone());
+        let last_error = Arc::<Mutex<Option<String>>>::default();
+        let last = Arc::clone(&last_error);
         let task = tokio::spawn(async move {
             let (mut written, mut waited) = (0, Duration::ZERO);
             loop {
-                tokio::time::sleep(LOOK_EVERY).await;
-                waited += LOOK_EVERY;
-                let entries = of.dht().saved().entries.len();
-                if entries != written || waited >= WRITE_EVERY {
-                    let (to, of) = (to.clone(), of.clone());
+                tokio::time::sleep(POLL_INTERVAL).await;
+                waited += POLL_INTERVAL;
+                let entries = task_mesh.dht().saved().entries.len();
+                if entries != written || waited >= WRITE_INTERVAL {
+                    let (path, mesh) = (task_path.clone(), task_mesh.clone());
                     // A slow disk holds nothing else up.
-                    let done = tokio::task::spawn_blocking(move || write(&to, &of)).await;
-                    say(&last, done.unwrap_or_else(|panic| Err(panic.to_string())).err());
+                    let done = tokio::task::spawn_blocking(move || write(&path, &mesh)).await;
+                    log_once(&last, done.unwrap_or_else(|panic| Err(panic.to_string())).err());
                     (written, waited) = (entries, Duration::ZERO);
                 }
             }
         });
-        Self { path, mesh, task: task.abort_handle(), said }
+        Self { path, mesh, task: task.abort_handle(), last_error }
     }
 }
 
-/// Stores what a node's counters observe, every [`WRITE_EVERY`] and at the end.
+/// Stores what a node's counters observe, every [`WRITE_INTERVAL`] and at the end.
 #[derive(Debug)]
 pub(super) struct CountersSaver {
     counters: Counters,
@@ -107,7 +110,7 @@ impl CountersSaver {
         let saved = counters.clone();
         let task = tokio::spawn(async move {
             while saved.is_stored() {
-                tokio::time::sleep(WRITE_EVERY).await;
+                tokio::time::sleep(WRITE_INTERVAL).await;
                 let saved = saved.clone();
                 drop(tokio::task::spawn_blocking(move || saved.save()).await);
             }
@@ -141,13 +144,6 @@ fn write(path: &Path, mesh: &Mesh) -> Result<(), String> {
     write_private(path, &bytes).map_err(|error| error.to_string())
 }
 
-fn unsaved(error: &str) {
-    tracing::warn!(
-        error,
-        "the routing table was not saved: set mesh.table_file to a path that the node may write to, or to \"none\""
-    );
-}
-
 #[cfg(test)]
 mod tests {
     use crate::tests::{in_own_process, logged};
@@ -155,10 +151,10 @@ mod tests {
     #[test]
     fn unsaved_routing_table_is_logged_once_until_a_write_succeeds() {
         in_own_process(&[], async || {
-            let said = parking_lot::Mutex::default();
+            let last_error = parking_lot::Mutex::default();
             let lines =
                 [Some("full"), Some("full"), None, Some("full"), Some("gone")].map(|error| {
-                    super::say(&said, error.map(str::to_owned));
+                    super::log_once(&last_error, error.map(str::to_owned));
                     logged("the routing table was not saved").len()
                 });
             assert_eq!(lines, [1, 1, 1, 2, 3]);

@@ -18,7 +18,7 @@ use crate::os::ProcessSignal;
 use crate::os::process::Signals;
 
 /// Time before the thread ends the process, in which the program can report why and the log is written.
-const EXIT_AFTER: Duration = Duration::from_millis(300);
+const EXIT_DELAY: Duration = Duration::from_millis(300);
 
 /// Minimum time for a program to handle a stop signal.
 const GRACE_MIN: Duration = Duration::from_secs(2);
@@ -74,7 +74,7 @@ struct SignalState {
 }
 
 /// Waits until `get` returns a value for the state.
-async fn until<T>(get: impl Fn(&SignalState) -> Option<T>) -> T {
+async fn wait_for<T>(get: impl Fn(&SignalState) -> Option<T>) -> T {
     let mut state = STATE.subscribe();
     loop {
         let found = get(&state.borrow_and_update());
@@ -116,7 +116,7 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
 
 /// Waits for a stop signal, and leaves it pending.
 pub(super) async fn stop_requested() -> StopSignal {
-    until(|state| state.first).await
+    wait_for(|state| state.first).await
 }
 
 /// Receiver of the SIGHUPs since its creation.
@@ -130,7 +130,7 @@ impl Hangups {
 
     pub(super) async fn next(&mut self) {
         let seen = self.0;
-        self.0 = until(|state| (state.hangups > seen).then_some(state.hangups)).await;
+        self.0 = wait_for(|state| (state.hangups > seen).then_some(state.hangups)).await;
     }
 }
 
@@ -153,7 +153,7 @@ impl SignalHandler {
     }
 
     pub(super) async fn second(&self) -> StopSignal {
-        until(|state| state.second).await
+        wait_for(|state| state.second).await
     }
 }
 
@@ -180,7 +180,7 @@ impl UnattendedStop {
 
     /// Waits for a stop signal that the program has not handled in time.
     pub(super) async fn due(&self) -> StopSignal {
-        until(|state| state.first.filter(|_signal| state.is_overdue)).await
+        wait_for(|state| state.first.filter(|_signal| state.is_overdue)).await
     }
 }
 
@@ -221,7 +221,7 @@ impl SignalReceivers {
             STATE.send_modify(|state| state.first = Some(first));
             tokio::select! {
                 biased;
-                () = until(|state| state.first.is_none().then_some(())) => {}
+                () = wait_for(|state| state.first.is_none().then_some(())) => {}
                 second = self.next_stop_after(first) => {
                     STATE.send_modify(|state| state.second = Some(second));
                     break 1;
@@ -229,15 +229,15 @@ impl SignalReceivers {
                 () = stop_unattended_nodes(first) => break first.exit_code(),
             }
         };
-        sleep(EXIT_AFTER).await;
+        sleep(EXIT_DELAY).await;
         std::process::exit(code)
     }
 }
 
 /// Returns after the nodes have stopped, if the program creates no handler in time. Otherwise never returns.
 async fn stop_unattended_nodes(signal: StopSignal) {
-    let grace = until(|state| state.grace).await;
-    if timeout(grace, until(|state| (state.handlers > 0).then_some(()))).await.is_ok() {
+    let grace = wait_for(|state| state.grace).await;
+    if timeout(grace, wait_for(|state| (state.handlers > 0).then_some(()))).await.is_ok() {
         return pending().await;
     }
     tracing::warn!(
@@ -245,7 +245,7 @@ async fn stop_unattended_nodes(signal: StopSignal) {
         "the program has neither ended nor called Node::run_until_signal within node.drain: stopping its nodes and the process"
     );
     STATE.send_modify(|state| state.is_overdue = true);
-    until(|state| (state.unattended == 0).then_some(())).await;
+    wait_for(|state| (state.unattended == 0).then_some(())).await;
 }
 
 #[cfg(test)]

@@ -11,10 +11,11 @@ use crate::health::{Health, HealthCheck};
 use crate::os::process::NotifySocket;
 
 /// Time for which the start waits for other nodes. Their units may be waiting for this one.
-const PEERS_WITHIN: Duration = Duration::from_secs(30);
+const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Range of the interval at which a starting node checks its health.
-const START_CHECK_EVERY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+const START_CHECK_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(50), Duration::from_secs(2));
 
 /// Notification that keeps the start from timing out for a minute.
 const EXTEND_START: &str = "EXTEND_TIMEOUT_USEC=60000000";
@@ -60,7 +61,7 @@ impl ServiceManager {
             if self.notify(&format!("{state}\n{status}")) && is_started {
                 break status;
             }
-            sleep((waited / 10).clamp(START_CHECK_EVERY.0, START_CHECK_EVERY.1)).await;
+            sleep((waited / 10).clamp(START_CHECK_INTERVAL.0, START_CHECK_INTERVAL.1)).await;
         };
         let report_change = |health: &Health| {
             let status = status(health);
@@ -94,7 +95,7 @@ fn watchdog_limit() -> Option<Duration> {
 
 /// Returns true if the start of the unit is complete.
 fn is_started(health: &Health, waited: Duration) -> bool {
-    health.is_ready() || (waited >= PEERS_WITHIN && health.only_waits_for_peers())
+    health.is_ready() || (waited >= PEERS_TIMEOUT && health.only_waits_for_peers())
 }
 
 /// Returns the notification with the line that `systemctl status` shows.
@@ -111,7 +112,7 @@ fn status(health: &Health) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::{PEERS_WITHIN, is_started, status};
+    use super::{PEERS_TIMEOUT, is_started, status};
     use crate::health::{FindingKind as Kind, Health, NodeFinding};
 
     fn health(kinds: &[Kind]) -> Health {
@@ -121,7 +122,7 @@ mod tests {
     #[test]
     fn start_waits_for_readiness_but_not_for_ever_for_other_nodes() {
         let started = |kinds: &[Kind]| {
-            [Duration::ZERO, PEERS_WITHIN].map(|waited| is_started(&health(kinds), waited))
+            [Duration::ZERO, PEERS_TIMEOUT].map(|waited| is_started(&health(kinds), waited))
         };
         assert_eq!(started(&[Kind::StoreWithoutQuorum]), [true, true]);
         assert_eq!(started(&[Kind::MeshNotFound, Kind::VoterWithoutCluster]), [false, true]);

@@ -22,7 +22,7 @@ use super::error::Error;
 use super::{entities, voter};
 use crate::config::Config;
 
-/// The port of the members of the realm's group, as the rules of access know it.
+/// Port for Raft messages between the members of the cluster. Access rules use the same name.
 const RAFT: &str = "macula/raft";
 
 /// The port of the key-value service.
@@ -40,7 +40,7 @@ const CRDT: &str = "macula/crdt";
 /// Id of the workload tier.
 pub(super) const WORKLOAD: &str = "workload";
 
-/// The most children of the workload tier.
+/// Maximum number of children of the workload tier.
 pub const WORKLOADS_MAX: usize = 1_000_000;
 
 /// Immediate restarts in [`WORKLOAD_PERIOD`] of a workload without a back-off of its own.
@@ -49,8 +49,8 @@ const WORKLOAD_INTENSITY: u32 = 5;
 /// The period of [`WORKLOAD_INTENSITY`].
 const WORKLOAD_PERIOD: Duration = Duration::from_secs(10);
 
-/// The delay of further restarts: long enough to cost nothing, and short enough that a workload runs
-/// soon after what it needs is back.
+/// Delay of further restarts: long enough to cost nothing, and short enough that a workload recovers soon after its
+/// dependency.
 const WORKLOAD_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_secs(1), Duration::from_secs(30));
 
@@ -62,8 +62,8 @@ pub(super) struct TierTree {
     pub(super) workload: SupervisorHandle,
 }
 
-/// The tree of a node, with these children in its workload tier. A bootstrap node has only the
-/// lowest of the tiers.
+/// Builds the tree of a node, with these children in its workload tier. A bootstrap node has only the infrastructure
+/// tier.
 pub(super) fn tree(
     config: &Config,
     infrastructure: macula_infra::stack::Config,

@@ -27,14 +27,14 @@ const EVENTS_MAX: usize = 2_048;
 /// Path of the tasks that each handle one call of another node.
 const HANDLERS: &str = "infrastructure/services/handlers/";
 
-/// The latest events of a node. Clones are the same.
+/// Latest events of a node. Clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct EventLog(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     /// The events, the oldest first.
-    events: Mutex<VecDeque<Arc<Numbered>>>,
+    events: Mutex<VecDeque<Arc<SequencedEvent>>>,
     /// The number before the first event.
     origin: u64,
     /// The number of the last event.
@@ -44,7 +44,7 @@ struct Shared {
 /// Event of a node with its number, which grows by one for each. The other fields depend on the field `kind`.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "NodeEvent")]
-pub(crate) struct Numbered {
+pub(crate) struct SequencedEvent {
     pub(crate) sequence: u64,
     #[serde(flatten)]
     #[schemars(with = "serde_json::Map<String, Value>")]
@@ -63,7 +63,7 @@ impl Default for EventLog {
 }
 
 impl EventLog {
-    /// The number of the last event, or the one before the first.
+    /// Returns the number of the last event, or the number before the first.
     pub(crate) fn last(&self) -> u64 {
         *self.0.last.borrow()
     }
@@ -79,13 +79,13 @@ impl EventLog {
         if events.len() == EVENTS_MAX {
             events.pop_front();
         }
-        events.push_back(Arc::new(Numbered { sequence, event }));
+        events.push_back(Arc::new(SequencedEvent { sequence, event }));
         self.0.last.send_replace(sequence);
     }
 
     /// Returns the stored events after a number, the oldest first, or all of them for 0. If the events after the number
     /// are no longer stored, an event of the kind `missed` comes first.
-    pub(crate) fn after(&self, sequence: u64) -> Vec<Arc<Numbered>> {
+    pub(crate) fn after(&self, sequence: u64) -> Vec<Arc<SequencedEvent>> {
         let events = self.0.events.lock();
         let last = self.last();
         let dropped = events.front().map_or(last, |oldest| oldest.sequence - 1);
@@ -97,7 +97,7 @@ impl EventLog {
         let event = json!({
             "kind": "missed", "at_ms": now_ms(), "events": missed, "restarted": has_restarted,
         });
-        let gap = Arc::new(Numbered { sequence: dropped, event });
+        let gap = Arc::new(SequencedEvent { sequence: dropped, event });
         std::iter::once(gap).chain(events.iter().cloned()).collect()
     }
 
@@ -106,7 +106,7 @@ impl EventLog {
     /// # Cancel safety
     ///
     /// Nothing is lost if the future is dropped.
-    pub(crate) async fn next_after(&self, sequence: u64) -> Vec<Arc<Numbered>> {
+    pub(crate) async fn next_after(&self, sequence: u64) -> Vec<Arc<SequencedEvent>> {
         let mut last = self.0.last.subscribe();
         loop {
             last.borrow_and_update();
@@ -119,7 +119,7 @@ impl EventLog {
         }
     }
 
-    /// Stores what happens in a node's tree and mesh, and counts it, until the tree has ended.
+    /// Stores and counts the events of a node's tree and mesh, until the tree has ended.
     pub(crate) async fn record(
         self,
         mut tree: Receiver<Event>,
@@ -158,11 +158,12 @@ fn now_ms() -> u64 {
 /// Returns true for the start and the normal end of a task that handles a call. Under load they would displace all
 /// other events within seconds.
 fn is_routine(event: &Event) -> bool {
-    let is_normal = match &event.what {
-        TreeEventKind::Life(LifecycleChange::Started) => true,
-        TreeEventKind::Life(
-            LifecycleChange::Exited { reason } | LifecycleChange::Stopped { reason },
-        ) => matches!(reason, ExitReason::Normal | ExitReason::Shutdown),
+    let TreeEventKind::Life(change) = &event.what else { return false };
+    let is_normal = match change {
+        LifecycleChange::Started => true,
+        LifecycleChange::Exited { reason } | LifecycleChange::Stopped { reason } => {
+            matches!(reason, ExitReason::Normal | ExitReason::Shutdown)
+        }
         _ => false,
     };
     is_normal && event.path.as_str().starts_with(HANDLERS)
@@ -241,7 +242,7 @@ mod tests {
         let (_members, changes) = broadcast::channel(1);
         let killed = LifecycleChange::Exited { reason: ExitReason::Killed };
         let normal = LifecycleChange::Exited { reason: ExitReason::Normal };
-        for (path, life) in [
+        for (path, change) in [
             ("infrastructure/services/handlers/#1", LifecycleChange::Started),
             ("infrastructure/services/handlers/#1", normal.clone()),
             ("infrastructure/services/handlers/#2", killed),
@@ -249,7 +250,7 @@ mod tests {
             ("workload/match/acme:7", LifecycleChange::Started),
             ("workload/match/acme:7", LifecycleChange::Stopped { reason: ExitReason::Killed }),
         ] {
-            let (path, what) = (Path::parse(path).unwrap(), TreeEventKind::Life(life));
+            let (path, what) = (Path::parse(path).unwrap(), TreeEventKind::Life(change));
             tree.send(Event { at_ms: 1, path, incarnation: 1, what }).unwrap();
         }
         drop(tree);
@@ -267,10 +268,10 @@ mod tests {
     async fn event_log_counts_events_that_its_receivers_missed() {
         let ((tree, events), (members, changes)) = (broadcast::channel(1), broadcast::channel(1));
         let node = macula_core::identity::Keypair::from_seed([1; 32]).node_id();
-        for life in 0..3 {
+        for incarnation in 0..3 {
             let what = TreeEventKind::Life(LifecycleChange::Started);
-            tree.send(Event { at_ms: 1, path: Path::root(), incarnation: life, what }).unwrap();
-            members.send(super::membership::Event::Joined { node, life }).unwrap();
+            tree.send(Event { at_ms: 1, path: Path::root(), incarnation, what }).unwrap();
+            members.send(super::membership::Event::Joined { node, life: incarnation }).unwrap();
         }
         let log = EventLog::default();
         tokio::join!(log.clone().record(events, changes, |_| None), async {

@@ -16,17 +16,17 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use super::log_level::on_log_level;
 use format::{Format, JsonFields};
 
-/// The most lines of the log that wait to be written. More are dropped.
+/// Maximum number of queued lines. Further ones are dropped.
 const LINES_MAX: usize = 16_384;
 
 /// Level of the Raft library's own lines, several for each heartbeat, unless a filter names the library.
 const LIBRARY_DEFAULT: &str = "openraft=off";
 
 /// Filter of `macula log-level` that restores the one of the start.
-const FILTER_OF_START: &str = "default";
+const RESET_FILTER: &str = "default";
 
 /// Time limit for the reader of the log at the end of the process.
-const READ_WITHIN: Duration = Duration::from_millis(300);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Error of the start of a log.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +92,7 @@ impl Drop for LogGuard {
             // A full queue holds up the sender until the log is read. Without a thread, the last lines are lost.
             drop(std::thread::Builder::new().spawn(move || drop(lines.send(end))));
         }
-        let _in_time = is_done.recv_timeout(READ_WITHIN);
+        let _in_time = is_done.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
@@ -164,16 +164,16 @@ where
     let at_start = filter.clone();
     let (filter, change) = reload::Layer::new(filter);
     on_log_level(move |filter| {
-        let is_reset = filter.trim() == FILTER_OF_START;
+        let is_reset = filter.trim() == RESET_FILTER;
         let filter = if is_reset { at_start.clone() } else { parse(filter)? };
         change.reload(filter).map_err(|error| error.to_string())
     });
     Ok((layer.with_filter(filter).boxed(), LogGuard(lines)))
 }
 
-/// Returns a variable of the environment. One without a value is as if unset.
+/// Returns an environment variable. An empty one counts as unset.
 fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|said| !said.trim().is_empty())
+    std::env::var(name).ok().filter(|text| !text.trim().is_empty())
 }
 
 /// Returns the filter of `MACULA_LOG`, else that of `RUST_LOG`, else the default. An invalid `RUST_LOG` has no effect,
@@ -183,15 +183,16 @@ fn select(
     shared: Option<String>,
     default: &str,
 ) -> Result<Targets, LogSetupError> {
-    let (origin, said) = match own {
-        Some(said) => ("environment MACULA_LOG", said),
-        None => match shared.and_then(|said| targets(&directives(&said)).ok()) {
+    let (origin, text) = match own {
+        Some(text) => ("environment MACULA_LOG", text),
+        None => match shared.and_then(|text| targets(&directives(&text)).ok()) {
             Some(filter) => return Ok(filter),
             None => ("log", default.to_owned()),
         },
     };
-    parse(&said)
-        .map_err(|why| LogSetupError::Invalid(format!("{origin}: {said:?} is not a filter: {why}")))
+    parse(&text).map_err(|reason| {
+        LogSetupError::Invalid(format!("{origin}: {text:?} is not a filter: {reason}"))
+    })
 }
 
 /// Parses a filter: levels and modules, such as `info,macula_infra=debug`. A span after a module is accepted, as in
@@ -269,10 +270,10 @@ mod tests {
     #[test]
     fn log_filter_refuses_mistyped_level_and_accepts_module() {
         for (filter, word) in [("inof", "inof"), ("info,debgu", "debgu"), ("words", "words")] {
-            let why = parse(filter).unwrap_err();
+            let reason = parse(filter).unwrap_err();
             let expected =
                 format!("{word} is not a level (off, error, warn, info, debug or trace)");
-            assert!(why.starts_with(&expected), "{why}");
+            assert!(reason.starts_with(&expected), "{reason}");
         }
         for module in ["words=debug", "macula_infra", "words::jobs", "macula", "WARN"] {
             assert!(parse(module).is_ok(), "{module}");

@@ -22,7 +22,7 @@ impl ReportedNodes {
     }
 
     /// Returns the nodes that have joined and those that have left without an event.
-    fn catches_up(&mut self, members: BTreeSet<NodeId>) -> (Vec<NodeId>, Vec<NodeId>) {
+    fn reconcile(&mut self, members: BTreeSet<NodeId>) -> (Vec<NodeId>, Vec<NodeId>) {
         let joined = members.difference(&self.0).copied().collect();
         let gone = self.0.difference(&members).copied().collect();
         self.0 = members;
@@ -41,7 +41,7 @@ pub async fn log_members(membership: Membership) {
     catch_up(&mut reported, &membership);
     loop {
         match events.recv().await {
-            Ok(event) if reported.is_new(&event) => say(&event, &membership),
+            Ok(event) if reported.is_new(&event) => log_event(&event, &membership),
             Ok(_) => {}
             Err(RecvError::Lagged(lost)) => {
                 tracing::info!(lost, "missed membership events");
@@ -54,26 +54,28 @@ pub async fn log_members(membership: Membership) {
 
 fn catch_up(reported: &mut ReportedNodes, membership: &Membership) {
     let members = membership.members().into_iter().map(|member| member.contact.node);
-    let (joined, gone) = reported.catches_up(members.collect());
+    let (joined, gone) = reported.reconcile(members.collect());
     let names = membership.names();
-    joined.iter().for_each(|node| tracing::info!("member joined {}", named(node, &names)));
-    gone.iter().for_each(|node| tracing::info!("member departed {}", named(node, &names)));
+    joined.iter().for_each(|node| tracing::info!("member joined {}", node_fields(node, &names)));
+    gone.iter().for_each(|node| tracing::info!("member departed {}", node_fields(node, &names)));
 }
 
-fn say(event: &Event, membership: &Membership) {
+fn log_event(event: &Event, membership: &Membership) {
     let names = membership.names();
     match event {
-        Event::Joined { node, .. } => tracing::info!("member joined {}", named(node, &names)),
-        Event::Returned { node, .. } => tracing::info!("member returned {}", named(node, &names)),
+        Event::Joined { node, .. } => tracing::info!("member joined {}", node_fields(node, &names)),
+        Event::Returned { node, .. } => {
+            tracing::info!("member returned {}", node_fields(node, &names));
+        }
         Event::Gone { node, how, .. } => {
-            tracing::info!("member departed {} how={how:?}", named(node, &names));
+            tracing::info!("member departed {} how={how:?}", node_fields(node, &names));
         }
         _ => {}
     }
 }
 
 /// Returns the id of a node, and its name if it has one.
-fn named(node: &NodeId, names: &BTreeMap<NodeId, Arc<str>>) -> String {
+fn node_fields(node: &NodeId, names: &BTreeMap<NodeId, Arc<str>>) -> String {
     let name = names.get(node).map(|name| format!(" name={name}"));
     format!("node={node}{}", name.unwrap_or_default())
 }
@@ -91,11 +93,11 @@ mod tests {
         let joined = |number| Event::Joined { node: node(number), life: 1 };
         let mut reported = ReportedNodes::default();
         assert!(reported.is_new(&joined(1)));
-        assert_eq!(reported.catches_up([node(1), node(2)].into()), (vec![node(2)], vec![]));
+        assert_eq!(reported.reconcile([node(1), node(2)].into()), (vec![node(2)], vec![]));
         // The change is in the log already.
         assert!(!reported.is_new(&joined(2)));
         assert!(reported.is_new(&joined(3)));
-        let (joined_since, gone) = reported.catches_up([node(3)].into());
+        let (joined_since, gone) = reported.reconcile([node(3)].into());
         let both = BTreeSet::from([node(1), node(2)]);
         assert_eq!((joined_since, gone), (vec![], both.into_iter().collect()));
         assert!(!reported.is_new(&Event::Gone {

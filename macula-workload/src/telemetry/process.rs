@@ -24,24 +24,24 @@ macula_core::metrics! {
 /// Records the usage of this process.
 pub(super) fn record() {
     // 0 stands for no limit.
-    metrics::gauge!(MAX_FDS).set(real(os::process::open_files_max().unwrap_or(0)));
-    metrics::gauge!(VIRTUAL_MEMORY_MAX).set(real(os::process::virtual_bytes_max().unwrap_or(0)));
+    metrics::gauge!(MAX_FDS).set(to_f64(os::process::open_files_max().unwrap_or(0)));
+    metrics::gauge!(VIRTUAL_MEMORY_MAX).set(to_f64(os::process::virtual_bytes_max().unwrap_or(0)));
     let Some(usage) = os::process_usage() else { return };
     metrics::counter!(CPU).absolute(usage.cpu_s);
-    metrics::gauge!(VIRTUAL_MEMORY).set(real(usage.virtual_bytes));
-    metrics::gauge!(RESIDENT_MEMORY).set(real(usage.resident_bytes));
+    metrics::gauge!(VIRTUAL_MEMORY).set(to_f64(usage.virtual_bytes));
+    metrics::gauge!(RESIDENT_MEMORY).set(to_f64(usage.resident_bytes));
     if let Some(threads) = usage.threads {
-        metrics::gauge!(THREADS).set(real(threads));
+        metrics::gauge!(THREADS).set(to_f64(threads));
     }
     if let Some(started) = usage.started_s {
-        metrics::gauge!(START_TIME).set(real(started));
+        metrics::gauge!(START_TIME).set(to_f64(started));
     }
     if let Some(open) = os::open_files() {
-        metrics::gauge!(OPEN_FDS).set(real(open));
+        metrics::gauge!(OPEN_FDS).set(to_f64(open));
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are approximate")]
-const fn real(value: u64) -> f64 {
+const fn to_f64(value: u64) -> f64 {
     value as f64
 }

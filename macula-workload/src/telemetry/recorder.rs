@@ -16,7 +16,7 @@ use super::series::{SERIES, is_transient};
 use super::{admin, process, runtime, supervision};
 
 /// Interval at which values of histograms without buckets are moved into their summaries.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The metrics of this process.
 static INSTALLED: OnceLock<PrometheusHandle> = OnceLock::new();
@@ -34,9 +34,9 @@ pub fn set_recording(is_recording: bool) {
 }
 
 /// A recorder that can be switched off.
-struct Switched(PrometheusRecorder);
+struct SwitchableRecorder(PrometheusRecorder);
 
-impl Recorder for Switched {
+impl Recorder for SwitchableRecorder {
     fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
         SERIES.lock().describe(&name, help.clone());
         self.0.describe_counter(name, unit, help);
@@ -97,7 +97,7 @@ pub fn install() -> Result<(), AlreadyInstalled> {
     if INSTALLED.get().is_some() {
         return Ok(());
     }
-    let recorder = Switched(PrometheusBuilder::new().build_recorder());
+    let recorder = SwitchableRecorder(PrometheusBuilder::new().build_recorder());
     let handle = recorder.0.handle();
     declared().chain(process::METRICS).for_each(|metric| describe(&recorder, metric));
     metrics::set_global_recorder(recorder).map_err(|_other| AlreadyInstalled)?;
@@ -145,7 +145,7 @@ pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Op
 /// Limits the memory of histograms without buckets. Runs until the future is dropped.
 pub(crate) async fn upkeep() {
     while let Some(handle) = INSTALLED.get() {
-        tokio::time::sleep(UPKEEP_EVERY).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         handle.run_upkeep();
     }
 }

@@ -37,7 +37,7 @@ const FAILED_MAX: usize = 4_096;
 const CHILDREN_MAX: usize = 256;
 
 /// Time after which an actor that waits for its restart is taken for removed, in milliseconds.
-const FAILED_FOR_MS: u64 = 24 * 3_600_000;
+const FAILED_TTL_MS: u64 = 24 * 3_600_000;
 
 /// The states, as labels.
 const STATES: [(ChildState, &str); 5] = [
@@ -51,7 +51,7 @@ const STATES: [(ChildState, &str); 5] = [
 /// The tiers, as labels.
 const TIERS: [&str; 3] = ["infrastructure", "platform", "workload"];
 
-/// Counts what happens in a tree.
+/// Counter of the events of a supervision tree.
 #[derive(Debug, Default)]
 pub(super) struct TreeEventCounter {
     /// Failed actors that wait for their restart, with the time of failure in milliseconds since the
@@ -64,35 +64,8 @@ pub(super) struct TreeEventCounter {
 impl TreeEventCounter {
     /// Counts an event. That of an entity has the path of its supervisor as `kind`, because no label names an entity.
     pub(super) fn count(&mut self, event: &Event, kind: Option<&str>) {
-        let Event { at_ms, path, what, .. } = event;
-        match what {
-            TreeEventKind::Life(LifecycleChange::Started) => {
-                metrics::counter!(STARTS, "path" => place(path)).increment(1);
-                if let Some(failed_ms) = self.failed.remove(path) {
-                    let took = Duration::from_millis(at_ms.saturating_sub(failed_ms));
-                    metrics::histogram!(RECOVERY).record(took);
-                }
-            }
-            TreeEventKind::Life(
-                LifecycleChange::Exited { reason } | LifecycleChange::StartFailed { reason },
-            ) => {
-                metrics::counter!(EXITS, "path" => place(path), "reason" => reason.kind())
-                    .increment(1);
-            }
-            TreeEventKind::Life(LifecycleChange::Stopped { reason }) => {
-                metrics::counter!(EXITS, "path" => place(path), "reason" => reason.kind())
-                    .increment(1);
-                self.failed.remove(path);
-            }
-            TreeEventKind::Life(LifecycleChange::Restarting { .. }) => {
-                self.failed.retain(|_, failed_ms| at_ms.saturating_sub(*failed_ms) < FAILED_FOR_MS);
-                if self.failed.len() < FAILED_MAX {
-                    self.failed.entry(path.clone()).or_insert(*at_ms);
-                }
-                let child = kind.map_or_else(|| self.child(path), str::to_owned);
-                metrics::counter!(RESTARTS, "path" => place(path), CHILD => child).increment(1);
-            }
-            TreeEventKind::Life(_) => {}
+        match &event.what {
+            TreeEventKind::Life(change) => self.count_change(event, change, kind),
             TreeEventKind::Report(report) => {
                 metrics::counter!(REPORTS, "context" => report.context.to_string()).increment(1);
             }
@@ -105,9 +78,39 @@ impl TreeEventCounter {
             }
         }
     }
-}
 
-impl TreeEventCounter {
+    fn count_change(&mut self, event: &Event, change: &LifecycleChange, kind: Option<&str>) {
+        let Event { at_ms, path, .. } = event;
+        match change {
+            LifecycleChange::Started => {
+                metrics::counter!(STARTS, "path" => path_label(path)).increment(1);
+                if let Some(failed_ms) = self.failed.remove(path) {
+                    let took = Duration::from_millis(at_ms.saturating_sub(failed_ms));
+                    metrics::histogram!(RECOVERY).record(took);
+                }
+            }
+            LifecycleChange::Exited { reason } | LifecycleChange::StartFailed { reason } => {
+                metrics::counter!(EXITS, "path" => path_label(path), "reason" => reason.kind())
+                    .increment(1);
+            }
+            LifecycleChange::Stopped { reason } => {
+                metrics::counter!(EXITS, "path" => path_label(path), "reason" => reason.kind())
+                    .increment(1);
+                self.failed.remove(path);
+            }
+            LifecycleChange::Restarting { .. } => {
+                self.failed.retain(|_, failed_ms| at_ms.saturating_sub(*failed_ms) < FAILED_TTL_MS);
+                if self.failed.len() < FAILED_MAX {
+                    self.failed.entry(path.clone()).or_insert(*at_ms);
+                }
+                let child = kind.map_or_else(|| self.child(path), str::to_owned);
+                metrics::counter!(RESTARTS, "path" => path_label(path), CHILD => child)
+                    .increment(1);
+            }
+            _ => {}
+        }
+    }
+
     /// Returns the child label of an actor: its path, which ends before the first number. So actors that a program
     /// starts by number share the label of their supervisor.
     fn child(&mut self, path: &Path) -> String {
@@ -116,7 +119,7 @@ impl TreeEventCounter {
         let parts = path.as_str().split('/').take_while(|part| !is_number(part));
         let child = parts.collect::<Vec<_>>().join("/");
         if self.children.len() >= CHILDREN_MAX && !self.children.contains(&child) {
-            // The series of actors that have ended leave their places to others.
+            // The series of actors that have ended no longer count against the limit.
             let recorded = SERIES.lock().children();
             match recorded.filter(|recorded| recorded.len() < CHILDREN_MAX) {
                 Some(recorded) => self.children = recorded,
@@ -130,7 +133,7 @@ impl TreeEventCounter {
 
 /// Returns the path label of an actor, which has few distinct values. Children of dynamic
 /// supervisors have the path of their supervisor, and actors of the workload tier that of the tier.
-fn place(path: &Path) -> String {
+fn path_label(path: &Path) -> String {
     let text = path.as_str();
     if text.starts_with("workload") {
         return "workload".to_owned();
@@ -170,11 +173,11 @@ fn count(node: &TreeNode, counts: &mut BTreeMap<u8, u32>) {
 mod tests {
     use macula_core::path::Path;
 
-    use super::{CHILDREN_MAX, TreeEventCounter, place};
+    use super::{CHILDREN_MAX, TreeEventCounter, path_label};
 
     #[test]
     fn path_label_has_few_values() {
-        let label = |path: &str| place(&Path::parse(path).unwrap());
+        let label = |path: &str| path_label(&Path::parse(path).unwrap());
         assert_eq!(label("infrastructure/services/dht"), "infrastructure/services/dht");
         assert_eq!(label("infrastructure/peers/#17"), "infrastructure/peers");
         assert_eq!(label("workload/rooms/7"), "workload");

@@ -126,8 +126,7 @@ async fn admin_socket_is_private_and_replaces_stale_socket() {
 #[tokio::test(start_paused = true)]
 async fn admin_socket_answers_operators_while_other_requests_hang() {
     let turns = RequestQueue::new();
-    let _answered =
-        turns.answered.try_acquire_many(super::ANSWERED_MAX.try_into().unwrap()).unwrap();
+    let _active = turns.active.try_acquire_many(super::ACTIVE_MAX.try_into().unwrap()).unwrap();
     let _queued = turns.queued.try_acquire_many(QUEUED_MAX.try_into().unwrap()).unwrap();
     let status = told_with(b"{\"command\":\"status\"}\n", &turns).await;
     assert!(status.contains("not up yet"), "{status}");

@@ -33,13 +33,13 @@ fn admin_client_omits_a_removed_field() {
 
 #[test]
 fn admin_client_refuses_malformed_and_truncated_responses() {
-    for (response, why) in [
+    for (response, reason) in [
         ("hello\n", "invalid response from the node: expected value"),
         ("{\"code\":\"full\"}\n", "invalid response from the node: a code without an error"),
         ("{\"ok\":{\"len\":4}}\nabc", "the node closed the connection"),
     ] {
         let (_, result) = served(response, |path| AdminRequest::from(KvBackup {}).send(path));
-        assert_contains(result.unwrap_err(), why);
+        assert_contains(result.unwrap_err(), reason);
     }
 }
 
@@ -49,7 +49,7 @@ fn admin_client_names_the_timeout_of_its_request() {
         [(AdminRequest::from(KvBackup {}), "within 1h;"), (Peers {}.into(), "within 1m;")]
     {
         let (_, error) = served("{\"ok\":7}\n", |path| {
-            SocketClient::begin(path, &request, &[]).unwrap().1.cut_off(ErrorKind::TimedOut.into())
+            SocketClient::begin(path, &request, &[]).unwrap().1.io_error(ErrorKind::TimedOut.into())
         });
         assert_contains(error, within);
     }
@@ -68,5 +68,5 @@ fn deprecated_follow_passes_events_and_ends_without_a_code() {
     });
     assert_eq!(sent, json!({ "command": "events", "after": 3 }));
     assert_eq!(events, [1, 2]);
-    assert!(matches!(result, Err(Error::Refused(why)) if why == "lost"));
+    assert!(matches!(result, Err(Error::Refused(reason)) if reason == "lost"));
 }

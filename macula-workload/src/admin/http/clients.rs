@@ -21,7 +21,7 @@ pub(super) struct ClientActivity {
 }
 
 impl ClientActivity {
-    pub(super) fn touch(&self) {
+    pub(super) fn record_use(&self) {
         *self.used_at.lock() = Some(TokioClock.now());
     }
 
@@ -62,7 +62,7 @@ impl ClientTable {
     /// Closes idle connections until fewer than `max` are open. Returns false if too many are busy.
     pub(super) async fn make_capacity(&mut self, max: usize) -> bool {
         while self.clients.len() >= max {
-            let Some(idle) = self.least_needed(max) else { return false };
+            let Some(idle) = self.eviction_candidate(max) else { return false };
             idle.abort();
             metrics::count_eviction();
             self.remove_ended().await;
@@ -72,12 +72,13 @@ impl ClientTable {
 
     /// Returns the idle connection that was unused for the longest time. Those without any request come first, unless
     /// they are few: a probe that has just connected is one of them.
-    fn least_needed(&self, max: usize) -> Option<&AbortHandle> {
-        let idle = || self.clients.values().filter(|(_, of)| Arc::strong_count(&of.busy) == 1);
-        let silent = idle().filter(|(_, of)| of.used_at.lock().is_none()).count();
-        let oldest = idle().min_by_key(|(_, of)| {
-            let used_at = *of.used_at.lock();
-            (silent > max / 8 && used_at.is_some(), used_at.unwrap_or(of.connected_at))
+    fn eviction_candidate(&self, max: usize) -> Option<&AbortHandle> {
+        let idle =
+            || self.clients.values().filter(|(_, activity)| Arc::strong_count(&activity.busy) == 1);
+        let silent = idle().filter(|(_, activity)| activity.used_at.lock().is_none()).count();
+        let oldest = idle().min_by_key(|(_, activity)| {
+            let used_at = *activity.used_at.lock();
+            (silent > max / 8 && used_at.is_some(), used_at.unwrap_or(activity.connected_at))
         });
         oldest.map(|(task, _)| task)
     }
@@ -109,7 +110,7 @@ mod tests {
         let mut table = ClientTable::default();
         let (stream, client) = (connect(&mut table).await, connect(&mut table).await);
         let _busy = stream.upgrade().unwrap().busy();
-        client.upgrade().unwrap().touch();
+        client.upgrade().unwrap().record_use();
         for _ in 0..4 * MAX {
             connect(&mut table).await;
         }
@@ -121,11 +122,11 @@ mod tests {
     async fn new_probe_outlasts_old_idle_clients() {
         let mut table = ClientTable::default();
         for _ in 0..MAX {
-            connect(&mut table).await.upgrade().unwrap().touch();
+            connect(&mut table).await.upgrade().unwrap().record_use();
         }
         let probe = connect(&mut table).await;
         for _ in 0..MAX / 2 {
-            connect(&mut table).await.upgrade().unwrap().touch();
+            connect(&mut table).await.upgrade().unwrap().record_use();
         }
         assert!(probe.upgrade().is_some());
     }

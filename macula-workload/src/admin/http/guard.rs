@@ -79,7 +79,7 @@ impl From<HttpDenyReason> for RequestFailure {
     }
 }
 
-/// Decides which requests are answered.
+/// Access control of the requests to one endpoint.
 #[derive(Debug, Clone)]
 pub(super) struct Guard(Arc<Inner>);
 
@@ -169,7 +169,11 @@ impl Guard {
         let (_scheme, sent) = sent
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
             .ok_or(HttpDenyReason::NoToken)?;
-        self.0.tokens.iter().find(|token| token.digest.is(sent)).ok_or(HttpDenyReason::WrongToken)
+        self.0
+            .tokens
+            .iter()
+            .find(|token| token.digest.matches(sent))
+            .ok_or(HttpDenyReason::WrongToken)
     }
 }
 
@@ -177,7 +181,7 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// Returns true if a `Host` header names this machine as only programs on it do.
+/// Returns true if a `Host` header names a loopback address or `localhost`.
 fn is_loopback(host: &str) -> bool {
     if let Ok(address) = host.parse::<SocketAddr>() {
         return address.ip().is_loopback();

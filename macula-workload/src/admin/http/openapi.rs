@@ -93,8 +93,10 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
     for (status, description) in FAILURES {
         insert(&mut responses, status, response(description, JSON, failure.clone()));
     }
-    let (in_body, others): (Vec<_>, Vec<_>) =
-        route.parameters.iter().partition(|of| of.location == ParameterLocation::Body);
+    let (in_body, others): (Vec<_>, Vec<_>) = route
+        .parameters
+        .iter()
+        .partition(|parameter| parameter.location == ParameterLocation::Body);
     let parameters = others.iter().map(|parameter| {
         let mut schema = parameter.schema.clone();
         // A path or a query has no `null`.
@@ -114,10 +116,15 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
         "security": if route.method.is_safe() { json!([scope, {}]) } else { json!([scope]) },
     });
     if !in_body.is_empty() {
-        let properties: Map<_, _> =
-            in_body.iter().map(|of| (of.name.clone(), of.schema.clone())).collect();
-        let required: Vec<_> =
-            in_body.iter().filter(|of| of.is_required).map(|of| &of.name).collect();
+        let properties: Map<_, _> = in_body
+            .iter()
+            .map(|parameter| (parameter.name.clone(), parameter.schema.clone()))
+            .collect();
+        let required: Vec<_> = in_body
+            .iter()
+            .filter(|parameter| parameter.is_required)
+            .map(|parameter| &parameter.name)
+            .collect();
         let schema = json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false });
         insert(
             &mut operation,
@@ -171,7 +178,7 @@ mod tests {
                     .as_array()
                     .into_iter()
                     .flatten()
-                    .map(|of| of["name"].as_str().unwrap())
+                    .map(|parameter| parameter["name"].as_str().unwrap())
                     .collect();
                 let body = &operation["requestBody"]["content"]["application/json"]["schema"]["properties"];
                 names.extend(body.as_object().into_iter().flatten().map(|(name, _)| name.as_str()));

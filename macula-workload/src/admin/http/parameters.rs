@@ -106,9 +106,9 @@ impl ApiRoute {
         match unknown.or_else(|| body.keys().next()) {
             None => Ok(fields),
             Some(name) if self.parameters.iter().any(|of| of.name == *name) => {
-                let place = if unknown.is_some() { "query" } else { "body" };
+                let location = if unknown.is_some() { "query" } else { "body" };
                 Err(format!(
-                    "parameter {name:?} does not belong in the {place}: /api/v1/openapi.json shows its place"
+                    "parameter {name:?} does not belong in the {location}: /api/v1/openapi.json shows its place"
                 ))
             }
             Some(name) => {

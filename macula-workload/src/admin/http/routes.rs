@@ -38,7 +38,7 @@ use crate::admin::table::OPERATIONS;
 use crate::health::Health;
 
 /// Time limit for a client to send a request.
-pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum length of the body of a request, in bytes.
 const BODY_LEN_MAX: usize = 8 << 20;
@@ -196,7 +196,7 @@ async fn healthz(
 
 async fn readyz(State(state): SharedState, headers: HeaderMap) -> Result<Response, HttpFailure> {
     state.guard.check(&headers, RequestEffect::Probe)?;
-    let _turn = state.probes.acquire().await;
+    let _permit = state.probes.acquire().await;
     let health = match state.node.get() {
         Some(node) => node.health.now().await,
         None => Health::starting(),
@@ -208,10 +208,14 @@ async fn readyz(State(state): SharedState, headers: HeaderMap) -> Result<Respons
 
 async fn metrics(State(state): SharedState, headers: HeaderMap) -> Result<Response, HttpFailure> {
     state.guard.check_read(&headers, RequestEffect::Metrics)?;
-    let _turn = state.scrapes.acquire().await;
+    let _permit = state.scrapes.acquire().await;
     let text = render_metrics(state.node()?).await.ok_or_else(|| {
-        let why = "this program has another metrics recorder, or has not called telemetry::install";
-        HttpFailure(StatusCode::NOT_IMPLEMENTED, RequestFailure::new(ErrorCode::Unsupported, why))
+        let reason =
+            "this program has another metrics recorder, or has not called telemetry::install";
+        HttpFailure(
+            StatusCode::NOT_IMPLEMENTED,
+            RequestFailure::new(ErrorCode::Unsupported, reason),
+        )
     })?;
     Ok(([(CONTENT_TYPE, PROMETHEUS)], text).into_response())
 }
@@ -229,8 +233,8 @@ async fn page(
 ) -> Result<Response, HttpFailure> {
     state.guard.serves_all_paths()?;
     let file = console::file(uri.path()).ok_or_else(|| {
-        let why = "unknown path: see /console and /api/v1/openapi.json";
-        HttpFailure(StatusCode::NOT_FOUND, RequestFailure::new(ErrorCode::NotFound, why))
+        let reason = "unknown path: see /console and /api/v1/openapi.json";
+        HttpFailure(StatusCode::NOT_FOUND, RequestFailure::new(ErrorCode::NotFound, reason))
     })?;
     if matches!(method, Method::GET | Method::HEAD) {
         return Ok(file);
@@ -249,10 +253,13 @@ async fn api(
     let (entry, (head, body)) = (route.entry, request.into_parts());
     let (grant, client) = state.authorize(&route, connection.address, &head.headers)?;
     // The permit also limits the memory of bodies.
-    let overloaded = |why| {
-        HttpFailure(StatusCode::TOO_MANY_REQUESTS, RequestFailure::new(ErrorCode::Overloaded, why))
+    let overloaded = |reason| {
+        HttpFailure(
+            StatusCode::TOO_MANY_REQUESTS,
+            RequestFailure::new(ErrorCode::Overloaded, reason),
+        )
     };
-    let _turn = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
+    let _permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
     let _busy = connection.activity.busy();
     let body = read_body(body).await?;
     let path = path.map_err(|rejection| RequestFailure::invalid(rejection.body_text()))?;
@@ -289,10 +296,11 @@ async fn api(
 
 /// Reads the body of a request: a JSON object, or nothing.
 async fn read_body(body: axum::body::Body) -> Result<Map<String, Value>, HttpFailure> {
-    let body = timeout(REQUEST_WITHIN, Limited::new(body, BODY_LEN_MAX).collect()).await;
+    let body = timeout(REQUEST_TIMEOUT, Limited::new(body, BODY_LEN_MAX).collect()).await;
     let body = body.map_err(|_elapsed| {
-        let why = format!("the request body was incomplete after {} s", REQUEST_WITHIN.as_secs());
-        HttpFailure(StatusCode::REQUEST_TIMEOUT, RequestFailure::unavailable(why))
+        let reason =
+            format!("the request body was incomplete after {} s", REQUEST_TIMEOUT.as_secs());
+        HttpFailure(StatusCode::REQUEST_TIMEOUT, RequestFailure::unavailable(reason))
     })?;
     let body = body.map_err(|error| {
         let status = if error.is::<LengthLimitError>() {

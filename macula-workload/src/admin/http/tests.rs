@@ -91,7 +91,7 @@ async fn endpoint_refuses_incomplete_body() {
 fn endpoint_serves_no_metrics_without_scope_or_recorder() {
     in_own_process(&[], async || {
         let node = Node::start().await.unwrap();
-        for (scope, status, why) in [
+        for (scope, status, reason) in [
             (AdminScope::Data, 403, "the token lacks the scope"),
             (AdminScope::Read, 501, "has not called telemetry::install"),
         ] {
@@ -101,7 +101,7 @@ fn endpoint_serves_no_metrics_without_scope_or_recorder() {
                 leases: Arc::default(),
             });
             routes.node.set(node.admin_context()).unwrap();
-            routes.expect("GET /metrics", "", status, why).await;
+            routes.expect("GET /metrics", "", status, reason).await;
         }
     });
 }
@@ -118,9 +118,9 @@ fn endpoint_warns_once_and_listens_when_its_port_is_free() {
                 .await
                 .findings()
                 .iter()
-                .any(|of| of.kind == FindingKind::AdminEndpointDown)
+                .any(|finding| finding.kind == FindingKind::AdminEndpointDown)
         };
-        tokio::time::sleep(3 * BIND_AGAIN).await;
+        tokio::time::sleep(3 * BIND_RETRY_DELAY).await;
         assert!(is_down().await);
         assert_eq!(logged("admin endpoint cannot listen and retries").len(), 1);
         drop(taken);

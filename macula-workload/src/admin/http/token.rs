@@ -20,7 +20,7 @@ impl BearerDigest {
     }
 
     /// Returns true if a client has sent this token.
-    pub(super) fn is(&self, text: &str) -> bool {
+    pub(super) fn matches(&self, text: &str) -> bool {
         self.0 == Self::new(text).0
     }
 }
@@ -112,9 +112,12 @@ mod tests {
         let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(macula_core::os::mode(&path, &path.metadata().unwrap()).unwrap(), 0o600);
         assert!(
-            token.is(text.trim()) && token.is(&text) && !token.is("") && !token.is(&text.repeat(2))
+            token.matches(text.trim())
+                && token.matches(&text)
+                && !token.matches("")
+                && !token.matches(&text.repeat(2))
         );
-        assert!(load(&path).unwrap().is(&text), "the token changed");
+        assert!(load(&path).unwrap().matches(&text), "the token changed");
         std::fs::write(&path, "\n").unwrap();
         assert!(load(&path).is_none(), "an empty token was taken");
         std::fs::remove_dir_all(&folder).unwrap();

@@ -22,14 +22,14 @@ use crate::admin::operation::{Handler, StreamHandler};
 use crate::admin::scope::DataResource;
 use crate::admin::stream::{EventSource, NO_POSITION, Resumption, StreamItem};
 use buckets::{
-    ReplicationLevel, TemporaryBucket, bucket_of, fetch, hold, holding, is_held, kinds_of,
+    ReplicationLevel, TemporaryBucket, bucket_of, fetch, hold, is_held, kinds_of, with_bucket,
 };
 use json::value_of;
 
 pub use update::{CrdtChange, CrdtUpdate};
 
 /// Default timeout for other members when a bucket is released.
-const RELEASED_WITHIN: Duration = Duration::from_secs(30);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn local() -> String {
     "local".to_owned()
@@ -87,7 +87,7 @@ impl Handler for CrdtGet {
             }
             Ok(found)
         };
-        let found = holding(crdts, bucket_of(key)?, read).await?;
+        let found = with_bucket(crdts, bucket_of(key)?, read).await?;
         Ok(CrdtValues { key: self.key, found })
     }
 
@@ -122,7 +122,8 @@ struct BucketStatus {
     keys: usize,
     members: usize,
     /// Number of members that this node has contact with.
-    in_touch: usize,
+    #[serde(rename = "in_touch")]
+    in_contact: usize,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -151,13 +152,14 @@ impl Handler for CrdtKeys {
                     bucket,
                     keys: stats.keys,
                     members: stats.members,
-                    in_touch: stats.in_touch,
+                    in_contact: stats.in_touch,
                 });
             }
             return Ok(CrdtListing { buckets: Some(buckets), keys: None });
         };
         let keys =
-            holding(crdts, &bucket, async { Ok(crdts.keys(&bucket, &self.prefix).await?) }).await?;
+            with_bucket(crdts, &bucket, async { Ok(crdts.keys(&bucket, &self.prefix).await?) })
+                .await?;
         let keys =
             keys.into_iter().map(|(key, kind)| CrdtKeyType { key, kind: kind.as_str().to_owned() });
         Ok(CrdtListing { buckets: None, keys: Some(keys.collect()) })
@@ -197,7 +199,7 @@ impl Handler for CrdtRelease {
         match call
             .node
             .crdts
-            .leave_bucket(&self.bucket, level, within.unwrap_or(RELEASED_WITHIN))
+            .leave_bucket(&self.bucket, level, within.unwrap_or(RELEASE_TIMEOUT))
             .await
         {
             Ok(()) => Ok(ReleasedBucket { bucket: self.bucket, was_held }),
@@ -331,9 +333,9 @@ impl EventSource for BucketChangeStream {
 
     async fn next_item(&mut self) -> Option<Result<StreamItem<Self::Event>, RequestFailure>> {
         let KeySubscriptionUpdate::Change(event) = self.subscription.next_update().await? else {
-            let why =
+            let reason =
                 "the client reads too slowly, and may have missed changes: read the keys again";
-            return Some(Ok(StreamItem::gap(why)));
+            return Some(Ok(StreamItem::gap(reason)));
         };
         let (key, kind) = (Arc::clone(&event.change.key), event.change.delta.state.kind());
         Some(value_of(&self.crdts, &key, &kind).await.map_err(Into::into).map(|value| {

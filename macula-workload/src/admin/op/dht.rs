@@ -34,7 +34,8 @@ pub(crate) struct DhtGetResult {
     /// Number of nodes that have this record.
     agreed: usize,
     /// Number of nodes that have responded.
-    answered: usize,
+    #[serde(rename = "answered")]
+    responded: usize,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -70,7 +71,7 @@ impl Handler for DhtGet {
             found,
             record,
             agreed: if found { got.agreed } else { 0 },
-            answered: got.answered,
+            responded: got.answered,
         })
     }
 }
@@ -101,7 +102,8 @@ pub(crate) struct DhtPutResult {
     /// True if enough nodes store the record.
     reached: bool,
     /// Number of nodes that store the record.
-    kept: usize,
+    #[serde(rename = "kept")]
+    stored_on: usize,
     wanted: usize,
     renewed: bool,
     nodes: Vec<DhtStoreOutcome>,
@@ -134,7 +136,7 @@ impl Handler for DhtPut {
         Ok(DhtPutResult {
             sequence,
             reached: stored.is_reached(),
-            kept: stored.kept,
+            stored_on: stored.kept,
             wanted: stored.wanted,
             renewed: stored.is_renewed,
             nodes: nodes.collect(),
@@ -179,7 +181,8 @@ pub struct DhtProviders {
 pub(crate) struct DhtProviderList {
     providers: Vec<DhtProviderFields>,
     /// Number of nodes that have responded.
-    answered: usize,
+    #[serde(rename = "answered")]
+    responded: usize,
     /// False if there may be more providers.
     complete: bool,
 }
@@ -210,7 +213,7 @@ impl Handler for DhtProviders {
             });
         Ok(DhtProviderList {
             providers: providers.collect(),
-            answered: found.answered,
+            responded: found.answered,
             complete: found.is_complete,
         })
     }
@@ -239,7 +242,8 @@ pub(crate) struct DhtLookupResult {
     key: String,
     nodes: Vec<DhtContactFields>,
     /// Number of queried nodes.
-    asked: usize,
+    #[serde(rename = "asked")]
+    queried: usize,
     hops: usize,
 }
 
@@ -268,7 +272,7 @@ impl Handler for DhtLookup {
         Ok(DhtLookupResult {
             key: key.to_string(),
             nodes: nodes.collect(),
-            asked: found.asked,
+            queried: found.asked,
             hops: found.hops,
         })
     }
@@ -326,8 +330,8 @@ mod tests {
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let seed = silent.local_addr().unwrap();
         let joining = node_with(&format!("nat.tcp = false\nmesh.seeds = ['{seed}']")).await;
-        let why = "this node has not found its mesh yet: try again";
-        assert_eq!(expect_mesh(joining.mesh()), Err(RequestFailure::unavailable(why)));
+        let reason = "this node has not found its mesh yet: try again";
+        assert_eq!(expect_mesh(joining.mesh()), Err(RequestFailure::unavailable(reason)));
         let alone = node_with("").await;
         until(async || expect_mesh(alone.mesh()).is_ok()).await;
     }

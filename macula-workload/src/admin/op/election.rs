@@ -152,8 +152,8 @@ pub(crate) struct ElectionEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<u64>")]
     token: Option<FencingToken>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    why: Option<&'static str>,
+    #[serde(rename = "why", skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     used_cluster: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -296,9 +296,9 @@ impl EventSource for CampaignSource {
                 let token = Some(self.leadership.insert(leadership).token());
                 ElectionEvent { event: "elected", token, ..ElectionEvent::default() }
             }
-            Event::Deposed { token, why } => {
+            Event::Deposed { token, why: reason } => {
                 self.is_deposed = true;
-                let clusters = match &why {
+                let clusters = match &reason {
                     LossReason::ClusterReplaced(replaced) => {
                         ElectionEvent::of_replacement(replaced)
                     }
@@ -307,7 +307,7 @@ impl EventSource for CampaignSource {
                 ElectionEvent {
                     event: "deposed",
                     token: Some(token),
-                    why: Some(why.word()),
+                    reason: Some(reason.word()),
                     ..clusters
                 }
             }

@@ -84,8 +84,10 @@ struct MoveEnd {
 fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
     let local = local.iter().find(|local| local.kind == kind.kind);
     let failing = local.iter().flat_map(|local| &local.failing);
-    let failing = failing
-        .map(|(entity, why)| FailingEntity { id: entity.id().to_owned(), reason: why.clone() });
+    let failing = failing.map(|(entity, reason)| FailingEntity {
+        id: entity.id().to_owned(),
+        reason: reason.clone(),
+    });
     let host = |host: HostShards| EntityHostStatus {
         node: host.node.to_string(),
         version: host.version,

@@ -52,8 +52,8 @@ pub(super) fn value_bytes(text: String, hex: Option<&str>) -> Result<Bytes, Requ
 
 /// Converts the timeout of a request, unless it is longer than the client waits.
 pub(super) fn timeout(within_ms: u64) -> Result<Duration, RequestFailure> {
-    let within = Some(Duration::from_millis(within_ms)).filter(|within| *within <= WITHIN_MAX);
-    within.ok_or_else(|| {
+    let timeout = Some(Duration::from_millis(within_ms)).filter(|timeout| *timeout <= WITHIN_MAX);
+    timeout.ok_or_else(|| {
         RequestFailure::invalid(format!("the timeout must be at most {WITHIN_MAX:?}"))
     })
 }

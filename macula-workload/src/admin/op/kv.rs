@@ -164,7 +164,7 @@ impl Handler for KvPut {
             done: done.held,
             revision: done.revision,
             lease,
-            modified: unexpected(&done),
+            modified: conflicting_revision(&done),
         })
     }
 
@@ -192,7 +192,8 @@ pub struct KvDelete {
 pub(crate) struct KvDeleteResult {
     /// False if the key is not at the expected revision.
     done: bool,
-    was_there: bool,
+    #[serde(rename = "was_there")]
+    existed: bool,
     revision: u64,
     /// Revision of a key that is not at the expected one; 0 if the key does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -206,12 +207,12 @@ impl Handler for KvDelete {
         let done = client(call.node, self.within_ms)?
             .txn(conditional(TxnOp::Delete(self.key.into()), self.expected))
             .await?;
-        let was_there = done.found.iter().any(Option::is_some);
+        let existed = done.found.iter().any(Option::is_some);
         Ok(KvDeleteResult {
             done: done.held,
-            was_there,
+            existed,
             revision: done.revision,
-            modified: unexpected(&done),
+            modified: conflicting_revision(&done),
         })
     }
 
@@ -233,7 +234,7 @@ fn conditional(change: TxnOp, expected: Option<u64>) -> Txn {
 }
 
 /// Returns the last revision of a key that did not meet its condition; 0 if the key does not exist.
-fn unexpected(done: &TxnResponse) -> Option<u64> {
+fn conflicting_revision(done: &TxnResponse) -> Option<u64> {
     let modified = || done.found.first()?.as_ref().map(|item| item.modified);
     (!done.held).then(|| modified().unwrap_or(0))
 }

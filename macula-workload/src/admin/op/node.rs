@@ -20,7 +20,7 @@ use crate::admin::operation::{Handler, StreamHandler};
 use crate::admin::stream::{EventSource, Resumption, StreamItem, StreamPosition};
 use crate::health::{Health, NodeFinding};
 use crate::setting::Setting;
-use crate::telemetry::{self, EventLog, Numbered};
+use crate::telemetry::{self, EventLog, SequencedEvent};
 
 /// Readiness of the node, with the reasons if not ready.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -190,9 +190,10 @@ impl Handler for LogLevel {
     async fn handle(self, _call: &mut AdminCall<'_>) -> Result<Self, RequestFailure> {
         match telemetry::set_log_level(&self.filter) {
             Some(Ok(())) => Ok(self),
-            Some(Err(why)) => {
-                Err(RequestFailure::invalid(format!("invalid log filter {:?}: {why}", self.filter)))
-            }
+            Some(Err(reason)) => Err(RequestFailure::invalid(format!(
+                "invalid log filter {:?}: {reason}",
+                self.filter
+            ))),
             None => Err(RequestFailure::new(
                 ErrorCode::Unsupported,
                 "the program of this node does not support changes of the log level: start its log with macula_workload::telemetry::start_log",
@@ -214,7 +215,7 @@ pub struct NodeEvents {
 pub(crate) struct NodeEventSource {
     log: EventLog,
     last: u64,
-    waiting: VecDeque<Arc<Numbered>>,
+    waiting: VecDeque<Arc<SequencedEvent>>,
 }
 
 impl StreamHandler for NodeEvents {
@@ -233,7 +234,7 @@ impl StreamHandler for NodeEvents {
 }
 
 impl EventSource for NodeEventSource {
-    type Event = Numbered;
+    type Event = SequencedEvent;
 
     async fn next_item(&mut self) -> Option<Result<StreamItem<Self::Event>, RequestFailure>> {
         loop {
@@ -253,7 +254,7 @@ pub struct RecentEvents {}
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct NodeEventList {
-    events: Vec<Arc<Numbered>>,
+    events: Vec<Arc<SequencedEvent>>,
 }
 
 impl Handler for RecentEvents {
@@ -282,7 +283,8 @@ struct AuditedDenial {
     node: Option<String>,
     action: &'static str,
     name: String,
-    why: String,
+    #[serde(rename = "why")]
+    reason: String,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -295,7 +297,8 @@ struct AuditedChange {
     action: &'static str,
     name: String,
     allowed: bool,
-    why: Option<String>,
+    #[serde(rename = "why")]
+    reason: Option<String>,
 }
 
 impl Handler for NodeAudit {
@@ -308,10 +311,10 @@ impl Handler for NodeAudit {
             node: entry.node.map(|node| node.to_string()),
             action: entry.action,
             name: entry.name,
-            why: entry.why,
+            reason: entry.why,
         });
         let changes = audit.changes().into_iter().map(|entry| {
-            let RequestedChange { origin, action, name, refusal: why } = entry.change;
+            let RequestedChange { origin, action, name, refusal: reason } = entry.change;
             let (node, operator) = match origin {
                 RequestOrigin::Node(node) => (Some(node.to_string()), None),
                 RequestOrigin::Operator(operator) => (None, Some(operator)),
@@ -322,8 +325,8 @@ impl Handler for NodeAudit {
                 operator,
                 action,
                 name,
-                allowed: why.is_none(),
-                why,
+                allowed: reason.is_none(),
+                reason,
             }
         });
         Ok(AuditPage { refused: refused.collect(), changes: changes.collect() })

@@ -20,7 +20,7 @@ use crate::admin::scope::AdminScope;
 
 /// Time limit for finding the voters that do not respond: a second for a leader that is gone, and then one for
 /// all voters.
-const HEALTH_WITHIN: Duration = Duration::from_secs(3);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Number of voters, and those that do not respond.
 #[derive(Serialize, JsonSchema)]
@@ -40,7 +40,7 @@ struct SilentVoter {
 
 /// Returns the summary of the voters, or `None` if no voter is found.
 pub(super) async fn voter_summary(kv: &Kv) -> Option<VoterSummary> {
-    let health = tokio::time::timeout(HEALTH_WITHIN, async { kv.operator().health().await });
+    let health = tokio::time::timeout(HEALTH_TIMEOUT, async { kv.operator().health().await });
     let VoterHealth { voters, lost } = health.await.ok()??;
     let silent = lost.iter().map(|(voter, silent)| SilentVoter {
         node: node_of(voter),
@@ -84,7 +84,8 @@ pub(crate) struct ClusterStatus {
     /// Index of the last entry in the snapshot.
     snapshot: Option<u64>,
     /// True if the member has contact with a leader.
-    in_touch: bool,
+    #[serde(rename = "in_touch")]
+    in_contact: bool,
     silent_voters: usize,
     /// `null` if the member is in no cluster yet.
     has_majority: Option<bool>,
@@ -106,9 +107,12 @@ struct ClusterMemberFields {
     /// `voter` or `learner`.
     role: &'static str,
     version: Option<Arc<str>>,
-    leads: bool,
-    answers: bool,
-    in_touch: Option<bool>,
+    #[serde(rename = "leads")]
+    is_leader: bool,
+    #[serde(rename = "answers")]
+    responds: bool,
+    #[serde(rename = "in_touch")]
+    in_contact: Option<bool>,
     last_term: Option<u64>,
     last_index: Option<u64>,
     applied: Option<u64>,
@@ -136,14 +140,14 @@ impl Handler for RaftStatus {
 /// Returns the status of the cluster as one member or the leader sees it.
 async fn status(
     context: &NodeContext,
-    of: Option<NodeId>,
+    reporter: Option<NodeId>,
 ) -> Result<ClusterStatus, RequestFailure> {
     let operator = context.consensus.kv.operator();
-    let status = operator.status(of).await?;
+    let status = operator.status(reporter).await?;
     let reports = operator.status_all(&status.members).await;
     let voters = &status.members.voters;
     let silent =
-        reports.iter().filter(|(of, report)| report.is_none() && voters.contains(of)).count();
+        reports.iter().filter(|(id, report)| report.is_none() && voters.contains(id)).count();
     let has_majority =
         (!voters.is_empty()).then(|| voters.len().saturating_sub(silent) > voters.len() / 2);
     // Without a majority there is no leader, whichever node led last.
@@ -159,9 +163,9 @@ async fn status(
                     .node()
                     .ok()
                     .and_then(|node| context.mesh.membership().version_of(node)),
-                leads: leader == Some(*member),
-                answers: report.is_some(),
-                in_touch: report.map(|report| report.is_in_touch),
+                is_leader: leader == Some(*member),
+                responds: report.is_some(),
+                in_contact: report.map(|report| report.is_in_touch),
                 last_term: report.and_then(|report| report.last_term),
                 last_index: report.and_then(|report| report.last_index),
                 applied: report.map(|report| report.applied),
@@ -183,7 +187,7 @@ async fn status(
         applied: status.applied,
         revision: status.revision,
         snapshot: status.snapshot,
-        in_touch: status.is_in_touch,
+        in_contact: status.is_in_touch,
         silent_voters: silent,
         has_majority,
         changing: status.members.is_changing,
@@ -198,9 +202,9 @@ async fn status(
 /// Returns the status after a change, or a failure that says that the change was made.
 async fn status_after_change(
     context: &NodeContext,
-    of: Option<NodeId>,
+    reporter: Option<NodeId>,
 ) -> Result<ClusterStatus, RequestFailure> {
-    status(context, of).await.map_err(|failure| {
+    status(context, reporter).await.map_err(|failure| {
         RequestFailure::new(
             ErrorCode::Failed,
             format!("the change was made, but its result is not known: {}", failure.message),
@@ -401,7 +405,8 @@ struct FormerVoter {
     node: String,
     #[serde(rename = "life")]
     incarnation: u64,
-    answers: bool,
+    #[serde(rename = "answers")]
+    responds: bool,
 }
 
 impl Handler for RaftRecover {
@@ -415,10 +420,10 @@ impl Handler for RaftRecover {
             return Ok(RecoveryResult::Recovered(Box::new(status)));
         }
         let found = consensus.recovery().await?;
-        let voters = found.voters.iter().map(|(voter, answers)| FormerVoter {
+        let voters = found.voters.iter().map(|(voter, responds)| FormerVoter {
             node: node_of(voter),
             incarnation: voter.incarnation(),
-            answers: *answers,
+            responds: *responds,
         });
         Ok(RecoveryResult::Planned(RecoveryPlan {
             cluster: found.group.map(|cluster| cluster.to_string()),

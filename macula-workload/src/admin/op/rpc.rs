@@ -204,8 +204,8 @@ mod tests {
         let answer = call(&node, "same", seat).await.unwrap();
         assert_eq!(answer, json!({ "player": player, "token": "00ff", "scores": [3] }));
         let wrong = json!({ "player": player, "token": { "$bytes": "north" }, "scores": [] });
-        let why = call(&node, "same", wrong).await.unwrap_err();
-        assert!(format!("{why:?}").contains("hexadecimal digits"), "{why:?}");
+        let reason = call(&node, "same", wrong).await.unwrap_err();
+        assert!(format!("{reason:?}").contains("hexadecimal digits"), "{reason:?}");
         node.stop().await.unwrap();
     }
 }

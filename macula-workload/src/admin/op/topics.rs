@@ -22,14 +22,14 @@ use crate::admin::scope::DataResource;
 use crate::admin::stream::{EventSource, NO_POSITION, Resumption, StreamItem};
 
 /// Time limit for capacity in the send queues of a message.
-const PUBLISH_WITHIN: Duration = Duration::from_secs(30);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout for finding out who subscribes: longer than a node needs to find its mesh, and than the mesh needs to notice
-/// that a node hangs.
-const CERTAIN_WITHIN: Duration = Duration::from_secs(10);
+/// Time limit for the discovery of subscribers. A node needs less to find its mesh, and the mesh less to detect a hung
+/// node.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval of checks whether all subscribers are known.
-const POLL_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of topics and of patterns in a response.
 const LISTED_MAX: usize = 1_000;
@@ -122,19 +122,19 @@ impl Handler for Publish {
         let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
         let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
         let outcome = tokio::time::timeout(
-            PUBLISH_WITHIN,
+            PUBLISH_TIMEOUT,
             pubsub.send_bytes(&topic, payload).options(options).outcome(),
         )
         .await;
         let outcome = outcome.map_err(|_elapsed| {
-            let why =
-                format!("the publish queue had no capacity within {} s", PUBLISH_WITHIN.as_secs());
-            RequestFailure::new(ErrorCode::Overloaded, why)
+            let reason =
+                format!("the publish queue had no capacity within {} s", PUBLISH_TIMEOUT.as_secs());
+            RequestFailure::new(ErrorCode::Overloaded, reason)
         })?;
         match outcome? {
             PublishOutcome::Accepted { subscribers } if at_least_once => {
                 let settled = tokio::time::timeout_at(deadline.into(), pubsub.flush(&topic)).await;
-                let report = since(
+                let report = report_since(
                     settled.unwrap_or_else(|_elapsed| pubsub.delivery_report(&topic)),
                     &before,
                 );
@@ -149,11 +149,13 @@ impl Handler for Publish {
                 Ok(PublishResult { subscribers, delivered: None, uncertainty: None })
             }
             PublishOutcome::NoSubscribers => match uncertainty {
-                Some(uncertainty) if at_least_once => Err(undelivered(uncertainty, retain || keep)),
+                Some(uncertainty) if at_least_once => {
+                    Err(undelivered_error(uncertainty, retain || keep))
+                }
                 uncertainty => {
                     let uncertainty = uncertainty
-                        .filter(|why| *why == SubscriberUncertainty::Unsearched)
-                        .map(|why| why.to_string());
+                        .filter(|reason| *reason == SubscriberUncertainty::Unsearched)
+                        .map(|reason| reason.to_string());
                     Ok(PublishResult { subscribers: 0, delivered: None, uncertainty })
                 }
             },
@@ -164,7 +166,7 @@ impl Handler for Publish {
                         "the publish queue is full: try again later",
                     )
                 },
-                |uncertainty| undelivered(uncertainty, false),
+                |uncertainty| undelivered_error(uncertainty, false),
             )),
         }
     }
@@ -174,30 +176,30 @@ impl Handler for Publish {
     }
 }
 
-/// Waits until the subscribers of a topic are known: at least one, or all of them if `wants_all`. Returns why there may
-/// be others.
+/// Waits until at least one subscriber of a topic is known, or all if `wants_all`. Returns the reason why others may
+/// exist.
 async fn await_subscribers(
     pubsub: &PubSub,
     topic: &Topic,
     wants_all: bool,
 ) -> Result<Option<SubscriberUncertainty>, RequestFailure> {
-    let deadline = TokioClock.now() + CERTAIN_WITHIN;
+    let deadline = TokioClock.now() + DISCOVERY_TIMEOUT;
     loop {
         let is_known = pubsub.subscribers(topic).await? > 0 && !wants_all;
         let uncertainty = pubsub.uncertainty(topic);
         if is_known
-            || !uncertainty.is_some_and(|why| why.is_temporary())
+            || !uncertainty.is_some_and(|reason| reason.is_temporary())
             || TokioClock.now() >= deadline
         {
             return Ok(uncertainty);
         }
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the error for a message that reached no subscriber, while the topic may have some.
-fn undelivered(uncertainty: SubscriberUncertainty, is_kept: bool) -> RequestFailure {
-    let (code, next) = match is_kept {
+fn undelivered_error(uncertainty: SubscriberUncertainty, is_stored: bool) -> RequestFailure {
+    let (code, next) = match is_stored {
         true => (ErrorCode::Failed, "the message is stored for later subscribers"),
         false => (ErrorCode::Unavailable, "publish the message again later"),
     };
@@ -208,7 +210,7 @@ fn undelivered(uncertainty: SubscriberUncertainty, is_kept: bool) -> RequestFail
 }
 
 /// Returns the difference between two delivery reports.
-fn since(now: DeliveryReport, before: &DeliveryReport) -> DeliveryReport {
+fn report_since(now: DeliveryReport, before: &DeliveryReport) -> DeliveryReport {
     let earlier = |reason| before.dropped.get(reason).copied().unwrap_or_default();
     let dropped =
         now.dropped.iter().map(|(reason, count)| (*reason, count.saturating_sub(earlier(reason))));
@@ -230,9 +232,9 @@ fn check_delivery(
     let ends = [("pending", report.pending()), ("expired", *expired)].into_iter();
     let ends = ends.chain(dropped.iter().map(|(reason, count)| (reason.word(), *count)));
     let ends: Vec<_> = ends.filter(|(_, count)| *count > 0).collect();
-    let why = if ends
+    let reason = if ends
         .iter()
-        .all(|(word, _)| *delivered > 0 && *word == DropReason::Unsubscribed.word())
+        .all(|(label, _)| *delivered > 0 && *label == DropReason::Unsubscribed.word())
     {
         // A dead subscriber does not count if there are others.
         let Some(uncertainty) = uncertainty.filter(SubscriberUncertainty::is_temporary) else {
@@ -240,14 +242,14 @@ fn check_delivery(
         };
         format!("{delivered} copies were delivered, but {uncertainty}")
     } else {
-        let ends: Vec<_> = ends.iter().map(|(word, count)| format!("{count} {word}")).collect();
+        let ends: Vec<_> = ends.iter().map(|(label, count)| format!("{count} {label}")).collect();
         let cause = match dropped.contains_key(&DropReason::Forbidden) {
             true => ": the access rules of a subscriber's node forbid the message",
             false => "",
         };
         format!("{delivered} of {accepted} copies were delivered, {}{cause}", ends.join(", "))
     };
-    Err(RequestFailure::new(ErrorCode::Failed, why))
+    Err(RequestFailure::new(ErrorCode::Failed, reason))
 }
 
 /// Messages of the topics that a pattern matches.
@@ -376,7 +378,7 @@ mod tests {
             expired,
             dropped: [].into(),
         };
-        let failed = |why| Err(RequestFailure::new(ErrorCode::Failed, why));
+        let failed = |reason| Err(RequestFailure::new(ErrorCode::Failed, reason));
         assert_eq!(check_delivery(&report(0), None), Ok(()));
         assert_eq!(
             check_delivery(&report(1), None),

@@ -19,10 +19,10 @@ use crate::admin::operation::Handler;
 use crate::drain::OpenWork;
 
 /// Time limit for a restarted actor to run again.
-const START_WITHIN: Duration = Duration::from_secs(10);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval at which the actor's state is read meanwhile.
-const POLL_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Supervisor of the admin endpoint and the socket: a request that stopped them would have no response.
 const ADMIN_PATH: &str = "infrastructure/telemetry";
@@ -95,7 +95,7 @@ impl Handler for RestartActor {
         let (supervisor, id) = child(call.node, &path)?;
         let before = supervisor.which_child(id.clone()).await.map_err(with_hint)?.incarnation;
         supervisor.restart_running(id.clone()).await.map_err(with_hint)?;
-        let deadline = TokioClock.now() + START_WITHIN;
+        let deadline = TokioClock.now() + RESTART_TIMEOUT;
         loop {
             let now = supervisor.which_child(id.clone()).await;
             let now = now.map_err(|error| RequestFailure::new(ErrorCode::Unknown, error))?;
@@ -103,14 +103,14 @@ impl Handler for RestartActor {
                 return Ok(RestartedActor { path, incarnation: now.incarnation });
             }
             if TokioClock.now() >= deadline {
-                let why = now.last_exit.map(|reason| format!(": {reason}")).unwrap_or_default();
-                let why = format!(
-                    "{path} was stopped, but is not running again after {} s{why}",
-                    START_WITHIN.as_secs()
+                let reason = now.last_exit.map(|reason| format!(": {reason}")).unwrap_or_default();
+                let reason = format!(
+                    "{path} was stopped, but is not running again after {} s{reason}",
+                    RESTART_TIMEOUT.as_secs()
                 );
-                return Err(RequestFailure::new(ErrorCode::Failed, why));
+                return Err(RequestFailure::new(ErrorCode::Failed, reason));
             }
-            tokio::time::sleep(POLL_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -159,8 +159,9 @@ fn child(node: &NodeContext, text: &str) -> Result<(SupervisorHandle, ChildId), 
     })?;
     let admin = parse(ADMIN_PATH)?;
     if path.contains(&admin) || admin.contains(&path) {
-        let why = format!("{text} serves this request and cannot stop itself: restart the process");
-        return Err(RequestFailure::invalid(why));
+        let reason =
+            format!("{text} serves this request and cannot stop itself: restart the process");
+        return Err(RequestFailure::invalid(reason));
     }
     let parent = parse(parent)?;
     let supervisor = node.tree.get().and_then(|tree| tree.supervisor(&parent));
@@ -200,10 +201,10 @@ impl Handler for Drain {
             return Err(RequestFailure::unavailable("the node is starting"));
         }
         if !self.force {
-            node.consensus.try_begin_drain().await.map_err(|why| {
-                let why =
-                    format!("{why}. The node was not drained. `--force` overrides this check");
-                RequestFailure::new(ErrorCode::Conflict, why)
+            node.consensus.try_begin_drain().await.map_err(|reason| {
+                let reason =
+                    format!("{reason}. The node was not drained. `--force` overrides this check");
+                RequestFailure::new(ErrorCode::Conflict, reason)
             })?;
         }
         let OpenWork { left, holds } = node.drain.run(within).await;

@@ -43,13 +43,13 @@ async fn kv_txn_compares_existence_and_revisions() {
 async fn kv_restore_refuses_large_and_late_uploads() {
     let node = Node::start().await.unwrap();
     let context = node.admin_context();
-    for (len, code, why) in [
+    for (len, code, reason) in [
         ((4_u64 << 30) + 1, ErrorCode::Invalid, "at most 4294967296 bytes"),
         (4 << 30, ErrorCode::Unavailable, "did not send the backup in time"),
     ] {
         let (_client, upload) = tokio::io::duplex(1);
         let call = AdminCall { upload: Some(Box::new(upload)), ..call(&context, "kv_restore") };
-        assert_fails(respond(call, json!({ "len": len, "force": false })).await, code, why);
+        assert_fails(respond(call, json!({ "len": len, "force": false })).await, code, reason);
     }
 }
 

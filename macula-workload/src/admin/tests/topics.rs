@@ -29,7 +29,7 @@ fn publish_is_counted_and_fails_once_its_subscriber_is_dead() -> test::Result {
         assert_eq!(ask(&node, "topics", json!({})).await.unwrap()["published"], counts);
         mesh.crash(1).await;
         let dead = Some(SubscriberUncertainty::Dead { node: mesh.id(1) });
-        mesh.until(async || node.pubsub().uncertainty(&topic), |why| *why == dead).await?;
+        mesh.until(async || node.pubsub().uncertainty(&topic), |reason| *reason == dead).await?;
         assert_fails(
             publish(&node, false).await,
             ErrorCode::Unavailable,

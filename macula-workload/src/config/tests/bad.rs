@@ -260,7 +260,7 @@ fn missing_file_is_reported() {
 fn config_names_the_expected_and_the_found_value() {
     let long_name = format!("node.name = '{}'", "x".repeat(999));
     let many_tokens = format!("admin.tokens = [{}]", "{},".repeat(257));
-    for (text, why) in [
+    for (text, reason) in [
         ("pool.jitter = true", "must be a number, found true"),
         ("pool.jitter = 0x1", "must be a number, found the whole number 0x1"),
         ("pool.jitter = 2026-01-02", "found the date 2026-01-02"),
@@ -273,7 +273,7 @@ fn config_names_the_expected_and_the_found_value() {
         (&long_name, "bytes, found 999"),
         (&many_tokens, "has 257 entries, at most 256 are allowed"),
     ] {
-        crate::tests::assert_contains(Config::parse("macula.toml", text).unwrap_err(), why);
+        crate::tests::assert_contains(Config::parse("macula.toml", text).unwrap_err(), reason);
     }
     let [whole, float] = ["pool.jitter = 0", "pool.jitter = 0.0"].map(crate::tests::config_of);
     assert!(whole.same_values(&float));

@@ -35,7 +35,7 @@ fn rules_keep_callers_and_messages_from_another_tenant() -> test::Result {
             .call(&CartOp::Give("secret/1".to_owned()))
             .await;
         assert!(
-            matches!(&told, Err(Error::Failed(why)) if why.contains("may not call")),
+            matches!(&told, Err(Error::Failed(reason)) if reason.contains("may not call")),
             "{told:?}"
         );
         assert!(matches!(

@@ -50,12 +50,12 @@ async fn entity_call_names_the_value_that_cannot_be_encoded() {
     let node = Node::start().await.unwrap();
     node.spawn_entities(Entities::<Fragile>::new().on::<Fragile>()).await.unwrap();
     let entity = node.entity::<Fragile>("ada");
-    for (request, why) in [
+    for (request, reason) in [
         (Fragile::Broken, "the request Fragile cannot be encoded"),
         (Fragile::BreakReply, "the reply cannot be encoded"),
         (Fragile::BreakState, "the state of cart/ada cannot be encoded"),
     ] {
-        assert_contains(entity.call(&request).await.unwrap_err(), why);
+        assert_contains(entity.call(&request).await.unwrap_err(), reason);
         assert_eq!(entity.call(&Fragile::Intact).await, Ok(Fragile::Intact));
     }
 }
@@ -68,7 +68,7 @@ async fn entity_of_another_format_fails_and_keeps_its_state() {
     cart.call(&Add("tea".to_owned())).await.unwrap();
     let reply = other.call(&Items).await;
     assert!(
-        matches!(&reply, Err(Error::Unknown(why)) if why.contains("not with a u8")),
+        matches!(&reply, Err(Error::Unknown(reason)) if reason.contains("not with a u8")),
         "{reply:?}"
     );
 
@@ -77,7 +77,7 @@ async fn entity_of_another_format_fails_and_keeps_its_state() {
     node.spawn_entities(Entities::<Fragile>::new().on::<Items>()).await.unwrap();
     let reply = other.call(&Items).await;
     assert!(
-        matches!(&reply, Err(Error::Undecodable(why)) if why.contains("cart/ada")),
+        matches!(&reply, Err(Error::Undecodable(reason)) if reason.contains("cart/ada")),
         "{reply:?}"
     );
     stop().await.unwrap();

@@ -159,7 +159,7 @@ async fn full_embedded_store_still_has_space_for_keys_elections_and_deletions() 
         }
     };
     assert!(
-        matches!(&full, Error::Full(why) if why.contains("seven eighths")) && count > 15,
+        matches!(&full, Error::Full(reason) if reason.contains("seven eighths")) && count > 15,
         "{full} after {count}"
     );
     node.kv().put("other", "x".repeat(20_000)).await.unwrap();

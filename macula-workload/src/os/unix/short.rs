@@ -10,12 +10,12 @@ use crate::os::common::SOCKET_PATH_LEN_MAX;
 /// Path to the same file that is short enough for a socket. The path leads through an alias of the folder. So the
 /// socket stays at the configured path, however long that is, and every user finds it there.
 #[derive(Debug)]
-pub(super) struct Short {
+pub(super) struct ShortPath {
     path: PathBuf,
     _alias: Option<FolderAlias>,
 }
 
-impl Short {
+impl ShortPath {
     pub(super) fn of(path: &Path) -> io::Result<Self> {
         let (folder, name) = match (path.parent(), path.file_name()) {
             (Some(folder), Some(name)) if path.as_os_str().len() > SOCKET_PATH_LEN_MAX => {

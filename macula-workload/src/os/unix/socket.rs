@@ -12,7 +12,7 @@ use tokio::net::unix::OwnedReadHalf;
 pub(crate) use tokio::net::unix::OwnedWriteHalf as WriteHalf;
 
 pub(crate) use self::OwnerSocket as Listener;
-use super::short::Short;
+use super::short::ShortPath;
 
 /// The user that may do everything.
 const ROOT: u32 = 0;
@@ -32,7 +32,7 @@ impl OwnerSocket {
     ///
     /// If another file has that name, or a process listens there. Neither is changed.
     pub(crate) fn bind(path: &Path) -> io::Result<Self> {
-        let short = Short::of(path)?;
+        let short = ShortPath::of(path)?;
         let path = short.path();
         match std::fs::symlink_metadata(path) {
             Ok(existing) if !existing.file_type().is_socket() => {
@@ -47,15 +47,15 @@ impl OwnerSocket {
         }
         // The process id may be that of the killed process: in a container it is always 1.
         remove_temporary_files(path);
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(format!(".{}.new", std::process::id()));
-        let beside = PathBuf::from(beside);
-        let listener = UnixListener::bind(&beside)?;
-        let named = std::fs::set_permissions(&beside, std::fs::Permissions::from_mode(0o600))
-            .and_then(|()| std::fs::rename(&beside, path))
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(format!(".{}.new", std::process::id()));
+        let temporary = PathBuf::from(temporary);
+        let listener = UnixListener::bind(&temporary)?;
+        let named = std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o600))
+            .and_then(|()| std::fs::rename(&temporary, path))
             .and_then(|()| std::fs::metadata(path));
         if named.is_err() {
-            drop(std::fs::remove_file(&beside));
+            drop(std::fs::remove_file(&temporary));
         }
         named.map(|metadata| Self { listener, owner: metadata.uid() })
     }
@@ -92,5 +92,5 @@ pub(crate) fn split(stream: Stream) -> (OwnedReadHalf, WriteHalf) {
 }
 
 pub(crate) fn connect(path: &Path) -> io::Result<BlockingStream> {
-    BlockingStream::connect(Short::of(path)?.path())
+    BlockingStream::connect(ShortPath::of(path)?.path())
 }

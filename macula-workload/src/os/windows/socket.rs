@@ -31,8 +31,8 @@ const NAME_LEN_MAX: u64 = 256;
 const CHUNK_LEN_MAX: usize = 64 << 10;
 
 /// Time for which a client waits until the node accepts it, and the interval of its attempts.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-const CONNECT_EVERY: Duration = Duration::from_millis(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// `FILE_SHARE_READ | FILE_SHARE_DELETE`.
 const SHARE_ALL_BUT_WRITE: u32 = 1 | 4;
@@ -106,11 +106,11 @@ pub(crate) fn connect(path: &Path) -> io::Result<BlockingPipe> {
     if !has_writer(path) {
         return Err(ErrorKind::ConnectionRefused.into());
     }
-    let pipe = block_on(Some(CONNECT_WITHIN), async move {
+    let pipe = block_on(Some(CONNECT_TIMEOUT), async move {
         loop {
             match ClientOptions::new().open(&name) {
                 Err(error) if error.raw_os_error() == Some(ERROR_PIPE_BUSY) => {
-                    tokio::time::sleep(CONNECT_EVERY).await;
+                    tokio::time::sleep(CONNECT_RETRY_DELAY).await;
                 }
                 opened => return opened,
             }

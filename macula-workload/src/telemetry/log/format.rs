@@ -43,7 +43,7 @@ where
         let at = std::time::UNIX_EPOCH + TokioClock.since_epoch();
         let at = humantime::format_rfc3339_micros(at);
         let level = *event.metadata().level();
-        let (path, spans) = whereabouts(context);
+        let (path, spans) = path_and_spans(context);
         if let Self::Text { is_colored } = self {
             let (dim, color, plain) = match is_colored {
                 true => ("\u{1b}[2m", color(level), "\u{1b}[0m"),
@@ -83,8 +83,10 @@ const fn color(level: Level) -> &'static str {
     }
 }
 
-/// The path of the actor in which an event happens, and the other spans around it with their fields.
-fn whereabouts<S, N>(context: &FmtContext<'_, S, N>) -> (Option<Path>, Vec<(&'static str, String)>)
+/// Returns the path of the actor that logs an event, and the other spans around the event with their fields.
+fn path_and_spans<S, N>(
+    context: &FmtContext<'_, S, N>,
+) -> (Option<Path>, Vec<(&'static str, String)>)
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -103,13 +105,13 @@ where
     (path, spans)
 }
 
-/// The number in the fields of an actor's span: ractor writes the id of the 17th as `0.17`.
+/// Parses the number in the fields of an actor's span: ractor writes the id of the 17th as `0.17`.
 fn actor_number(fields: &str) -> Option<u64> {
     let (_, number) = fields.split_once("\"0.")?;
     number.split('"').next()?.parse().ok()
 }
 
-/// A span as JSON, from the objects that [`JsonFields`] has written.
+/// Returns a span as JSON, from the objects that [`JsonFields`] has written.
 fn span(name: &str, fields: &str) -> Value {
     let written = serde_json::Deserializer::from_str(fields).into_iter::<Map<String, Value>>();
     let mut span: Map<String, Value> = written.flatten().flatten().collect();
@@ -117,7 +119,7 @@ fn span(name: &str, fields: &str) -> Value {
     span.into()
 }
 
-/// Writes the fields of a span as a JSON object. Those that it gets later follow as another one.
+/// Formatter of a span's fields as a JSON object. Fields that are recorded later follow as another object.
 pub(super) struct JsonFields;
 
 impl<'writer> FormatFields<'writer> for JsonFields {

@@ -12,7 +12,7 @@ use crate::admin::op::timeout;
 
 /// Time limit for the first synchronisation with another member, after the node has begun to hold a
 /// bucket.
-const FIRST_WITHIN: Duration = Duration::from_secs(2);
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of members that have to take part in an operation, and the timeout for them.
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +36,7 @@ impl ReplicationLevel {
         Ok(Self { level, within: within_ms.map(timeout).transpose()? })
     }
 
-    pub(super) fn of<C: Crdt, T>(self, key: ReplicatedKey<C, T>) -> ReplicatedKey<C, T> {
+    pub(super) fn apply_to<C: Crdt, T>(self, key: ReplicatedKey<C, T>) -> ReplicatedKey<C, T> {
         let key = key.with_level(self.level);
         match self.within {
             Some(within) => key.timeout(within),
@@ -55,7 +55,7 @@ pub(super) fn bucket_of(key: &str) -> Result<&str, Error> {
 
 /// Holds a bucket during an operation, and releases it afterwards if it is empty: a mistyped name
 /// takes no memory.
-pub(super) async fn holding<T>(
+pub(super) async fn with_bucket<T>(
     crdts: &Crdts,
     bucket: &str,
     operation: impl Future<Output = Result<T, RequestFailure>>,
@@ -87,7 +87,13 @@ pub(super) async fn hold(crdts: &Crdts, bucket: &str) -> Result<(), Error> {
         return Ok(());
     }
     // A write does not depend on the result, and a read reports it later.
-    drop(crdts.key_in::<EwFlag, ()>(bucket, bucket).timeout(FIRST_WITHIN).read(|_flag| ()).await);
+    drop(
+        crdts
+            .key_in::<EwFlag, ()>(bucket, bucket)
+            .timeout(FIRST_SYNC_TIMEOUT)
+            .read(|_flag| ())
+            .await,
+    );
     Ok(())
 }
 
@@ -98,7 +104,7 @@ pub(super) async fn kinds_of(crdts: &Crdts, key: &str) -> Result<Vec<Kind>, Erro
 
 /// Reads a key at a level, whatever its type is, so that this node has the data of other members.
 pub(super) async fn fetch(crdts: &Crdts, key: &str, level: ReplicationLevel) -> Result<(), Error> {
-    match level.of(crdts.key::<EwFlag, ()>(key)).read(|_flag| ()).await {
+    match level.apply_to(crdts.key::<EwFlag, ()>(key)).read(|_flag| ()).await {
         Err(Error::Failed(UpdateFailure::Refused(UpdateRefused::OtherKind { .. }))) => Ok(()),
         read => read,
     }

@@ -19,7 +19,7 @@ trait ToJson: Crdt {
 
 /// Converts a value or element to JSON: decoded from `MessagePack`, else as text, else in
 /// hexadecimal.
-fn decoded(bytes: &[u8]) -> Value {
+fn decode_element(bytes: &[u8]) -> Value {
     match (decode(bytes), std::str::from_utf8(bytes)) {
         (Ok(ExactValue(value)), _) => value,
         (_, Ok(text)) => text.into(),
@@ -28,7 +28,7 @@ fn decoded(bytes: &[u8]) -> Value {
 }
 
 fn list<'a>(all: impl Iterator<Item = &'a std::sync::Arc<[u8]>>) -> Value {
-    all.map(|bytes| decoded(bytes)).collect()
+    all.map(|bytes| decode_element(bytes)).collect()
 }
 
 /// A number, or its digits if it is too large for readers of JSON.
@@ -38,7 +38,7 @@ fn number(value: i128) -> Value {
 
 impl ToJson for LwwRegister {
     fn to_json(&self) -> Value {
-        self.get().map_or(Value::Null, |bytes| decoded(bytes))
+        self.get().map_or(Value::Null, |bytes| decode_element(bytes))
     }
 }
 
@@ -94,7 +94,7 @@ impl ToJson for DwFlag {
 impl<V: ToJson> ToJson for OrMap<V> {
     fn to_json(&self) -> Value {
         let entry = |(key, value): (&std::sync::Arc<[u8]>, &V)| {
-            let name = match decoded(key) {
+            let name = match decode_element(key) {
                 Value::String(name) => name,
                 other => other.to_string(),
             };
@@ -146,16 +146,16 @@ pub(super) async fn value_of(
 
 #[cfg(test)]
 mod tests {
-    use super::decoded;
+    use super::decode_element;
     use serde_json::json;
 
     #[test]
     fn crdt_value_is_shown_for_any_encoding() {
         let packed = |value: serde_json::Value| rmp_serde::to_vec_named(&value).unwrap();
         for value in [json!("ada"), json!(7), json!({ "name": "ada", "age": [1, null] })] {
-            assert_eq!(decoded(&packed(value.clone())), value);
+            assert_eq!(decode_element(&packed(value.clone())), value);
         }
-        assert_eq!(decoded(b"raw text"), json!("raw text"));
-        assert_eq!(decoded(&[0xff, 0xfe, 0xc1]), json!({ "hex": "fffec1" }));
+        assert_eq!(decode_element(b"raw text"), json!("raw text"));
+        assert_eq!(decode_element(&[0xff, 0xfe, 0xc1]), json!({ "hex": "fffec1" }));
     }
 }

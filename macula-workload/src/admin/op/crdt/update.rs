@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::buckets::{ReplicationLevel, bucket_of, fetch, holding, kinds_of};
+use super::buckets::{ReplicationLevel, bucket_of, fetch, kinds_of, with_bucket};
 use super::{bucket_resource, local};
 use crate::admin::dispatch::AdminCall;
 use crate::admin::exact_value::ExactValue;
@@ -74,8 +74,8 @@ pub(crate) struct CrdtChangeResult {
     #[serde(skip_serializing_if = "Option::is_none")]
     wanted: Option<usize>,
     /// For a removal: true if the key or the element existed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    was_there: Option<bool>,
+    #[serde(rename = "was_there", skip_serializing_if = "Option::is_none")]
+    existed: Option<bool>,
 }
 
 impl Handler for CrdtChange {
@@ -86,7 +86,8 @@ impl Handler for CrdtChange {
             (&call.node.crdts, ReplicationLevel::parse(&self.level, self.within_ms)?);
         crdts.check(&self.key)?;
         let key = UntypedKey { crdts, key: &self.key, level };
-        holding(crdts, bucket_of(&self.key)?, key.apply(self.kind.as_deref(), self.update)).await
+        with_bucket(crdts, bucket_of(&self.key)?, key.apply(self.kind.as_deref(), self.update))
+            .await
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {
@@ -96,11 +97,11 @@ impl Handler for CrdtChange {
     fn shortfall(
         CrdtChangeResult { reached, members, wanted, .. }: &CrdtChangeResult,
     ) -> Option<RequestFailure> {
-        let why = format!(
+        let reason = format!(
             "{reached} of {members} members were reached in time, and {} were requested. The change is stored on this node and will reach the others: do not repeat the request",
             (*wanted)?
         );
-        Some(RequestFailure::new(ErrorCode::Failed, why))
+        Some(RequestFailure::new(ErrorCode::Failed, reason))
     }
 }
 
@@ -143,7 +144,7 @@ impl CrdtUpdate {
 }
 
 /// Returns true if a set contains an element.
-async fn has(crdts: &Crdts, key: &str, kinds: &[Kind], value: &Value) -> Result<bool, Error> {
+async fn contains(crdts: &Crdts, key: &str, kinds: &[Kind], value: &Value) -> Result<bool, Error> {
     let value = &ExactValue(value.clone());
     match kinds.first().map(Kind::as_str) {
         Some("or-set") => crdts.or_set(key).contains(value).await,
@@ -152,7 +153,7 @@ async fn has(crdts: &Crdts, key: &str, kinds: &[Kind], value: &Value) -> Result<
     }
 }
 
-/// A key, whatever its type.
+/// Key of any CRDT type.
 struct UntypedKey<'a> {
     crdts: &'a Crdts,
     key: &'a str,
@@ -171,31 +172,31 @@ impl UntypedKey<'_> {
         }
         let existing = kinds_of(crdts, key).await?;
         let kind = update.kind(kind, &existing);
-        let (done, was_there) = match update {
+        let (done, existed) = match update {
             CrdtUpdate::Count { by } => (self.count(kind?, by).await?, None),
             CrdtUpdate::Add { value } => (self.add(kind?, &ExactValue(value)).await, None),
             CrdtUpdate::Set { value } => (self.set(kind?, &ExactValue(value)).await?, None),
             CrdtUpdate::Take { value } => {
-                let was_there = has(crdts, key, &existing, &value).await?;
-                (self.take(kind?, &ExactValue(value)).await, Some(was_there))
+                let existed = contains(crdts, key, &existing, &value).await?;
+                (self.take(kind?, &ExactValue(value)).await, Some(existed))
             }
             CrdtUpdate::Remove {} => {
-                (self.of::<EwFlag>().remove().await, Some(!existing.is_empty()))
+                (self.typed::<EwFlag>().remove().await, Some(!existing.is_empty()))
             }
         };
         match done {
             Ok(UpdateOutcome { reached, members, .. }) => {
-                Ok(CrdtChangeResult { reached, members, wanted: None, was_there })
+                Ok(CrdtChangeResult { reached, members, wanted: None, existed })
             }
             Err(Error::Failed(UpdateFailure::NotReached { reached, wanted, members })) => {
-                Ok(CrdtChangeResult { reached, members, wanted: Some(wanted), was_there })
+                Ok(CrdtChangeResult { reached, members, wanted: Some(wanted), existed })
             }
             Err(error) => Err(error.into()),
         }
     }
 
-    fn of<C: Crdt>(&self) -> ReplicatedKey<C, ExactValue> {
-        self.level.of(self.crdts.key(self.key))
+    fn typed<C: Crdt>(&self) -> ReplicatedKey<C, ExactValue> {
+        self.level.apply_to(self.crdts.key(self.key))
     }
 
     async fn count(
@@ -204,26 +205,27 @@ impl UntypedKey<'_> {
         by: i64,
     ) -> Result<Result<UpdateOutcome, Error>, RequestFailure> {
         if kind == "pn-counter" {
-            return Ok(self.level.of(self.crdts.counter(self.key)).increment(by).await);
+            return Ok(self.level.apply_to(self.crdts.counter(self.key)).increment(by).await);
         }
-        let grown = u64::try_from(by);
-        let by = grown.map_err(|_less| RequestFailure::invalid("a g-counter cannot decrease"))?;
-        let key = self.of::<GCounter>();
+        let increment = u64::try_from(by);
+        let by =
+            increment.map_err(|_less| RequestFailure::invalid("a g-counter cannot decrease"))?;
+        let key = self.typed::<GCounter>();
         Ok(key.update(move |counter, write| counter.increment(by, write)).await)
     }
 
     async fn add(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
         match kind {
-            "g-set" => self.of::<GSet>().insert(value).await,
-            "lww-element-set" => self.of::<LwwElementSet>().insert(value).await,
-            _ => self.of::<OrSet>().insert(value).await,
+            "g-set" => self.typed::<GSet>().insert(value).await,
+            "lww-element-set" => self.typed::<LwwElementSet>().insert(value).await,
+            _ => self.typed::<OrSet>().insert(value).await,
         }
     }
 
     async fn take(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
         match kind {
-            "lww-element-set" => self.of::<LwwElementSet>().remove_element(value).await,
-            _ => self.of::<OrSet>().remove_element(value).await,
+            "lww-element-set" => self.typed::<LwwElementSet>().remove_element(value).await,
+            _ => self.typed::<OrSet>().remove_element(value).await,
         }
     }
 
@@ -233,8 +235,8 @@ impl UntypedKey<'_> {
         value: &ExactValue,
     ) -> Result<Result<UpdateOutcome, Error>, RequestFailure> {
         match kind {
-            "mv-register" => return Ok(self.of::<MvRegister>().set(value).await),
-            "lww-register" => return Ok(self.of::<LwwRegister>().set(value).await),
+            "mv-register" => return Ok(self.typed::<MvRegister>().set(value).await),
+            "lww-register" => return Ok(self.typed::<LwwRegister>().set(value).await),
             _ => {}
         }
         let on = match &value.0 {
@@ -243,10 +245,10 @@ impl UntypedKey<'_> {
         };
         let on = on.ok_or_else(|| RequestFailure::invalid("a flag must be true or false"))?;
         Ok(match (kind, on) {
-            ("dw-flag", true) => self.of::<DwFlag>().update(|flag, _| Ok(flag.enable())).await,
-            ("dw-flag", false) => self.of::<DwFlag>().update(DwFlag::disable).await,
-            (_, true) => self.of::<EwFlag>().update(EwFlag::enable).await,
-            (_, false) => self.of::<EwFlag>().update(|flag, _| Ok(flag.disable())).await,
+            ("dw-flag", true) => self.typed::<DwFlag>().update(|flag, _| Ok(flag.enable())).await,
+            ("dw-flag", false) => self.typed::<DwFlag>().update(DwFlag::disable).await,
+            (_, true) => self.typed::<EwFlag>().update(EwFlag::enable).await,
+            (_, false) => self.typed::<EwFlag>().update(|flag, _| Ok(flag.disable())).await,
         })
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::client;
 use crate::admin::dispatch::AdminCall;
-use crate::admin::download::{BackupDownload, TRANSFER_WITHIN};
+use crate::admin::download::{BackupDownload, TRANSFER_TIMEOUT};
 use crate::admin::failure::RequestFailure;
 use crate::admin::operation::Handler;
 
@@ -20,15 +20,15 @@ use crate::admin::operation::Handler;
 const BACKUP_LEN_MAX: u64 = 4 << 30;
 
 /// Time for which a request waits for the end of another backup or restore.
-const TURN_WITHIN: Duration = Duration::from_secs(10);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Permission for one backup or restore in this process, because each holds the whole store in memory.
-static TURN: Semaphore = Semaphore::const_new(1);
+static PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// Waits until no other backup or restore is in progress.
-async fn turn() -> Result<SemaphorePermit<'static>, RequestFailure> {
+async fn acquire_permit() -> Result<SemaphorePermit<'static>, RequestFailure> {
     let busy = "another backup or restore is in progress on this node: try again after its end";
-    let permit = timeout(TURN_WITHIN, TURN.acquire()).await.ok().and_then(Result::ok);
+    let permit = timeout(PERMIT_TIMEOUT, PERMIT.acquire()).await.ok().and_then(Result::ok);
     permit.ok_or_else(|| RequestFailure::new(ErrorCode::Overloaded, busy))
 }
 
@@ -46,10 +46,10 @@ impl Handler for KvBackup {
     type Response = BackupLength;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let turn = turn().await?;
+        let permit = acquire_permit().await?;
         let backup = client(call.node, None)?.backup().await?;
         let len = backup.as_bytes().len();
-        call.download = Some(BackupDownload { backup, _turn: turn });
+        call.download = Some(BackupDownload { backup, _permit: permit });
         Ok(BackupLength { len })
     }
 }
@@ -82,9 +82,9 @@ impl Handler for KvRestore {
                 "a backup has at most {BACKUP_LEN_MAX} bytes"
             )));
         };
-        let (_turn, mut bytes) = (turn().await?, Vec::new());
+        let (_permit, mut bytes) = (acquire_permit().await?, Vec::new());
         let received =
-            timeout(TRANSFER_WITHIN, upload.take(self.len).read_to_end(&mut bytes)).await;
+            timeout(TRANSFER_TIMEOUT, upload.take(self.len).read_to_end(&mut bytes)).await;
         let late =
             |_elapsed| RequestFailure::unavailable("the client did not send the backup in time");
         received.map_err(late)?.map_err(RequestFailure::unavailable)?;

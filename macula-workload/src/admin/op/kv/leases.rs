@@ -67,9 +67,9 @@ impl Handler for KvKeepAlive {
                 Err(RequestFailure::invalid(error))
             }
             Err(error) => Err(error.into()),
-            Ok(kept) => {
-                call.grant.lease_granted(kept.lease, kept.ttl);
-                Ok(kept.into())
+            Ok(renewed) => {
+                call.grant.lease_granted(renewed.lease, renewed.ttl);
+                Ok(renewed.into())
             }
         }
     }

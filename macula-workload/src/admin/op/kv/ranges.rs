@@ -65,7 +65,7 @@ impl Handler for KvRange {
             return Err(RequestFailure::invalid("the key does not begin with the prefix"));
         }
         let mut page = kv.range(first.clone(), to.clone(), max, level).await?;
-        while let Some(next) = missing(&page, max, keys_only, &first) {
+        while let Some(next) = continuation_key(&page, max, keys_only, &first) {
             let more = kv.range(next, to.clone(), max - page.items.len(), level).await?;
             page.has_more = more.has_more;
             page.items.extend(more.items);
@@ -97,11 +97,11 @@ fn next_key(key: &[u8]) -> Bytes {
 
 /// Returns the key to continue from if a page has too few keys. Keys alone take few bytes, and a
 /// page that ends with its first key would repeat itself.
-fn missing(page: &KeyPage, max: usize, keys_only: bool, first: &Bytes) -> Option<Bytes> {
+fn continuation_key(page: &KeyPage, max: usize, keys_only: bool, first: &Bytes) -> Option<Bytes> {
     let (last, _) = page.items.last().filter(|_last| page.has_more && page.items.len() < max)?;
     let is_short = page.items.len() == 1 && last == first;
-    let has_room = keys_only && page.items.len() < max.min(100 * PAGE_MAX);
-    (is_short || has_room).then(|| next_key(last))
+    let has_capacity = keys_only && page.items.len() < max.min(100 * PAGE_MAX);
+    (is_short || has_capacity).then(|| next_key(last))
 }
 
 /// Delete all keys with a prefix.

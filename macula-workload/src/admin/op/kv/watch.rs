@@ -129,11 +129,11 @@ impl EventSource for KeyChangeStream {
                 Err(error @ WatchError::NoAnswer(_)) if self.watch.is_overloaded() => {
                     Err(RequestFailure::new(ErrorCode::Overloaded, error))
                 }
-                Err(WatchError::NoAnswer(why)) if self.watch.denial().is_some() => {
-                    Err(RequestFailure::new(ErrorCode::Forbidden, why))
+                Err(WatchError::NoAnswer(reason)) if self.watch.denial().is_some() => {
+                    Err(RequestFailure::new(ErrorCode::Forbidden, reason))
                 }
-                Err(WatchError::NoAnswer(why)) => {
-                    tracing::warn!(why, "no voter responded to a watch; retrying");
+                Err(WatchError::NoAnswer(reason)) => {
+                    tracing::warn!(why = reason, "no voter responded to a watch; retrying");
                     continue;
                 }
                 Err(error @ WatchError::Refused(_)) => Err(error.into()),

@@ -14,7 +14,7 @@ use std::path::Path;
 
 pub(crate) use report::Suite;
 
-/// The suites by name, and what each runs.
+/// Runs a suite. Temporary files go into `folder`.
 pub(crate) fn run(suite: SuiteName, amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
     match suite {
         SuiteName::Supervision => supervision::run(amounts),
@@ -72,7 +72,7 @@ pub(crate) enum SuiteName {
 }
 
 /// Instructions to measure other systems on the same machine.
-pub(crate) const BESIDE: &str = "\
+pub(crate) const COMPARISON_HELP: &str = "\
 Example:
   macula bench rpc --scale 100
 

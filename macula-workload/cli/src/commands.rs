@@ -3,10 +3,10 @@
 //! Data goes to standard output and everything else to standard error. The exit code is 0 for
 //! success, 1 for a failure while running, and 2 for wrong usage or configuration.
 
-mod ask;
 mod backup;
 mod bundle;
 mod call;
+mod client;
 mod configuration;
 mod crdt;
 mod doctor;
@@ -21,6 +21,7 @@ mod identity;
 mod init;
 mod kv;
 mod manual;
+mod mesh;
 mod new;
 mod operate;
 mod passphrase;
@@ -48,7 +49,9 @@ use macula_workload::{Config, config, node};
 
 use crate::demo::DemoArgs;
 use crate::log::log;
-use crate::output::{StdoutClosed, escaped, print, print_bytes, print_json, print_styled, say};
+use crate::output::{
+    StdoutClosed, escaped, print, print_bytes, print_json, print_stderr, print_styled,
+};
 use crate::process::{CommandFailure, input, input_bytes, runtime};
 use crate::term::{AnsiStyle, Color};
 use crate::{bench, demo};
@@ -172,10 +175,10 @@ enum Command {
     Console(operate::ConsoleArgs),
     /// List the other nodes of the mesh.
     #[command(visible_alias = "members", after_help = "Example:\n  macula peers")]
-    Peers(ask::PeersArgs),
+    Peers(mesh::PeersArgs),
     /// List the requests that a running node has refused lately, and changes that were requested.
     #[command(after_help = "Example:\n  macula audit")]
-    Audit(ask::AuditArgs),
+    Audit(mesh::AuditArgs),
     /// Call procedures, and list their providers.
     #[command(subcommand)]
     Rpc(rpc::RpcCommand),
@@ -184,7 +187,7 @@ enum Command {
     Entity(entity::EntityCommand),
     /// Read and write records of the distributed hash table.
     #[command(subcommand)]
-    Dht(ask::DhtCommand),
+    Dht(mesh::DhtCommand),
     /// Read, write and watch the replicated key-value store.
     #[command(subcommand)]
     Kv(kv::KvCommand),
@@ -217,7 +220,7 @@ enum Command {
     /// Measure a subsystem and the raw layer below it, in the same run.
     #[command(
         after_help = "Example:\n  macula bench rpc --scale 100",
-        after_long_help = bench::BESIDE
+        after_long_help = bench::COMPARISON_HELP
     )]
     Bench(BenchArgs),
     /// Print a script with which a shell completes commands and options.
@@ -284,8 +287,8 @@ pub(crate) fn main() -> ExitCode {
         Err(mut error) => {
             // Help goes to standard output and is a success; clap knows which is which.
             let code = if error.use_stderr() { 2 } else { 0 };
-            let here = foreign::instead(&error);
-            if here.is_some() {
+            let hint = foreign::equivalent(&error);
+            if hint.is_some() {
                 // The suggestions of clap are unrelated commands.
                 [
                     ContextKind::SuggestedSubcommand,
@@ -299,10 +302,10 @@ pub(crate) fn main() -> ExitCode {
             // An argument in the message may come from another node.
             match escape::lines(&text) {
                 Cow::Borrowed(_) => drop(error.print()),
-                Cow::Owned(text) => say(text.trim_end()),
+                Cow::Owned(text) => print_stderr(text.trim_end()),
             }
-            if let Some(here) = here {
-                say(&format!("\nThe macula equivalent: {here}"));
+            if let Some(hint) = hint {
+                print_stderr(&format!("\nThe macula equivalent: {hint}"));
             }
             return ExitCode::from(code);
         }
@@ -333,11 +336,11 @@ fn run_command(command: Command) -> ExitCode {
         Command::Config(args) => configuration::run(&args),
         Command::LogLevel(args) => operate::log_level(&args),
         Command::Console(args) => operate::console(&args),
-        Command::Peers(args) => ask::peers(&args),
-        Command::Audit(args) => ask::audit(&args),
+        Command::Peers(args) => mesh::peers(&args),
+        Command::Audit(args) => mesh::audit(&args),
         Command::Entity(command) => entity::run(command),
         Command::Rpc(command) => rpc::run(&command),
-        Command::Dht(command) => ask::dht(&command),
+        Command::Dht(command) => mesh::dht(&command),
         Command::Kv(command) => kv::run(&command),
         Command::Backup(command) => backup::run(&command),
         Command::Crdt(command) => crdt::run(&command),
@@ -351,13 +354,13 @@ fn run_command(command: Command) -> ExitCode {
     };
     let (error, code) = match done {
         Ok(()) => return ExitCode::SUCCESS,
-        Err(CommandFailure::Ran(error)) if has_no_reader(&error) => return ExitCode::SUCCESS,
-        Err(CommandFailure::Ran(error)) => (error, 1),
+        Err(CommandFailure::Runtime(error)) if has_no_reader(&error) => return ExitCode::SUCCESS,
+        Err(CommandFailure::Runtime(error)) => (error, 1),
         Err(CommandFailure::Usage(error)) => (error, 2),
     };
-    say(&format!("macula: {}", error_text(&error)));
-    if let Some(failure) = error.downcast_ref::<ask::JsonFailure>() {
-        say(&escape::json(&failure.to_json().to_string()));
+    print_stderr(&format!("macula: {}", error_text(&error)));
+    if let Some(failure) = error.downcast_ref::<client::JsonFailure>() {
+        print_stderr(&escape::json(&failure.to_json().to_string()));
     }
     ExitCode::from(code)
 }
@@ -384,14 +387,14 @@ fn error_text(error: &anyhow::Error) -> String {
     })
 }
 
-/// A span of time.
+/// Parses a duration.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let example = "write a number with a unit, such as 10s or 500ms";
     humantime::parse_duration(text).map_err(|error| format!("{error}: {example}"))
 }
 
-/// A span of time in which something can happen.
-pub(crate) fn some_time(text: &str) -> Result<Duration, String> {
+/// Parses a duration that is greater than zero.
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     let span = duration(text)?;
     if span.is_zero() { Err("the duration must be greater than zero".to_owned()) } else { Ok(span) }
 }
@@ -399,25 +402,29 @@ pub(crate) fn some_time(text: &str) -> Result<Duration, String> {
 /// Reads the layers of a configuration. For a folder that is the file in it which `macula init` makes.
 pub(crate) fn load(file: Option<&Path>, sets: &[String]) -> Result<Config, CommandFailure> {
     let file = file.map(realm::configuration_in);
-    // Variables that are not text are no configuration.
-    let env = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    Config::load(file.as_deref(), env, sets).map_err(|errors| CommandFailure::Usage(errors.into()))
+    Config::load(file.as_deref(), text_variables(), sets)
+        .map_err(|errors| CommandFailure::Usage(errors.into()))
+}
+
+/// Returns the environment variables that are valid UTF-8. Others are no configuration.
+fn text_variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
 /// Converts the error of a node that did not start. Errors of the configuration or the identity are
 /// wrong usage.
-fn unstarted(error: node::Error) -> CommandFailure {
+fn start_failure(error: node::Error) -> CommandFailure {
     use node::Error as E;
     match error {
         E::Config(_) | E::Identity(_) => CommandFailure::Usage(error.into()),
-        _ => CommandFailure::Ran(error.into()),
+        _ => CommandFailure::Runtime(error.into()),
     }
 }
 
 fn run_bench(args: &BenchArgs) -> Result<(), CommandFailure> {
     if cfg!(debug_assertions) {
-        say("this is a debug build: figures count only with --release");
+        print_stderr("this is a debug build: figures count only with --release");
     }
     let amounts = bench::Amounts { scale: args.scale as usize, seed: args.seed, large: args.large };
     let suite = bench::run(args.suite, amounts, &args.dir)?;

@@ -1,13 +1,13 @@
 //! `macula demo`: a game lobby on some nodes that is broken while it runs, and heals.
 
+mod cluster;
 mod duel;
 mod game;
 mod lobby;
 mod matchmaker;
+mod narrator;
 mod scores;
 mod story;
-mod tell;
-mod world;
 
 use clap::Args;
 
@@ -15,8 +15,8 @@ use crate::log::log;
 use crate::process::{CommandFailure, runtime};
 use crate::term::{AnsiStyle, Color};
 
+use narrator::Narrator;
 use story::Story;
-use tell::Narrator;
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {

@@ -69,7 +69,7 @@ pub(crate) fn is_raw(raw: bool) -> bool {
 }
 
 /// Prints a message on standard error. That may be closed, which is no failure.
-pub(crate) fn say(text: &str) {
+pub(crate) fn print_stderr(text: &str) {
     drop(write_err(format!("{}\n", escape::lines(text)).as_bytes()));
 }
 

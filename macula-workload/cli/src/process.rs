@@ -10,14 +10,14 @@ use macula_workload::health::check_thread_limit;
 #[derive(Debug)]
 pub(crate) enum CommandFailure {
     /// The command failed while running: exit code 1.
-    Ran(anyhow::Error),
+    Runtime(anyhow::Error),
     /// Wrong usage or configuration: exit code 2.
     Usage(anyhow::Error),
 }
 
 impl From<anyhow::Error> for CommandFailure {
     fn from(error: anyhow::Error) -> Self {
-        Self::Ran(error)
+        Self::Runtime(error)
     }
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn input_bytes(max: usize) -> Result<Vec<u8>, CommandFailure> {
     let mut bytes = Vec::new();
     let enough = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
     std::io::stdin().take(enough).read_to_end(&mut bytes).map_err(|error| {
-        CommandFailure::Ran(anyhow::Error::new(error).context("cannot read standard input"))
+        CommandFailure::Runtime(anyhow::Error::new(error).context("cannot read standard input"))
     })?;
     if bytes.len() > max {
         let text = format!("standard input is longer than {max} bytes");

@@ -110,7 +110,7 @@ impl AnsiStyle {
         let mut parts = vec![state];
         match (node.kind, node.strategy) {
             (ChildKind::Supervisor, Some(strategy)) => {
-                parts.push(self.dim(&format!("{strategy:?}").to_lowercase_words()));
+                parts.push(self.dim(&snake_case(&format!("{strategy:?}"))));
             }
             (ChildKind::Supervisor, None) if node.dynamic => parts.push(self.dim("dynamic")),
             _ => {}
@@ -139,22 +139,16 @@ fn purpose_in_election(parent: &TreeNode, child: &TreeNode) -> Option<&'static s
     }
 }
 
-trait Words {
-    fn to_lowercase_words(&self) -> String;
-}
-
-impl Words for String {
-    /// `OneForAll` as OTP spells it.
-    fn to_lowercase_words(&self) -> String {
-        let mut words = Self::new();
-        for character in self.chars() {
-            if character.is_uppercase() && !words.is_empty() {
-                words.push('_');
-            }
-            words.extend(character.to_lowercase());
+/// Converts `OneForAll` to `one_for_all`, as OTP spells it.
+fn snake_case(name: &str) -> String {
+    let mut snake = String::new();
+    for character in name.chars() {
+        if character.is_uppercase() && !snake.is_empty() {
+            snake.push('_');
         }
-        words
+        snake.extend(character.to_lowercase());
     }
+    snake
 }
 
 /// Returns the restarts of an actor and of all actors below it.

@@ -1,5 +1,5 @@
-//! The suite of replicated types: what an update costs beside a plain collection, what goes over the wire,
-//! what a comparison of two replicas costs in proportion to what differs, and whether memory stays as it is.
+//! The CRDT suite: cost of updates compared with plain collections, bytes on the wire, cost of anti-entropy for each
+//! key that differs, and growth of memory.
 
 mod beside;
 mod mesh;
@@ -36,7 +36,7 @@ pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
     Ok(Suite { seed: Some(amounts.seed), ..Suite::new("crdt", results) })
 }
 
-/// A bucket of a replica, without any limit that matters.
+/// Returns the bucket of a replica, with limits that no benchmark reaches.
 fn bucket(node: u64) -> anyhow::Result<Bucket> {
     let limits = Limits { elements_max: 1 << 30, ..Limits::default() };
     Ok(Bucket::new(ReplicaId { node, incarnation: 1 }, limits)?)

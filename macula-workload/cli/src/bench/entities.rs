@@ -12,7 +12,7 @@ use macula_workload::Node;
 pub(crate) use self::counter::host;
 use self::counter::{COLD_IDLE, Cold, ECHO, Hot, VALUE_LEN, Work};
 use self::load::{CallTimings, run_callers};
-use super::kv::cluster::{KvTestbed, WITHIN};
+use super::kv::cluster::{KvTestbed, TIMEOUT};
 use super::kv::disk::ScratchDir;
 use super::report::{Measure, Suite, quantile};
 use super::{Amounts, round_count};
@@ -27,11 +27,11 @@ const ENTITIES: usize = 10_000;
 const LARGE: usize = 1_000_000;
 
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
-    let place = ScratchDir::new(folder)?;
+    let scratch = ScratchDir::new(folder)?;
     let runtime = crate::process::runtime()?;
     let results = runtime.block_on(async {
-        let mut cluster = KvTestbed::start(&place, &["--host-bench-entities"]).await?;
-        moves::balanced(&cluster).await?;
+        let mut cluster = KvTestbed::start(&scratch, &["--host-bench-entities"]).await?;
+        moves::wait_balanced(&cluster).await?;
         let (node, scale) = (cluster.client().clone(), amounts.scale);
         let mut results = Vec::new();
         if amounts.large {
@@ -45,7 +45,7 @@ pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
         cluster.stop().await?;
         anyhow::Ok(results)
     })?;
-    Ok(Suite { disk: Some(place.described()), ..Suite::new("entities", results) })
+    Ok(Suite { disk: Some(scratch.describe()), ..Suite::new("entities", results) })
 }
 
 /// Sends `count` requests to the entities with the numbers below `entities`.
@@ -60,7 +60,7 @@ async fn hot(
         Ok(node
             .entity::<Hot>((number % entities).to_string())
             .call(&work)
-            .timeout(WITHIN)
+            .timeout(TIMEOUT)
             .await
             .map(drop)?)
     })
@@ -79,7 +79,7 @@ async fn cold(
         Ok(node
             .entity::<Cold>((first + number).to_string())
             .call(&work)
-            .timeout(WITHIN)
+            .timeout(TIMEOUT)
             .await
             .map(drop)?)
     })
@@ -90,7 +90,7 @@ async fn puts(node: &Node, callers: usize, count: usize) -> anyhow::Result<CallT
     run_callers(node, callers, count, |node, number| async move {
         Ok(node
             .kv()
-            .timeout(WITHIN)
+            .timeout(TIMEOUT)
             .put(format!("bench/{}", number % ENTITIES), vec![7; VALUE_LEN])
             .await
             .map(drop)?)

@@ -1,5 +1,5 @@
-//! The suite of agreement: keys and values that three voters agree upon, each a process of its own of this
-//! very binary with its files on one disk, beside that disk by itself in the same run.
+//! The key-value suite: three voters, each a process of this binary with its files on one disk, compared with plain
+//! writes to that disk in the same run.
 
 pub(super) mod cluster;
 pub(super) mod disk;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use macula_workload::kv::Consistency;
 
-use self::cluster::{KvTestbed, WITHIN};
+use self::cluster::{KvTestbed, TIMEOUT};
 use self::disk::{PlainFile, VALUE_LEN};
 use self::load::{KvOperation, Load, rate};
 use super::report::{Measure, Suite, quantile};
@@ -42,20 +42,20 @@ struct KeyValueSamples {
 
 /// Runs the suite, with its files in a folder of its own in `folder`.
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
-    let place = disk::ScratchDir::new(folder)?;
+    let scratch = disk::ScratchDir::new(folder)?;
     let runtime = crate::process::runtime()?;
-    let (samples, failovers) = runtime.block_on(measure(amounts.scale, &place))?;
-    let disk = place.described();
+    let (samples, failovers) = runtime.block_on(measure(amounts.scale, &scratch))?;
+    let disk = scratch.describe();
     Ok(Suite { disk: Some(disk), ..Suite::new("kv", report(samples, failovers)) })
 }
 
 async fn measure(
     scale: usize,
-    place: &disk::ScratchDir,
+    scratch: &disk::ScratchDir,
 ) -> anyhow::Result<(KeyValueSamples, Vec<f64>)> {
-    let mut plain = PlainFile::new(place)?;
-    let mut cluster = KvTestbed::start(place, &[]).await?;
-    let load = Load::new(cluster.kv().timeout(WITHIN), VALUE_LEN);
+    let mut plain = PlainFile::new(scratch)?;
+    let mut cluster = KvTestbed::start(scratch, &[]).await?;
+    let load = Load::new(cluster.kv().timeout(TIMEOUT), VALUE_LEN);
     let part = |whole: usize, callers: usize| (whole / scale / ROUNDS / callers).max(1);
     let mut samples = KeyValueSamples::default();
     load.run(KvOperation::Put, 64, 1).await?;
@@ -78,7 +78,7 @@ async fn measure(
         samples.linearizable.push(get.rate());
         let get = load.run(KvOperation::Get(Consistency::Lease), 64, part(100_000, 64)).await?;
         samples.lease.push(get.rate());
-        samples.events.push(load.watched(WATCHES, part(5_000, 1)).await?);
+        samples.events.push(load.watch_rate(WATCHES, part(5_000, 1)).await?);
     }
     let failovers = failover::measure(&mut cluster, (FAILOVERS / scale).max(2)).await?;
     cluster.stop().await?;
@@ -90,8 +90,9 @@ fn micros(times: &[Duration]) -> impl Iterator<Item = f64> {
 }
 
 fn report(mut samples: KeyValueSamples, mut failovers: Vec<f64>) -> Vec<Measure> {
-    let mut of =
-        |of: fn(&mut KeyValueSamples) -> &mut Vec<f64>, part| quantile(of(&mut samples), part);
+    let mut of = |select: fn(&mut KeyValueSamples) -> &mut Vec<f64>, part| {
+        quantile(select(&mut samples), part)
+    };
     let (append, append_p99) = (of(|all| &mut all.append, 0.5), of(|all| &mut all.append, 0.99));
     let append_64 = of(|all| &mut all.append_64, 0.5);
     let append_1024 = of(|all| &mut all.append_1024, 0.5);

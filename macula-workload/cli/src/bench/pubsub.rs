@@ -34,7 +34,7 @@ const FRAME_LEN: usize = macula_core::wire::HEADER_LEN + BODY_LEN;
 const FRAMES: usize = 256;
 
 /// Number of subscribers in the fan-out measurement.
-const AUDIENCE: usize = 32;
+const FAN_OUT: usize = 32;
 
 /// Number of subscriptions in the measurement with many.
 const SUBSCRIPTIONS: usize = 100_000;
@@ -75,7 +75,7 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     let nodes = PubSubTestbed::start(&realm, 1, Sharing::All).await?;
     let part = |whole: usize| (whole / scale / ROUNDS).max(100);
     let mut samples = MessageSamples::default();
-    let (count, promised) = (part(5_000_000), PublishOptions::at_least_once());
+    let (count, at_least_once) = (part(5_000_000), PublishOptions::at_least_once());
     let plain = PublishOptions::default();
     let mut feed = nodes.feed("feed").await?;
     feed.run(part(500_000), plain).await?;
@@ -85,7 +85,7 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
         let took = raw.frames(count, BODY_LEN).await?;
         samples.frames.push(rate(count, took.as_secs_f64()));
         samples.one_to_one.push(feed.run(count, plain).await?);
-        samples.acknowledged.push(feed.run(count, promised).await?);
+        samples.acknowledged.push(feed.run(count, at_least_once).await?);
         let took = raw.bulk(1, count * FRAME_LEN, FRAMES * FRAME_LEN).await?;
         samples.bulk.push(rate(count, took.as_secs_f64()));
     }
@@ -97,17 +97,17 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
         samples.latency_p99.push(quantile(&mut latencies, 0.99));
     }
     let subscriptions = (SUBSCRIPTIONS / scale).max(100);
-    let others = nodes.subscribe_beside(subscriptions)?;
+    let others = nodes.subscribe_unrelated(subscriptions)?;
     let mut wild = nodes.feed("w.feed.one").await?;
     for _ in 0..ROUNDS {
-        samples.wildcards.push(wild.run(count / 2, promised).await?);
+        samples.wildcards.push(wild.run(count / 2, at_least_once).await?);
     }
     drop((others, wild, feed));
     nodes.stop().await?;
     let count = part(1_000_000);
     samples.framed = unbatched(&realm, count, Sharing::Writes).await?;
     samples.written = unbatched(&realm, count, Sharing::Nothing).await?;
-    fan_out(&realm, (AUDIENCE / scale).max(2), part(200_000), &mut samples).await?;
+    fan_out(&realm, (FAN_OUT / scale).max(2), part(200_000), &mut samples).await?;
     let mut results = report(samples);
     results.push(with_metrics(&realm, part(2_000_000)).await?);
     Ok(results)
@@ -132,7 +132,7 @@ async fn with_metrics(realm: &EphemeralRealm, count: usize) -> anyhow::Result<Me
     Ok(measured)
 }
 
-/// The same with one message in each batch.
+/// Measures the rates with one message in each batch.
 async fn unbatched(
     realm: &EphemeralRealm,
     count: usize,
@@ -151,11 +151,11 @@ async fn unbatched(
 
 async fn fan_out(
     realm: &EphemeralRealm,
-    audience: usize,
+    subscribers: usize,
     count: usize,
     samples: &mut MessageSamples,
 ) -> anyhow::Result<()> {
-    let nodes = PubSubTestbed::start(realm, audience, Sharing::All).await?;
+    let nodes = PubSubTestbed::start(realm, subscribers, Sharing::All).await?;
     let mut feed = nodes.feed("feed").await?;
     for _ in 0..ROUNDS {
         samples.fan_out.push(feed.run(count, PublishOptions::at_least_once()).await?);
@@ -165,7 +165,8 @@ async fn fan_out(
 }
 
 fn report(mut samples: MessageSamples) -> Vec<Measure> {
-    let mut median = |of: fn(&mut MessageSamples) -> &mut Vec<f64>| quantile(of(&mut samples), 0.5);
+    let mut median =
+        |select: fn(&mut MessageSamples) -> &mut Vec<f64>| quantile(select(&mut samples), 0.5);
     let one_to_one = median(|samples| &mut samples.one_to_one);
     let frames = median(|samples| &mut samples.frames);
     let bulk = median(|samples| &mut samples.bulk);

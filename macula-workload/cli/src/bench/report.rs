@@ -51,7 +51,7 @@ impl Measure {
         Self { note: Some(note), ..self }
     }
 
-    /// Sets the figure beside another of the same run.
+    /// Sets the baseline: another figure of the same run.
     pub(crate) fn against(self, baseline: &'static str, value: f64) -> Self {
         let ratio = if value == 0.0 { None } else { Some(self.value / value) };
         Self { baseline: Some(baseline), baseline_value: Some(value), ratio, ..self }
@@ -72,18 +72,18 @@ pub(super) fn quantile(samples: &mut [f64], part: f64) -> f64 {
     samples.get(at).copied().unwrap_or(0.0)
 }
 
-/// The resident memory of this process.
+/// Returns the resident memory of this process, in bytes.
 pub(super) fn resident_bytes() -> anyhow::Result<u64> {
     crate::os::resident_bytes_of(std::process::id())
 }
 
 impl Suite {
-    /// The figures without a seed.
+    /// Returns a result without a seed.
     pub(crate) const fn new(suite: &'static str, results: Vec<Measure>) -> Self {
         Self { suite, seed: None, disk: None, results }
     }
 
-    /// The figures as a table for people.
+    /// Formats the figures as a table.
     pub(crate) fn table(&self) -> String {
         let seed = self.seed.map_or_else(String::new, |seed| format!(", seed {seed}"));
         let disk = self.disk.as_ref().map_or_else(String::new, |disk| format!(", files in {disk}"));

@@ -11,13 +11,13 @@ use macula_workload::admin::op;
 use macula_workload::kv::Backup;
 use serde_json::{Value, json};
 
-use super::ask::{TargetArgs, exchange, tell};
+use super::client::{TargetArgs, exchange, print_response};
 use super::report::{as_u64, count, details, field, number, report};
-use super::{CommandFailure, input_bytes, print, print_bytes, print_json, say};
+use super::{CommandFailure, input_bytes, print, print_bytes, print_json, print_stderr};
 use crate::output::is_terminal;
 
 /// File name that stands for standard input or output.
-const STANDARD: &str = "-";
+const STDIO: &str = "-";
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum BackupCommand {
@@ -74,10 +74,10 @@ pub(super) fn run(command: &BackupCommand) -> Result<(), CommandFailure> {
 }
 
 fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
-    let is_piped = file == Path::new(STANDARD);
+    let is_piped = file == Path::new(STDIO);
     if is_piped && (target.json || is_terminal()) {
-        let why = "with - the backup goes to standard output, which must be a file or a pipe, without --json";
-        return Err(CommandFailure::Usage(anyhow!(why)));
+        let reason = "with - the backup goes to standard output, which must be a file or a pipe, without --json";
+        return Err(CommandFailure::Usage(anyhow!(reason)));
     }
     let (_response, bytes) = exchange(target, op::KvBackup {}, &[])?;
     let backup = Backup::from_bytes(bytes).context("the node has sent an invalid backup")?;
@@ -85,7 +85,7 @@ fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
         // A closed output is a failure here: the reader has only a part of the backup.
         print_bytes(backup.as_bytes())
             .map_err(|error| anyhow!("cannot write the backup: {error}"))?;
-        say(&summary("saved", &describe(&backup)));
+        print_stderr(&summary("saved", &describe(&backup)));
         return Ok(());
     }
     write(file, backup.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
@@ -96,21 +96,21 @@ fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
 fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     // A link stays, and its target is replaced.
     let file = std::fs::canonicalize(file).unwrap_or_else(|_none| file.to_owned());
-    if std::fs::metadata(&file).is_ok_and(|there| !there.is_file()) {
+    if std::fs::metadata(&file).is_ok_and(|existing| !existing.is_file()) {
         return Err(std::io::Error::other("the path exists and is not a regular file"));
     }
-    let mut beside = file.as_os_str().to_owned();
-    beside.push(format!(".{}.part", std::process::id()));
+    let mut temporary = file.as_os_str().to_owned();
+    temporary.push(format!(".{}.part", std::process::id()));
     // An earlier process with the same id may have left the file.
-    drop(std::fs::remove_file(&beside));
+    drop(std::fs::remove_file(&temporary));
     let mut part = create_file(
         OpenOptions::new().write(true).create_new(true),
-        beside.as_ref(),
+        temporary.as_ref(),
         PRIVATE_MODE,
     )?;
     let written = part.write_all(bytes).and_then(|()| part.sync_all());
-    if let Err(error) = written.and_then(|()| std::fs::rename(&beside, &file)) {
-        drop(std::fs::remove_file(&beside));
+    if let Err(error) = written.and_then(|()| std::fs::rename(&temporary, &file)) {
+        drop(std::fs::remove_file(&temporary));
         return Err(error);
     }
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
@@ -119,7 +119,7 @@ fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
 
 /// Reads a backup, and verifies it.
 fn read(file: &Path) -> Result<Backup, CommandFailure> {
-    let bytes = match file == Path::new(STANDARD) {
+    let bytes = match file == Path::new(STDIO) {
         true => input_bytes(usize::MAX)?,
         false => std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?,
     };
@@ -129,13 +129,13 @@ fn read(file: &Path) -> Result<Backup, CommandFailure> {
 fn restore(backup: &Backup, force: bool, target: &TargetArgs) -> Result<(), CommandFailure> {
     let request = op::KvRestore { len: as_u64(backup.as_bytes().len()), force };
     let (done, _none) = exchange(target, request, backup.as_bytes())?;
-    tell(target, &done, |done| {
+    print_response(target, &done, |done| {
         let keys = count(number(done, "keys"), "key", "keys");
         let verdict = format!("restored {keys} of revision {}", field(done, "backup_revision"));
         report(&verdict, &details(done, &["revision", "leases", "deleted"]), "")
     })?;
     if number(&done, "revision") < backup.revision() {
-        say(
+        print_stderr(
             "macula: this cluster has lower revisions and fencing tokens than the backup's, so resources that have stored a token refuse its leaders. Reset these tokens, or restore into a cluster that is founded now",
         );
     }

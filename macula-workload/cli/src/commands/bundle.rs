@@ -1,4 +1,4 @@
-//! `macula bundle`: one file with what a report of a bug needs, without keys, tokens and user data.
+//! `macula bundle`: one file for a bug report, without keys, tokens and user data.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use macula_core::escape;
 use macula_workload::admin::{AdminRequest, op};
 use serde_json::{Map, Value, json};
 
-use super::ask::{TargetArgs, ask, socket};
+use super::client::{TargetArgs, send, socket};
 use super::{CommandFailure, print};
 
 #[derive(Debug, clap::Args)]
@@ -22,7 +22,7 @@ pub(super) struct BundleArgs {
 
 /// Returns the requests to the node, by their names in the file. No response contains keys, values
 /// or messages of users.
-fn questions() -> [(&'static str, AdminRequest); 11] {
+fn requests() -> [(&'static str, AdminRequest); 11] {
     [
         ("tree", op::Tree {}.into()),
         ("events", op::RecentEvents {}.into()),
@@ -39,17 +39,17 @@ fn questions() -> [(&'static str, AdminRequest); 11] {
 }
 
 pub(super) fn run(args: &BundleArgs) -> Result<(), CommandFailure> {
-    let status = ask(&args.target, op::Status {})?;
+    let status = send(&args.target, op::Status {})?;
     let socket = socket(&args.target)?;
     let mut bundle = Map::new();
     bundle.insert("version".to_owned(), env!("CARGO_PKG_VERSION").into());
     bundle.insert("system".to_owned(), system());
     bundle.insert("configuration".to_owned(), configuration(&args.target));
-    for (name, request) in questions() {
+    for (name, request) in requests() {
         // A request that fails may be the very bug.
-        let answer =
+        let response =
             request.send(&socket).unwrap_or_else(|error| json!({ "error": error.to_string() }));
-        bundle.insert(name.to_owned(), answer);
+        bundle.insert(name.to_owned(), response);
     }
     let id: String =
         status.get("node").and_then(Value::as_str).unwrap_or("node").chars().take(8).collect();
@@ -74,7 +74,7 @@ fn system() -> Value {
     })
 }
 
-/// The configuration as it was written. Keys and tokens are in files of their own.
+/// Returns the text of the configuration. Keys and tokens are in files of their own.
 fn configuration(target: &TargetArgs) -> Value {
     let path = target.configuration().ok().flatten();
     path.and_then(|path| std::fs::read_to_string(path).ok()).map_or(Value::Null, Value::String)

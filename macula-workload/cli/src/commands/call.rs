@@ -15,10 +15,10 @@ use macula_workload::{Config, Node, NodeId};
 use serde_json::Value;
 
 use super::typed::argument;
-use super::{CommandFailure, load, log, print_json, runtime, some_time};
+use super::{CommandFailure, load, log, positive_duration, print_json, runtime};
 
 /// Interval of checks whether the address of the node is known.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct CallArgs {
@@ -42,11 +42,11 @@ pub(super) struct CallArgs {
     addresses: Vec<SocketAddr>,
     /// Time limit of the call, including the connection setup.
     #[arg(long, value_name = "DURATION", default_value = "5s",
-          value_parser = some_time)]
+          value_parser = positive_duration)]
     within: Duration,
 }
 
-/// A name under which an actor can be served.
+/// Parses a name under which an actor can be served.
 fn name(text: &str) -> Result<String, InvalidId> {
     match text {
         "" => Err(InvalidId::Empty),
@@ -71,55 +71,55 @@ pub(super) fn run(args: &CallArgs) -> Result<(), CommandFailure> {
 }
 
 async fn call(args: &CallArgs, config: Config, input: &AnyValue) -> Result<(), CommandFailure> {
-    let is_reached = args.addresses.is_empty() || args.node.parse::<NodeId>().is_err();
-    let joins = is_reached && !config.mesh.bootstrap.seeds.is_empty();
+    let needs_discovery = args.addresses.is_empty() || args.node.parse::<NodeId>().is_err();
+    let joins = needs_discovery && !config.mesh.bootstrap.seeds.is_empty();
     let node = match Node::builder().config(config).start().await {
         Ok(node) => node,
-        Err(error) => return Err(super::unstarted(error)),
+        Err(error) => return Err(super::start_failure(error)),
     };
-    let answer = ask(&node, args, input, joins).await;
+    let response = call_actor(&node, args, input, joins).await;
     // A response counts, whether the node stops cleanly or not.
     let stopped = node.stop().await;
-    print_json(&answer?)?;
+    print_json(&response?)?;
     stopped.map_err(anyhow::Error::from)?;
     Ok(())
 }
 
-async fn ask(
+async fn call_actor(
     node: &Node,
     args: &CallArgs,
     input: &AnyValue,
     joins: bool,
 ) -> Result<Value, CommandFailure> {
     let deadline = TokioClock.now() + args.within;
-    let asked = find(node, &args.node, joins.then_some(deadline)).await?;
-    if node.id() == asked {
+    let callee = resolve_node(node, &args.node, joins.then_some(deadline)).await?;
+    if node.id() == callee {
         let text =
             "this configuration belongs to the called node: use the configuration of another node";
         return Err(CommandFailure::Usage(anyhow!(text)));
     }
-    node.mesh().add_address(asked, args.addresses.iter().copied());
-    let actor = node.remote(asked).handle::<AnyValue, AnyValue>(&args.name);
+    node.mesh().add_address(callee, args.addresses.iter().copied());
+    let actor = node.remote(callee).handle::<AnyValue, AnyValue>(&args.name);
     if !joins {
-        let answer = actor.timeout(args.within).call(input).await;
-        return Ok(answer.map_err(anyhow::Error::from)?.0);
+        let response = actor.timeout(args.within).call(input).await;
+        return Ok(response.map_err(anyhow::Error::from)?.0);
     }
     // The node learns the address from the mesh within moments.
     let actor = actor.wait_for_ready();
     loop {
         let left = deadline.saturating_duration_since(TokioClock.now());
         match actor.timeout(left).call(input).await {
-            Err(CallError::Unavailable(Unavailability::NoAddress)) if left > LOOK_EVERY => {
-                tokio::time::sleep(LOOK_EVERY).await;
+            Err(CallError::Unavailable(Unavailability::NoAddress)) if left > POLL_INTERVAL => {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            answer => return Ok(answer.map_err(anyhow::Error::from)?.0),
+            response => return Ok(response.map_err(anyhow::Error::from)?.0),
         }
     }
 }
 
 /// Resolves the target node. Until the deadline, waits for the mesh to provide the names of the
 /// nodes.
-async fn find(
+async fn resolve_node(
     node: &Node,
     text: &str,
     deadline: Option<Instant>,
@@ -133,7 +133,7 @@ async fn find(
             Err(NodeResolveError::Unknown(_))
                 if deadline.is_some_and(|end| TokioClock.now() < end) =>
             {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(error) => return Err(CommandFailure::Usage(error.into())),
         }

@@ -7,7 +7,7 @@ use macula_workload::admin::op;
 use macula_workload::{Config, config};
 use serde_json::{Value, json};
 
-use super::ask::{TargetArgs, ask, tell};
+use super::client::{TargetArgs, print_response, send};
 use super::operate::text;
 use super::{CommandFailure, home, load, print, print_json, realm, run};
 
@@ -70,8 +70,8 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), CommandFailure> {
 
 /// Prints the keys that are set on a running node.
 fn show(target: &TargetArgs) -> Result<(), CommandFailure> {
-    let config = ask(target, op::Config {})?;
-    tell(target, &config, |config| {
+    let config = send(target, op::Config {})?;
+    print_response(target, &config, |config| {
         let settings = config.get("settings").and_then(Value::as_object).into_iter().flatten();
         let line = |(key, setting): (&String, &Value)| {
             let value = setting.get("value").unwrap_or(&Value::Null);
@@ -113,7 +113,7 @@ fn check(args: &CheckArgs) -> Result<(), CommandFailure> {
 
 /// Returns the text of each problem of a configuration.
 fn problems(failure: &CommandFailure) -> Vec<String> {
-    let (CommandFailure::Ran(error) | CommandFailure::Usage(error)) = failure;
+    let (CommandFailure::Runtime(error) | CommandFailure::Usage(error)) = failure;
     match error.downcast_ref::<config::Error>() {
         Some(errors) => errors.faults().iter().map(ToString::to_string).collect(),
         None => vec![super::error_text(error)],

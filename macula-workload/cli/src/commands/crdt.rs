@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use macula_workload::admin::{AdminRequest, CrdtUpdate, op};
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, len, list, millis, tell, within};
+use super::client::{TargetArgs, len, list, millis, print_response, send, within};
 use super::follow::{EventDisposition, StreamRequest, follow};
 use super::report::{count, field, number, report, table};
 use super::typed::argument;
@@ -51,7 +51,7 @@ pub(super) enum CrdtCommand {
         #[arg(long, conflicts_with = "json")]
         raw: bool,
         #[command(flatten)]
-        terms: LevelArgs,
+        level_args: LevelArgs,
         #[command(flatten)]
         target: TargetArgs,
     },
@@ -94,13 +94,13 @@ pub(super) enum CrdtCommand {
         key: String,
         /// Increment, which may be negative.
         #[arg(value_name = "BY", default_value_t = 1, allow_negative_numbers = true,
-              value_parser = whole)]
+              value_parser = parse_increment)]
         by: i64,
         /// Type of the key, if it does not exist yet.
         #[arg(long = "type", value_name = "TYPE", value_parser = ["pn-counter", "g-counter"])]
         kind: Option<String>,
         #[command(flatten)]
-        terms: LevelArgs,
+        level_args: LevelArgs,
         #[command(flatten)]
         target: TargetArgs,
     },
@@ -111,13 +111,13 @@ pub(super) enum CrdtCommand {
         #[arg(value_name = "KEY")]
         key: String,
         #[command(flatten)]
-        said: ValueArgs,
+        value_args: ValueArgs,
         /// Type of the key, if it does not exist yet.
         #[arg(long = "type", value_name = "TYPE",
               value_parser = ["or-set", "g-set", "lww-element-set"])]
         kind: Option<String>,
         #[command(flatten)]
-        terms: LevelArgs,
+        level_args: LevelArgs,
         #[command(flatten)]
         target: TargetArgs,
     },
@@ -130,13 +130,13 @@ pub(super) enum CrdtCommand {
         #[arg(value_name = "KEY")]
         key: String,
         #[command(flatten)]
-        said: ValueArgs,
+        value_args: ValueArgs,
         /// Type of the key, if it does not exist yet.
         #[arg(long = "type", value_name = "TYPE",
               value_parser = ["lww-register", "mv-register", "ew-flag", "dw-flag"])]
         kind: Option<String>,
         #[command(flatten)]
-        terms: LevelArgs,
+        level_args: LevelArgs,
         #[command(flatten)]
         target: TargetArgs,
     },
@@ -155,7 +155,7 @@ pub(super) enum CrdtCommand {
         #[arg(long, requires = "value")]
         parse: bool,
         #[command(flatten)]
-        terms: LevelArgs,
+        level_args: LevelArgs,
         #[command(flatten)]
         target: TargetArgs,
     },
@@ -197,7 +197,7 @@ pub(super) enum CrdtCommand {
     },
 }
 
-fn whole(text: &str) -> Result<i64, String> {
+fn parse_increment(text: &str) -> Result<i64, String> {
     text.parse().map_err(|_no_number| {
         format!("a counter takes whole numbers from {} to {}", i64::MIN, i64::MAX)
     })
@@ -240,11 +240,11 @@ impl ValueArgs {
 
 pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
     match command {
-        CrdtCommand::Get { key, raw, terms, target } => get(key, *raw, terms, target),
+        CrdtCommand::Get { key, raw, level_args, target } => get(key, *raw, level_args, target),
         CrdtCommand::Keys { bucket, prefix, target } => {
             let (bucket, prefix) = (bucket.clone(), prefix.clone());
-            let found = ask(target, op::CrdtKeys { bucket, prefix })?;
-            tell(target, &found, |found| match found.get("buckets") {
+            let found = send(target, op::CrdtKeys { bucket, prefix })?;
+            print_response(target, &found, |found| match found.get("buckets") {
                 Some(_) => {
                     let columns = ["bucket", "keys", "members", "in_touch"];
                     let verdict = count(len(found, "buckets"), "bucket", "buckets");
@@ -258,78 +258,83 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
         }
         CrdtCommand::Watch { bucket, prefix, count, target } => {
             let (bucket, prefix) = (bucket.clone(), prefix.clone());
-            let asked = StreamRequest::Replicas(op::CrdtWatch { bucket, prefix });
-            follow(target, asked, *count, |change| EventDisposition::Counts(line(change)))
+            let request = StreamRequest::Replicas(op::CrdtWatch { bucket, prefix });
+            follow(target, request, *count, |change| EventDisposition::Counted(line(change)))
         }
-        CrdtCommand::Inc { key, by, kind, terms, target } => {
-            send_update((key, kind.as_ref()), CrdtUpdate::Count { by: *by }, terms, target)
+        CrdtCommand::Inc { key, by, kind, level_args, target } => {
+            send_update(key, kind.as_ref(), CrdtUpdate::Count { by: *by }, level_args, target)
         }
-        CrdtCommand::Add { key, said, kind, terms, target } => send_update(
-            (key, kind.as_ref()),
-            CrdtUpdate::Add { value: said.value()? },
-            terms,
+        CrdtCommand::Add { key, value_args, kind, level_args, target } => send_update(
+            key,
+            kind.as_ref(),
+            CrdtUpdate::Add { value: value_args.value()? },
+            level_args,
             target,
         ),
-        CrdtCommand::Set { key, said, kind, terms, target } => send_update(
-            (key, kind.as_ref()),
-            CrdtUpdate::Set { value: said.value()? },
-            terms,
+        CrdtCommand::Set { key, value_args, kind, level_args, target } => send_update(
+            key,
+            kind.as_ref(),
+            CrdtUpdate::Set { value: value_args.value()? },
+            level_args,
             target,
         ),
-        CrdtCommand::Remove { key, value: element, parse, terms, target } => {
+        CrdtCommand::Remove { key, value: element, parse, level_args, target } => {
             let update = match element {
                 Some(text) => CrdtUpdate::Take { value: value(text, *parse)? },
                 None => CrdtUpdate::Remove {},
             };
-            send_update((key, None), update, terms, target)
+            send_update(key, None, update, level_args, target)
         }
         CrdtCommand::Release { bucket, level, within, target } => {
             let (bucket, level) = (bucket.clone(), level.clone());
-            let asked = op::CrdtRelease { bucket, level, within_ms: within.map(millis) };
-            let was = (
-                "was_held",
-                "the node does not hold the bucket: `macula crdt keys` lists its buckets",
-            );
-            expect(asked, was, "removed the replica of this node", target)
+            let request = op::CrdtRelease { bucket, level, within_ms: within.map(millis) };
+            let error = "the node does not hold the bucket: `macula crdt keys` lists its buckets";
+            change_bucket(request, "was_held", error, "removed the replica of this node", target)
         }
         CrdtCommand::Retire { bucket, node, alive, target } => {
             let (bucket, node, even_if_alive) = (bucket.clone(), node.clone(), *alive);
-            let asked = op::CrdtRetire { bucket, node, even_if_alive };
-            let was = ("was_member", "the node is not a member of the bucket");
-            expect(asked, was, "removed the node", target)
+            let request = op::CrdtRetire { bucket, node, even_if_alive };
+            let error = "the node is not a member of the bucket";
+            change_bucket(request, "was_member", error, "removed the node", target)
         }
     }
 }
 
-/// Sends a request about a bucket, and prints the result. Fails with the text in `was` if the field in `was` is false.
-fn expect(
-    asked: impl Into<AdminRequest>,
-    (was, otherwise): (&str, &'static str),
+/// Sends a request about a bucket, and prints the result. Fails with `error` if the response's `flag` is false.
+fn change_bucket(
+    request: impl Into<AdminRequest>,
+    flag: &str,
+    error: &'static str,
     done: &str,
     target: &TargetArgs,
 ) -> Result<(), CommandFailure> {
-    let response = ask(target, asked)?;
-    if target.json || response.get(was).and_then(Value::as_bool) != Some(false) {
-        tell(target, &response, |response| {
+    let response = send(target, request)?;
+    if target.json || response.get(flag).and_then(Value::as_bool) != Some(false) {
+        print_response(target, &response, |response| {
             format!("{done} from bucket {}", field(response, "bucket"))
         })?;
     }
-    there_was(&response, was, otherwise)
+    ensure_flag(&response, flag, error)
 }
 
-/// Fails if something was not so before.
-fn there_was(response: &Value, was: &str, otherwise: &'static str) -> Result<(), CommandFailure> {
-    match response.get(was).and_then(Value::as_bool) {
-        Some(false) => Err(CommandFailure::Ran(anyhow!(otherwise))),
+/// Fails with `error` if the response's `flag` is false.
+fn ensure_flag(response: &Value, flag: &str, error: &'static str) -> Result<(), CommandFailure> {
+    match response.get(flag).and_then(Value::as_bool) {
+        Some(false) => Err(CommandFailure::Runtime(anyhow!(error))),
         _ => Ok(()),
     }
 }
 
-fn get(key: &str, raw: bool, terms: &LevelArgs, target: &TargetArgs) -> Result<(), CommandFailure> {
-    let (level, within_ms) = (terms.level.clone(), terms.within_ms());
-    let found = ask(target, op::CrdtGet { key: key.to_owned(), level, within_ms })?;
+fn get(
+    key: &str,
+    raw: bool,
+    level_args: &LevelArgs,
+    target: &TargetArgs,
+) -> Result<(), CommandFailure> {
+    let (level, within_ms) = (level_args.level.clone(), level_args.within_ms());
+    let found = send(target, op::CrdtGet { key: key.to_owned(), level, within_ms })?;
     if list(&found, "found").is_empty() {
-        return Err(super::ask::not_found(target, format!("there is no key {key:?}")));
+        return Err(super::client::not_found(target, format!("there is no key {key:?}")));
     }
     if target.json {
         return Ok(print_json(&found)?);
@@ -343,7 +348,7 @@ fn get(key: &str, raw: bool, terms: &LevelArgs, target: &TargetArgs) -> Result<(
     Ok(())
 }
 
-/// A value as people read it: an element a line.
+/// Formats a value, with one element a line.
 fn text(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => "-".to_owned(),
@@ -356,28 +361,29 @@ fn text(value: Option<&Value>) -> String {
 }
 
 fn send_update(
-    (key, kind): (&str, Option<&String>),
+    key: &str,
+    kind: Option<&String>,
     update: CrdtUpdate,
-    terms: &LevelArgs,
+    level_args: &LevelArgs,
     target: &TargetArgs,
 ) -> Result<(), CommandFailure> {
-    let (level, within_ms) = (terms.level.clone(), terms.within_ms());
+    let (level, within_ms) = (level_args.level.clone(), level_args.within_ms());
     let (name, key, kind) = (key, key.to_owned(), kind.cloned());
-    let asked = op::CrdtChange { key, kind, update, level, within_ms };
-    let response = ask(target, asked)?;
+    let request = op::CrdtChange { key, kind, update, level, within_ms };
+    let response = send(target, request)?;
     let (reached, members) = (number(&response, "reached"), number(&response, "members"));
     let has_changed = response.get("was_there").and_then(Value::as_bool) != Some(false);
     if target.json || has_changed {
-        tell(target, &response, |_response| {
+        print_response(target, &response, |_response| {
             format!("changed {name:?}: {reached} of {members} nodes have the change")
         })?;
     }
     if let Some(wanted) = response.get("wanted").and_then(Value::as_u64) {
-        return Err(CommandFailure::Ran(anyhow!(
+        return Err(CommandFailure::Runtime(anyhow!(
             "{reached} of {members} members were reached in time, and {wanted} were requested. The change is stored on this node and will reach the others: do not repeat the command"
         )));
     }
-    there_was(&response, "was_there", "nothing to remove")
+    ensure_flag(&response, "was_there", "nothing to remove")
 }
 
 fn line(change: &Value) -> String {

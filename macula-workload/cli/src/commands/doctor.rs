@@ -16,10 +16,11 @@ use macula_workload::identity::{NODE_CERTIFICATE, REALM_CERTIFICATES};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::ask::list;
+use super::client::list;
 use super::report::{as_u64, count};
 use super::{
-    AnsiStyle, Color, CommandFailure, home, load, print, print_json, print_styled, some_time,
+    AnsiStyle, Color, CommandFailure, home, load, positive_duration, print, print_json,
+    print_styled,
 };
 
 #[derive(Debug, clap::Args)]
@@ -31,14 +32,14 @@ pub(super) struct DoctorArgs {
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     /// Time limit for the seeds, if the node is not running.
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = some_time)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = positive_duration)]
     within: Duration,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
 }
 
-/// Something that is wrong.
+/// Problem that a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Finding {
     /// Name of the check.
@@ -79,7 +80,7 @@ impl CheckContext {
     }
 }
 
-/// Looks for one kind of fault.
+/// Check for one kind of problem.
 type Check = fn(&CheckContext) -> Vec<Finding>;
 
 /// Name of the check of the node's NAT.
@@ -119,56 +120,56 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
         events.and_then(|socket| AdminRequest::from(op::RecentEvents {}).send(&socket).ok());
     let events = events.map(|events| list(&events, "events").to_vec()).unwrap_or_default();
     let (folder, within) = (config.tls.directory.clone(), args.within);
-    let facts = CheckContext { config, folder, status, events, within };
-    let paint = AnsiStyle::new(Color::Auto);
-    let checked = CHECKS.iter().map(|(name, check)| (*name, check(&facts)));
+    let context = CheckContext { config, folder, status, events, within };
+    let style = AnsiStyle::new(Color::Auto);
+    let checked = CHECKS.iter().map(|(name, check)| (*name, check(&context)));
     let checked: Vec<(&str, Vec<Finding>)> = checked.collect();
     let findings: Vec<&Finding> = checked.iter().flat_map(|(_, found)| found).collect();
     let errors = findings.iter().filter(|finding| finding.is_error).count();
     if args.json {
-        let runs = facts.status.is_some();
-        let nat = facts.status.as_ref().and_then(|status| status.get("nat"));
+        let runs = context.status.is_some();
+        let nat = context.status.as_ref().and_then(|status| status.get("nat"));
         print_json(&serde_json::json!({ "runs": runs, "nat": nat, "findings": findings }))?;
     } else {
         let problems = count(as_u64(errors), "problem", "problems");
         let warnings = count(as_u64(findings.len() - errors), "warning", "warnings");
-        let state = if facts.status.is_some() { "" } else { ". The node is not running" };
+        let state = if context.status.is_some() { "" } else { ". The node is not running" };
         print(&format!("{problems}, {warnings}{state}"))?;
         for (name, found) in &checked {
-            match mesh::kind_of_nat(&facts).filter(|_| *name == NAT) {
-                Some(kind) => tell(paint, &format!("{name} ({kind})"), found)?,
-                None => tell(paint, name, found)?,
+            match mesh::kind_of_nat(&context).filter(|_| *name == NAT) {
+                Some(kind) => print_findings(style, &format!("{name} ({kind})"), found)?,
+                None => print_findings(style, name, found)?,
             }
         }
     }
     match errors {
         0 => Ok(()),
-        1 => Err(CommandFailure::Ran(anyhow::anyhow!("found one problem"))),
-        _ => Err(CommandFailure::Ran(anyhow::anyhow!("found {errors} problems"))),
+        1 => Err(CommandFailure::Runtime(anyhow::anyhow!("found one problem"))),
+        _ => Err(CommandFailure::Runtime(anyhow::anyhow!("found {errors} problems"))),
     }
 }
 
-fn tell(paint: AnsiStyle, name: &str, found: &[Finding]) -> anyhow::Result<()> {
+fn print_findings(style: AnsiStyle, name: &str, found: &[Finding]) -> anyhow::Result<()> {
     if found.is_empty() {
-        return print_styled(&format!("{} {name}", paint.green("ok     ")));
+        return print_styled(&format!("{} {name}", style.green("ok     ")));
     }
     found.iter().try_for_each(|finding| {
-        let level = if finding.is_error { paint.red("wrong  ") } else { paint.yellow("warning") };
+        let level = if finding.is_error { style.red("wrong  ") } else { style.yellow("warning") };
         let (found, advice) = (escape::line(&finding.found), escape::line(&finding.advice));
-        print_styled(&format!("{level} {name}: {found}\n        {}", paint.dim(&advice)))
+        print_styled(&format!("{level} {name}: {found}\n        {}", style.dim(&advice)))
     })
 }
 
 /// Minimum remaining validity of a certificate without a warning.
 const VALID_MIN: Duration = Duration::from_secs(30 * 24 * 3_600);
 
-/// The node's certificate and its realm's are there, and do not expire soon.
-fn certificates(facts: &CheckContext) -> Vec<Finding> {
+/// Checks that the certificates of the node and its realm exist, and do not expire soon.
+fn certificates(context: &CheckContext) -> Vec<Finding> {
     use macula_core::clock::{Clock as _, TokioClock};
     let now = TokioClock.since_epoch();
     let mut findings = Vec::new();
     for name in [NODE_CERTIFICATE, REALM_CERTIFICATES] {
-        let Some(path) = facts.file(name) else { continue };
+        let Some(path) = context.file(name) else { continue };
         let read =
             std::fs::read_to_string(&path).map_err(|error| error.to_string()).and_then(|text| {
                 macula_core::identity::Certificate::read_pem_bundle(&text)
@@ -186,8 +187,8 @@ fn certificates(facts: &CheckContext) -> Vec<Finding> {
                 continue;
             }
         };
-        for facts in certificates.iter().filter_map(|certificate| certificate.parse().ok()) {
-            let until = facts.validity.not_after;
+        for fields in certificates.iter().filter_map(|certificate| certificate.parse().ok()) {
+            let until = fields.validity.not_after;
             if until > now.saturating_add(VALID_MIN) {
                 continue;
             }
@@ -212,8 +213,8 @@ fn certificates(facts: &CheckContext) -> Vec<Finding> {
 }
 
 /// Checks that no other user can read the node's key.
-fn key(facts: &CheckContext) -> Vec<Finding> {
-    let Some(path) = facts.file("node.key") else { return Vec::new() };
+fn key(context: &CheckContext) -> Vec<Finding> {
+    let Some(path) = context.file("node.key") else { return Vec::new() };
     let mode = match path.metadata().and_then(|metadata| os::mode(&path, &metadata)) {
         Ok(mode) => mode,
         Err(error) => {
@@ -238,7 +239,7 @@ fn key(facts: &CheckContext) -> Vec<Finding> {
     }
 }
 
-/// The nearest folder of a path that exists.
+/// Returns the nearest ancestor of a path that exists.
 fn existing(path: &Path) -> Option<&Path> {
     path.ancestors().find(|folder| folder.exists())
 }

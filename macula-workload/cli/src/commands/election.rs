@@ -6,10 +6,10 @@ use anyhow::anyhow;
 use macula_workload::admin::op;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, len, list, millis, tell, within};
+use super::client::{TargetArgs, len, list, millis, print_response, send, within};
 use super::follow::{EventDisposition, Resume, StreamRequest, follow, follow_from};
 use super::report::{count, field, number, report, table};
-use super::{CommandFailure, say};
+use super::{CommandFailure, print_stderr};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ElectionCommand {
@@ -85,8 +85,8 @@ pub(super) enum ElectionCommand {
 pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
     match command {
         ElectionCommand::List { after, target } => {
-            let found = ask(target, op::ElectionList { after: after.clone() })?;
-            tell(target, &found, |found| {
+            let found = send(target, op::ElectionList { after: after.clone() })?;
+            print_response(target, &found, |found| {
                 let columns = ["election", "node", "token", "asked_to_resign"];
                 let elections = count(len(found, "elections"), "election has", "elections have");
                 let rows = table(&columns, list(found, "elections"));
@@ -100,68 +100,74 @@ pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
                 last.and_then(Value::as_str).filter(|_last| has_more && !target.json)
             {
                 let last = macula_core::escape::line(last);
-                say(&format!("there are more elections: continue with --after '{last}'"));
+                print_stderr(&format!("there are more elections: continue with --after '{last}'"));
             }
             Ok(())
         }
         ElectionCommand::Observe { name, after, progress, count, target } => {
-            let asked = StreamRequest::Leader(op::ElectionObserve { name: name.clone() });
-            let resume = Resume::new(asked).after(*after).showing_progress(*progress);
+            let request = StreamRequest::Leader(op::ElectionObserve { name: name.clone() });
+            let resume = Resume::new(request).after(*after).showing_progress(*progress);
             follow_from(target, resume, *count, |response| match replaced(response) {
-                Some(replaced) => EventDisposition::Aside(format!(
+                Some(replaced) => EventDisposition::Uncounted(format!(
                     "{replaced}: other leaders may have been missed"
                 )),
-                None => EventDisposition::Counts(observed(response)),
+                None => EventDisposition::Counted(format_state(response)),
             })
         }
         ElectionCommand::Resign { name, wait, target } => resign(target, name, *wait),
         ElectionCommand::Campaign { name, ttl, count, target } => {
-            let asked = StreamRequest::Campaign(op::ElectionCampaign {
+            let request = StreamRequest::Campaign(op::ElectionCampaign {
                 name: name.clone(),
                 ttl_ms: millis(*ttl),
             });
-            follow(target, asked, *count, |response| EventDisposition::Counts(happened(response)))
+            follow(target, request, *count, |response| {
+                EventDisposition::Counted(format_campaign_event(response))
+            })
         }
     }
 }
 
 fn resign(target: &TargetArgs, name: &str, wait: Option<Duration>) -> Result<(), CommandFailure> {
     let within_ms = wait.map(millis);
-    let response = ask(target, op::ElectionResign { name: name.to_owned(), within_ms })?;
+    let response = send(target, op::ElectionResign { name: name.to_owned(), within_ms })?;
     if response.get("token").is_none_or(Value::is_null) {
-        return Err(CommandFailure::Ran(anyhow!("election {name:?} has no leader")));
+        return Err(CommandFailure::Runtime(anyhow!("election {name:?} has no leader")));
     }
-    tell(target, &response, |response| {
+    print_response(target, &response, |response| {
         let has_resigned = response.get("resigned").and_then(Value::as_bool) == Some(true);
         let done = if has_resigned { "has resigned" } else { "was asked to resign" };
         format!("the leader of {name:?} {done}, token {}", field(response, "token"))
     })?;
     match (wait, response.get("resigned").and_then(Value::as_bool)) {
-        (Some(_), Some(false)) => Err(CommandFailure::Ran(anyhow!(
+        (Some(_), Some(false)) => Err(CommandFailure::Runtime(anyhow!(
             "the leader has not resigned yet; the request stays in effect"
         ))),
         _ => Ok(()),
     }
 }
 
-fn observed(response: &Value) -> String {
+fn format_state(response: &Value) -> String {
     let gap = response.get("gap").and_then(Value::as_bool).unwrap_or(false);
     let gap = if gap { " (other leaders may have been missed)" } else { "" };
     let Some(leader) = response.get("leader").filter(|leader| !leader.is_null()) else {
         return format!("{} no leader{gap}", number(response, "revision"));
     };
-    let asked = leader.get("asked_to_resign").and_then(Value::as_bool).unwrap_or(false);
-    let asked = if asked { " is asked to resign" } else { "" };
+    let is_resigning = leader.get("asked_to_resign").and_then(Value::as_bool).unwrap_or(false);
+    let resigning = if is_resigning { " is asked to resign" } else { "" };
     let node = leader.get("node").and_then(Value::as_str).unwrap_or_default();
-    format!("{} token {} {node}{asked}{gap}", number(response, "revision"), number(leader, "token"))
+    format!(
+        "{} token {} {node}{resigning}{gap}",
+        number(response, "revision"),
+        number(leader, "token")
+    )
 }
 
-fn happened(response: &Value) -> String {
+fn format_campaign_event(response: &Value) -> String {
     let text = |name| response.get(name).and_then(Value::as_str);
     let (event, token) = (text("event").unwrap_or_default(), number(response, "token"));
-    let why = text("why").map(|why| format!(" {why}")).unwrap_or_default();
+    let reason = text("why").map(|reason| format!(" {reason}")).unwrap_or_default();
     let replaced = replaced(response).map(|replaced| format!(" ({replaced})")).unwrap_or_default();
-    format!("{event} {token}{why}{replaced}")
+    format!("{event} {token}{reason}{replaced}")
 }
 
 /// Returns the message that another cluster has replaced the used one, if that is the event.
@@ -173,7 +179,7 @@ fn replaced(response: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{happened, observed};
+    use super::{format_campaign_event, format_state};
     use macula_workload::election::Options;
     use serde_json::json;
 
@@ -181,18 +187,18 @@ mod tests {
     fn election_lines_show_leader_and_fencing_token() {
         let leader = json!({ "node": "ada", "token": 7, "asked_to_resign": true });
         let response = json!({ "revision": 9, "leader": leader, "gap": false });
-        assert_eq!(observed(&response), "9 token 7 ada is asked to resign");
+        assert_eq!(format_state(&response), "9 token 7 ada is asked to resign");
         let response = json!({ "revision": 11, "leader": null, "gap": true });
-        assert_eq!(observed(&response), "11 no leader (other leaders may have been missed)");
-        assert_eq!(happened(&json!({ "event": "elected", "token": 7 })), "elected 7");
+        assert_eq!(format_state(&response), "11 no leader (other leaders may have been missed)");
+        assert_eq!(format_campaign_event(&json!({ "event": "elected", "token": 7 })), "elected 7");
         let response = json!({ "event": "deposed", "token": 7, "why": "asked" });
-        assert_eq!(happened(&response), "deposed 7 asked");
+        assert_eq!(format_campaign_event(&response), "deposed 7 asked");
         let response = json!({
             "event": "deposed", "token": 7, "why": "cluster_replaced",
             "used_cluster": "a/1", "found_cluster": "a/2",
         });
         let line = "deposed 7 cluster_replaced (cluster a/2 has replaced cluster a/1)";
-        assert_eq!(happened(&response), line);
+        assert_eq!(format_campaign_event(&response), line);
     }
 
     #[test]

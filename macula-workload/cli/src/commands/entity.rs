@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use macula_workload::admin::op;
 use serde_json::{Value, json};
 
-use super::ask::{TargetArgs, ask, len, list, millis, tell, text, within};
+use super::client::{TargetArgs, len, list, millis, print_response, send, text, within};
 use super::operate::name;
 use super::report::{count, number, report, table, time};
 use super::typed::{argument, line};
@@ -96,17 +96,17 @@ pub(super) enum EntityCommand {
 pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
     match command {
         EntityCommand::List { kind: None, target, .. } => {
-            tell(&target, &ask(&target, op::EntityKinds {})?, kinds)
+            print_response(&target, &send(&target, op::EntityKinds {})?, kinds)
         }
-        EntityCommand::List { kind: Some(kind), prefix, after, max, target } => tell(
+        EntityCommand::List { kind: Some(kind), prefix, after, max, target } => print_response(
             &target,
-            &ask(&target, op::EntityList { kind, prefix, after, max: max.into() })?,
+            &send(&target, op::EntityList { kind, prefix, after, max: max.into() })?,
             ids,
         ),
         EntityCommand::Where(EntityArgs { kind, id, target }) => {
-            let found = ask(&target, op::EntityWhere { kind: kind.clone(), id })?;
+            let found = send(&target, op::EntityWhere { kind: kind.clone(), id })?;
             let has_owner = found.get("node").is_some_and(Value::is_string);
-            tell(&target, &found, |found| {
+            print_response(&target, &found, |found| {
                 let owner = if has_owner {
                     format!("is on {}", name(found))
                 } else {
@@ -116,10 +116,10 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
             })?;
             let hint =
                 || anyhow!("`macula entity list` shows whether a node hosts the kind {kind:?}");
-            if has_owner { Ok(()) } else { Err(CommandFailure::Ran(hint())) }
+            if has_owner { Ok(()) } else { Err(CommandFailure::Runtime(hint())) }
         }
         EntityCommand::Get(EntityArgs { kind, id, target }) => {
-            tell(&target, &ask(&target, op::EntityGet { kind, id })?, stored)
+            print_response(&target, &send(&target, op::EntityGet { kind, id })?, stored)
         }
         EntityCommand::Call {
             entity: EntityArgs { kind, id, target },
@@ -136,10 +136,10 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
                 once,
                 within_ms: millis(within),
             };
-            Ok(print_json(&ask(&target, call)?)?)
+            Ok(print_json(&send(&target, call)?)?)
         }
         EntityCommand::Copy { to, force, target } => {
-            tell(&target, &ask(&target, op::EntityCopy { to, force })?, |done| {
+            print_response(&target, &send(&target, op::EntityCopy { to, force })?, |done| {
                 let entities = count(number(done, "entities"), "entity", "entities");
                 let messages = count(number(done, "messages"), "message", "messages");
                 let (from, to) = (text(done, "from"), text(done, "to"));

@@ -1,4 +1,4 @@
-//! `macula events`: what has happened on a running node.
+//! `macula events`: the latest events of a running node.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use macula_workload::path::Path;
 use macula_workload::supervision::ExitReason;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, list};
+use super::client::{TargetArgs, list, send};
 use super::follow::{EventDisposition, StreamRequest, follow};
 use super::operate::{actor_path, name, text};
 use super::report::{number, span};
@@ -43,7 +43,7 @@ impl EventsArgs {
 }
 
 pub(super) fn run(args: &EventsArgs) -> Result<(), CommandFailure> {
-    let recent = ask(&args.target, op::RecentEvents {})?;
+    let recent = send(&args.target, op::RecentEvents {})?;
     let recent = list(&recent, "events");
     for event in recent.iter().filter(|event| args.selects(event)) {
         if args.target.json {
@@ -65,16 +65,16 @@ pub(super) fn run(args: &EventsArgs) -> Result<(), CommandFailure> {
                 return EventDisposition::Silent;
             }
             match line(event) {
-                Some(line) => EventDisposition::Counts(line),
+                Some(line) => EventDisposition::Counted(line),
                 // As JSON, each event is printed.
-                None if args.target.json => EventDisposition::Counts(String::new()),
+                None if args.target.json => EventDisposition::Counted(String::new()),
                 None => EventDisposition::Silent,
             }
         },
     )
 }
 
-/// Returns true if an event tells that something has failed.
+/// Returns true if an event reports a failure.
 pub(super) fn is_failure(event: &Value) -> bool {
     let Some(lifecycle) = event.pointer("/what/life") else {
         let is_lost = ["suspected", "gone"].contains(&text(event, "change"));
@@ -87,7 +87,7 @@ pub(super) fn is_failure(event: &Value) -> bool {
     }
 }
 
-/// Returns an event as people read it. `None` for events that another event tells too.
+/// Formats an event. Returns `None` if another event reports the same.
 pub(super) fn line(event: &Value) -> Option<String> {
     let at = std::time::UNIX_EPOCH + Duration::from_millis(number(event, "at_ms"));
     let at = humantime::format_rfc3339_millis(at);
@@ -98,7 +98,7 @@ pub(super) fn line(event: &Value) -> Option<String> {
         }
         "missed" => format!("{} events were missed", number(event, "events")),
         "action" => action(event),
-        _ => of_actor(event)?,
+        _ => format_actor_event(event)?,
     };
     Some(format!("{at} {what}"))
 }
@@ -116,7 +116,7 @@ fn action(event: &Value) -> String {
 }
 
 /// Formats an event of the supervision tree.
-fn of_actor(event: &Value) -> Option<String> {
+fn format_actor_event(event: &Value) -> Option<String> {
     let path = text(event, "path");
     if let Some(letters) = event.pointer("/what/dead_letters") {
         return Some(format!("{path} {} messages were not handled", number(letters, "count")));

@@ -9,20 +9,20 @@ use macula_core::escape;
 use macula_workload::admin::{AdminRequest, Error};
 use serde_json::{Value, json};
 
-use super::ask::{TargetArgs, is_unknown_request, socket, unanswered};
+use super::client::{TargetArgs, is_unknown_request, request_failure, socket};
 use super::typed::add_json;
-use super::{CommandFailure, print, print_json, say};
+use super::{CommandFailure, print, print_json, print_stderr};
 pub(super) use resume::{Resume, StreamRequest};
 
-/// Interval at which a node that has ended is tried again.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Interval of attempts to connect to a node that has stopped.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Output of an event, and its effect on `--count`.
 pub(super) enum EventDisposition {
     /// The event is printed and counts.
-    Counts(String),
+    Counted(String),
     /// The event is printed and does not count.
-    Aside(String),
+    Uncounted(String),
     /// The event is not printed.
     Silent,
 }
@@ -32,11 +32,11 @@ pub(super) enum EventDisposition {
 /// missed. A candidacy ends instead.
 pub(super) fn follow(
     target: &TargetArgs,
-    asked: StreamRequest,
+    stream: StreamRequest,
     count: Option<u64>,
     format_event: impl Fn(&Value) -> EventDisposition,
 ) -> Result<(), CommandFailure> {
-    follow_from(target, Resume::new(asked), count, format_event)
+    follow_from(target, Resume::new(stream), count, format_event)
 }
 
 /// As [`follow`], from a position.
@@ -55,9 +55,9 @@ pub(super) fn follow_from(
         let each = |value: Value| {
             // The first response only describes the stream.
             if !std::mem::replace(&mut has_begun, true) {
-                if let Some(missed) = resume.begins(&value, is_lost) {
-                    let again = if is_lost { "the node runs again; " } else { "" };
-                    say(&format!("macula: {again}{missed}"));
+                if let Some(missed) = resume.on_begin(&value, is_lost) {
+                    let repeated = if is_lost { "the node runs again; " } else { "" };
+                    print_stderr(&format!("macula: {repeated}{missed}"));
                 }
                 return true;
             }
@@ -74,24 +74,24 @@ pub(super) fn follow_from(
         {
             if !std::mem::replace(&mut is_refused, true) {
                 let error = escape::line(&error.to_string()).into_owned();
-                say(&format!(
+                print_stderr(&format!(
                     "macula: {error}; waiting for a voter that accepts the watch (Ctrl-C to stop)"
                 ));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
             continue;
         }
         let has_ended = matches!(error, Error::Ended { .. } | Error::CutOff { .. });
-        // A node that is being started refuses what it answers a moment later.
-        let is_away = is_lost && !has_begun && !matches!(error, Error::Wrong(_));
-        if !resume.is_possible() || !(is_away || has_begun && has_ended) {
-            return Err(unanswered(target, error));
+        // A starting node refuses requests that it serves a moment later.
+        let is_restarting = is_lost && !has_begun && !matches!(error, Error::Wrong(_));
+        if !resume.can_resume() || !(is_restarting || has_begun && has_ended) {
+            return Err(request_failure(target, error));
         }
         if has_begun {
-            say("macula: the node has stopped; waiting for its restart (Ctrl-C to stop)");
+            print_stderr("macula: the node has stopped; waiting for its restart (Ctrl-C to stop)");
         }
         is_lost = true;
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -120,13 +120,15 @@ impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
     fn print(&mut self, resume: &mut Resume, mut value: Value) -> anyhow::Result<()> {
         let mut take = |name| Some(value.as_object_mut()?.remove(name)?.as_str()?.to_owned());
         let (notice, id) = (take("notice"), take("event_id"));
-        let why = escape::line(value.get("why").and_then(Value::as_str).unwrap_or_default());
+        let reason = escape::line(value.get("why").and_then(Value::as_str).unwrap_or_default());
         match notice.as_deref() {
             Some("blocked") => {
-                say(&format!("macula: the candidate cannot be elected, and tries again: {why}"));
+                print_stderr(&format!(
+                    "macula: the candidate cannot be elected, and tries again: {reason}"
+                ));
             }
             // A watch of keys ends with the same words.
-            Some("gap") if !resume.waits_for_voters() => say(&format!("macula: {why}")),
+            Some("gap") if !resume.waits_for_voters() => print_stderr(&format!("macula: {reason}")),
             Some(_) => {}
             None if resume.was_printed(&value) => {}
             None => {
@@ -136,7 +138,7 @@ impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
                 self.event(&value)?;
             }
         }
-        match id.and_then(|id| resume.reached(&id)) {
+        match id.and_then(|id| resume.on_id(&id)) {
             Some(revision) => {
                 self.line(&json!({ "progress": revision }), &format!("{revision} progress"))
             }
@@ -146,11 +148,11 @@ impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
 
     fn event(&mut self, value: &Value) -> anyhow::Result<()> {
         match (self.format_event)(value) {
-            EventDisposition::Counts(line) => {
+            EventDisposition::Counted(line) => {
                 self.left = self.left.saturating_sub(1);
                 self.line(value, &line)
             }
-            EventDisposition::Aside(line) => self.line(value, &line),
+            EventDisposition::Uncounted(line) => self.line(value, &line),
             EventDisposition::Silent => Ok(()),
         }
     }

@@ -4,7 +4,7 @@ use macula_workload::admin::AdminRequest;
 use serde_json::Value;
 
 use super::CommandFailure;
-use super::ask::{TargetArgs, ask, is_unknown_request, socket, unanswered};
+use super::client::{TargetArgs, is_unknown_request, request_failure, send, socket};
 
 /// Option of the commands that may cost the quorum.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -15,13 +15,13 @@ pub(super) struct ForceArgs {
 }
 
 /// Sends a request that may have the field `force`.
-pub(super) fn ask_forced(
+pub(super) fn send_forced(
     target: &TargetArgs,
     request: AdminRequest,
 ) -> Result<Value, CommandFailure> {
     match request.send(&socket(target)?) {
         // A node of release 0.1.0 checks nothing itself.
-        Err(error) if is_unknown_request(&error) => ask(target, request.without("force")),
-        response => response.map_err(|error| unanswered(target, error)),
+        Err(error) if is_unknown_request(&error) => send(target, request.without("force")),
+        response => response.map_err(|error| request_failure(target, error)),
     }
 }

@@ -1,8 +1,8 @@
-//! Commands and flags of similar systems, answered with those of this one.
+//! Equivalents of the commands and flags of similar systems.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Commands that users of etcdctl, consul, nats, mosquitto and redis-cli type, and what to write here.
+/// Commands of etcdctl, consul, nats, mosquitto and redis-cli, with their equivalents.
 const COMMANDS: &[(&[&str], &str)] = &[
     (&["get", "keys"], "macula kv get KEY, or macula kv range PREFIX"),
     (&["put", "set"], "macula kv put KEY VALUE"),
@@ -30,7 +30,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["version"], "macula --version"),
 ];
 
-/// Likewise, flags.
+/// Flags of the same tools, with their equivalents.
 const FLAGS: &[(&[&str], &str)] = &[
     (
         &["--prefix", "-recurse", "--recurse", "-r"],
@@ -53,12 +53,12 @@ const FLAGS: &[(&[&str], &str)] = &[
     (&["--id"], "the node's identity, which macula init creates"),
 ];
 
-fn meant(table: &[(&[&str], &'static str)], word: &str) -> Option<&'static str> {
-    table.iter().find(|(words, _)| words.contains(&word)).map(|(_, here)| *here)
+fn lookup(table: &[(&[&str], &'static str)], word: &str) -> Option<&'static str> {
+    table.iter().find(|(words, _)| words.contains(&word)).map(|(_, hint)| *hint)
 }
 
 /// Returns the macula command for a refused command line of a similar system.
-pub(super) fn instead(error: &clap::Error) -> Option<&'static str> {
+pub(super) fn equivalent(error: &clap::Error) -> Option<&'static str> {
     let word = |kind| match error.get(kind) {
         Some(ContextValue::String(word)) => Some(word.as_str()),
         _ => None,
@@ -68,11 +68,11 @@ pub(super) fn instead(error: &clap::Error) -> Option<&'static str> {
             let word = word(ContextKind::InvalidSubcommand)?;
             // `macula crdt rm` is no `macula rm`.
             let is_first = std::env::args_os().nth(1).is_some_and(|first| first == word);
-            meant(COMMANDS, word).filter(|_here| is_first)
+            lookup(COMMANDS, word).filter(|_here| is_first)
         }
         ErrorKind::UnknownArgument => {
             let flag = word(ContextKind::InvalidArg)?;
-            meant(FLAGS, flag.split('=').next().unwrap_or(flag))
+            lookup(FLAGS, flag.split('=').next().unwrap_or(flag))
         }
         _ => None,
     }

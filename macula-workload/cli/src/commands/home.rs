@@ -1,7 +1,7 @@
-//! The node that runs where no configuration is named: its folder is made when it is first run.
+//! The default node, for commands without `--config`. Its first run creates its folder.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 
@@ -19,11 +19,11 @@ fn folder(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
     at(HOME).or_else(|| state_folder(at).map(|state| state.join("macula")))
 }
 
-/// The configuration that is there.
+/// Returns the path of the default node's configuration.
 ///
 /// # Errors
 ///
-/// If none is: no node was run without a configuration.
+/// If the default node has never run.
 pub(super) fn configuration() -> Result<PathBuf, CommandFailure> {
     let none = "there is no default node: name a node with --config DIR, or start the default one with `macula run`";
     let path = folder(|name| std::env::var_os(name)).map(|folder| folder.join(CONFIGURATION));
@@ -36,21 +36,16 @@ pub(super) fn configuration() -> Result<PathBuf, CommandFailure> {
 /// # Errors
 ///
 /// If the folder cannot be created. Existing files are unchanged.
-pub(super) fn made() -> Result<Option<(PathBuf, bool)>, CommandFailure> {
+pub(super) fn open_or_create() -> Result<Option<(PathBuf, bool)>, CommandFailure> {
     let Some(folder) = folder(|name| std::env::var_os(name)) else { return Ok(None) };
     let configuration = folder.join(CONFIGURATION);
     let is_new = !configuration.exists();
     if is_new {
-        found(&folder)?;
+        init::create_founder(&folder, None).with_context(|| {
+            format!("cannot create the folder of the default node (set {HOME} to another folder)")
+        })?;
     }
     Ok(Some((configuration, is_new)))
-}
-
-fn found(folder: &Path) -> Result<(), CommandFailure> {
-    let made = init::found(folder, None);
-    let place =
-        || format!("cannot create the folder of the default node (set {HOME} to another folder)");
-    made.with_context(place).map_err(CommandFailure::Ran)
 }
 
 #[cfg(test)]
@@ -70,9 +65,9 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn default_folder_is_taken_from_environment() {
-        let at = |said: &[(&str, &str)]| {
-            let said: BTreeMap<&str, &str> = said.iter().copied().collect();
-            folder(|name| said.get(name).map(Into::into))
+        let at = |variables: &[(&str, &str)]| {
+            let variables: BTreeMap<&str, &str> = variables.iter().copied().collect();
+            folder(|name| variables.get(name).map(Into::into))
         };
         let path = |text: &str| Some(PathBuf::from(text));
         assert_eq!(at(&[]), None);

@@ -18,10 +18,10 @@ use super::init::name;
 use super::passphrase::PassphraseArgs;
 use super::realm::{self, issued};
 use super::report::{details, field, report};
-use super::{CommandFailure, escaped, print, print_json, say};
+use super::{CommandFailure, escaped, print, print_json, print_stderr};
 
 /// Fields of a [`CertificateReport`], in the order in which they are printed.
-const FACTS: [&str; 8] =
+const REPORT_FIELDS: [&str; 8] =
     ["node", "realm", "roles", "not_before", "not_after", "serial", "issuer", "pin"];
 
 /// Maximum number of old keys in a folder.
@@ -104,13 +104,13 @@ struct CertificateReport {
 
 pub(super) fn run(command: &IdentityCommand) -> Result<(), CommandFailure> {
     match command {
-        IdentityCommand::Show(args) => tell(&args.dir, args.json)?,
+        IdentityCommand::Show(args) => print_identity(&args.dir, args.json)?,
         IdentityCommand::Rotate(args) => rotate(args)?,
         IdentityCommand::MoveAuthority(args) => move_authority::run(args)?,
         IdentityCommand::Revoke(args) => {
             revoke::run(args).map_err(|error| match error.is::<nodes::NodeResolveError>() {
                 true => CommandFailure::Usage(error),
-                false => CommandFailure::Ran(error),
+                false => CommandFailure::Runtime(error),
             })?;
         }
     }
@@ -118,27 +118,27 @@ pub(super) fn run(command: &IdentityCommand) -> Result<(), CommandFailure> {
 }
 
 /// Prints the identity of the node in a folder.
-fn tell(folder: &Path, json: bool) -> anyhow::Result<()> {
-    let (certificate, facts) = realm::certificate(folder)?;
+fn print_identity(folder: &Path, json: bool) -> anyhow::Result<()> {
+    let (certificate, fields) = realm::certificate(folder)?;
     let realm = folder.join(REALM_CERTIFICATES);
-    let there = realm.symlink_metadata().is_ok();
-    let realm = there.then(|| realm::certificate_in(&realm)).transpose()?;
+    let has_realm = realm.symlink_metadata().is_ok();
+    let realm = has_realm.then(|| realm::certificate_in(&realm)).transpose()?;
     let summary = CertificateReport {
-        node: facts.node_id.to_string(),
+        node: fields.node_id.to_string(),
         pin: certificate.spki_sha256()?.to_string(),
-        serial: issued::hex(&facts.serial),
-        not_before: realm::date(facts.validity.not_before),
-        not_after: realm::date(facts.validity.not_after),
-        issuer: facts.issuer,
-        roles: facts.roles,
-        realm: realm.map(|(_, facts)| facts.common_name),
+        serial: issued::hex(&fields.serial),
+        not_before: realm::date(fields.validity.not_before),
+        not_after: realm::date(fields.validity.not_after),
+        issuer: fields.issuer,
+        roles: fields.roles,
+        realm: realm.map(|(_, fields)| fields.common_name),
     };
     if json {
         return print_json(&summary);
     }
     // The name of a realm may come from another machine.
     let summary = escaped(&serde_json::to_value(&summary)?);
-    let validity = match facts.validity.not_after < realm::now() {
+    let validity = match fields.validity.not_after < realm::now() {
         true => "EXPIRED at",
         false => "valid until",
     };
@@ -146,9 +146,9 @@ fn tell(folder: &Path, json: bool) -> anyhow::Result<()> {
         Some(Value::String(realm)) => format!(" of the realm {realm}"),
         _ => String::new(),
     };
-    let short = facts.node_id.short();
+    let short = fields.node_id.short();
     let verdict = format!("node {short}{of_realm}, {validity} {}", field(&summary, "not_after"));
-    print(&report(&verdict, &details(&summary, &FACTS), ""))
+    print(&report(&verdict, &details(&summary, &REPORT_FIELDS), ""))
 }
 
 fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
@@ -157,9 +157,9 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
     let authority = realm::authority(realm_folder, &args.passphrase).context(
         "cannot issue a certificate without the realm's key: name its folder with --authority",
     )?;
-    let believed = realm::certificates_in(&folder.join(REALM_CERTIFICATES))?;
+    let trusted = realm::certificates_in(&folder.join(REALM_CERTIFICATES))?;
     ensure!(
-        believed.contains(authority.certificate()),
+        trusted.contains(authority.certificate()),
         "nothing changed: the node in {} does not trust the realm `{}`",
         folder.display(),
         authority.realm()
@@ -179,30 +179,30 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
     let advice = match new_key {
         None => format!("send SIGHUP to a running node to load the certificate; {old}"),
         Some(key) => {
-            let kept = keep(folder, &old_key)?;
+            let backup = back_up_key(folder, &old_key)?;
             replace_key(&folder.join(NODE_KEY), &key)?;
-            let (kept, realm) = (kept.to_string_lossy(), realm_folder.to_string_lossy());
-            let (kept, realm) = (escape::line(&kept), escape::line(&realm));
+            let (backup, realm) = (backup.to_string_lossy(), realm_folder.to_string_lossy());
+            let (backup, realm) = (escape::line(&backup), escape::line(&realm));
             format!(
-                "the old key is saved as {kept}; restart a running node to load the new key\n{old}; revoke the old certificate with: macula identity revoke --dir {realm} --node {old_id}\nin the [peers] of other nodes, replace {old_id} by {node}"
+                "the old key is saved as {backup}; restart a running node to load the new key\n{old}; revoke the old certificate with: macula identity revoke --dir {realm} --node {old_id}\nin the [peers] of other nodes, replace {old_id} by {node}"
             )
         }
     };
     let written = write_public(&folder.join(NODE_CERTIFICATE), certificate.as_bytes());
     if let Err(error) = written {
-        // A key without its certificate is of no use; the old two belong together.
+        // The new key is useless without its certificate, so the old key is restored.
         if args.new_key {
             replace_key(&folder.join(NODE_KEY), &old_key)?;
         }
         return Err(error.into());
     }
-    tell(folder, args.json)?;
-    say(&advice);
+    print_identity(folder, args.json)?;
+    print_stderr(&advice);
     Ok(())
 }
 
-/// Puts an old key aside, under the first name that is free.
-fn keep(folder: &Path, key: &Keypair) -> anyhow::Result<PathBuf> {
+/// Saves an old key under the first free name.
+fn back_up_key(folder: &Path, key: &Keypair) -> anyhow::Result<PathBuf> {
     let names = (1..=OLD_KEYS_MAX).map(|number| folder.join(format!("{NODE_KEY}.old-{number}")));
     let free = names.into_iter().find(|path| path.symlink_metadata().is_err());
     let Some(path) = free else {

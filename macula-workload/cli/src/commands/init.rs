@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::passphrase::PassphraseArgs;
 use super::realm::{self, CONFIGURATION, issued};
 use super::report::{aligned, report};
-use super::{CommandFailure, print, print_json, say, shell};
+use super::{CommandFailure, print, print_json, print_stderr, shell};
 
 /// Minimum validity of a realm's own certificate, in days.
 const REALM_DAYS: u32 = 3_650;
@@ -30,8 +30,8 @@ const REALM_DAYS: u32 = 3_650;
 /// sockets.
 const PORTS: std::ops::Range<u16> = 10_000..30_000;
 
-/// Names of folders that many nodes have.
-const USUAL: [&str; 2] = ["macula", "node"];
+/// Folder names that are too common for the name of a node.
+const GENERIC_NAMES: [&str; 2] = ["macula", "node"];
 
 /// Default validity of a node's certificate, in days.
 const DAYS: u32 = 365;
@@ -88,7 +88,7 @@ pub(super) struct InitArgs {
     json: bool,
 }
 
-/// All that goes into the folder, before anything is written.
+/// Content of a new node's folder, before anything is written.
 struct NodeFolderPlan {
     authority: Authority,
     /// Text of the realm's key, if the realm is new.
@@ -104,7 +104,7 @@ struct NodeFolderPlan {
     seeds: Vec<SocketAddr>,
 }
 
-/// Another node, and where it can be dialled.
+/// Existing node, with the addresses at which it can be dialled.
 struct ExistingNode {
     node: NodeId,
     name: String,
@@ -159,10 +159,10 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
                 "the node joins through {seed}. Add more seeds to mesh.seeds in {configuration}, so that the node can join when that one is down"
             ),
         };
-        say(&escape::line(&hint));
+        print_stderr(&escape::line(&hint));
         if plan.listen.ip().is_loopback() && plan.seeds.iter().any(|seed| !seed.ip().is_loopback())
         {
-            say(&escape::line(&format!(
+            print_stderr(&escape::line(&format!(
                 "the node listens on {}, which only this machine can reach: set transport.listen in {configuration}",
                 plan.listen
             )));
@@ -173,14 +173,14 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
         let hint = format!(
             "the realm's key is in {folder}: keep it off-line, and name it with --authority in `macula init --join` and `macula identity`"
         );
-        say(&escape::line(&hint));
+        print_stderr(&escape::line(&hint));
     }
     let folder = shell::quote_path(&args.directory);
     let mut hint = format!("start the node with: macula run {folder}");
     if Path::new("Cargo.toml").exists() {
         hint.push_str(&format!(", or with a program of `macula new`: cargo run -- {folder}"));
     }
-    say(&escape::line(&hint));
+    print_stderr(&escape::line(&hint));
     Ok(())
 }
 
@@ -188,8 +188,8 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
 ///
 /// # Errors
 ///
-/// If it cannot be made, or parts of it are there; nothing was changed then.
-pub(super) fn found(folder: &Path, name: Option<&str>) -> anyhow::Result<()> {
+/// If the folder cannot be created, or has some of the files. Nothing was changed.
+pub(super) fn create_founder(folder: &Path, name: Option<&str>) -> anyhow::Result<()> {
     let args = InitArgs {
         directory: folder.to_owned(),
         realm: None,
@@ -226,8 +226,8 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         None => {
             let valid = realm::days(args.days.max(REALM_DAYS));
             let key = Keypair::generate()?;
-            let called_after = || format!("macula-{}", short(&key.node_id().to_string()));
-            let name = args.realm.clone().unwrap_or_else(called_after);
+            let default_name = || format!("macula-{}", short(&key.node_id().to_string()));
+            let name = args.realm.clone().unwrap_or_else(default_name);
             (Authority::with_reserved_operations(&name, key, valid)?, None, None)
         }
         Some(other) => {
@@ -249,7 +249,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
             args.join.as_deref().unwrap_or(&args.directory).join(CONFIGURATION).display()
         );
     }
-    let name = args.name.clone().or_else(|| called_after(&args.directory, peer.as_ref()));
+    let name = args.name.clone().or_else(|| name_from_folder(&args.directory, peer.as_ref()));
     let name = name.unwrap_or_else(|| format!("node-{}", short(&node.to_string())));
     let configuration = configuration(&NewNodeSettings {
         node,
@@ -283,7 +283,7 @@ fn roles(args: &InitArgs) -> Vec<&str> {
 
 /// Returns the text of a new realm's key, which is encrypted if there is a passphrase.
 fn realm_key(authority: &Authority, args: &InitArgs) -> anyhow::Result<Zeroizing<String>> {
-    match args.secret.new_one(args.passphrase)? {
+    match args.secret.for_new_key(args.passphrase)? {
         None => Ok(authority.key_pem()),
         Some(passphrase) => Ok(authority.key().to_encrypted_pem(&passphrase)?),
     }
@@ -301,26 +301,26 @@ fn free_address(node: NodeId) -> SocketAddr {
     at(ports.find(|port| UdpSocket::bind(at(*port)).is_ok()).unwrap_or(0))
 }
 
-/// The node of another folder, if it is configured to listen where others can find it.
+/// Returns the node of another folder, if it listens at a fixed port.
 fn peer(folder: &Path) -> anyhow::Result<Option<ExistingNode>> {
     let file = folder.join(CONFIGURATION);
     if !file.exists() || !folder.join(NODE_CERTIFICATE).exists() {
         return Ok(None);
     }
     let config = Config::load(Some(&file), [], &[])?;
-    let said = match config.mesh.advertise.is_empty() {
+    let configured = match config.mesh.advertise.is_empty() {
         true => config.transport.listen,
         false => config.mesh.advertise,
     };
-    let fixed = said.into_iter().filter(|at| at.port() != 0);
-    let addresses: Vec<SocketAddr> = fixed.map(dialled).collect();
+    let fixed = configured.into_iter().filter(|at| at.port() != 0);
+    let addresses: Vec<SocketAddr> = fixed.map(dial_address).collect();
     let node = realm::certificate(folder)?.1.node_id;
     let name = config.node.name;
     Ok(Some(ExistingNode { node, name, addresses }).filter(|peer| !peer.addresses.is_empty()))
 }
 
 /// Returns the address at which this machine can dial a node that listens on `listen`.
-fn dialled(mut listen: SocketAddr) -> SocketAddr {
+fn dial_address(mut listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() {
         listen.set_ip(match listen {
             SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
@@ -330,24 +330,24 @@ fn dialled(mut listen: SocketAddr) -> SocketAddr {
     listen
 }
 
-/// A name of a realm or a role.
+/// Parses the name of a realm or a role.
 pub(super) fn name(text: &str) -> Result<String, InvalidRealm> {
     check_name(text).map(str::to_owned)
 }
 
-/// A name of a node.
+/// Parses the name of a node.
 fn node_name(text: &str) -> Result<String, InvalidId> {
     ChildId::new(text).map(|_id| text.to_owned())
 }
 
-/// The name of a node that is called after its folder. None if that may be the name of another node too.
-fn called_after(folder: &Path, other: Option<&ExistingNode>) -> Option<String> {
+/// Returns the folder's name as the name of its node, unless another node may have the same one.
+fn name_from_folder(folder: &Path, other: Option<&ExistingNode>) -> Option<String> {
     let name = folder.file_name()?.to_str()?;
-    let is_taken = USUAL.contains(&name) || other.is_some_and(|other| other.name == name);
+    let is_taken = GENERIC_NAMES.contains(&name) || other.is_some_and(|other| other.name == name);
     node_name(name).ok().filter(|_name| !is_taken)
 }
 
-/// The first characters of a node id.
+/// Returns the first characters of a node id.
 fn short(id: &str) -> String {
     id.chars().take(8).collect()
 }
@@ -413,7 +413,7 @@ fn new_files(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> Vec<NewF
     files
 }
 
-/// Writes all files or none, and gives their names. `authority` is the folder of the realm's key.
+/// Writes all files or none, and returns their paths. `authority` is the folder of the realm's key.
 fn write(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let (mut files, mut folders) = (Vec::new(), Vec::new());
     let mut create = || -> anyhow::Result<()> {
@@ -427,7 +427,7 @@ fn write(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> anyhow::Resu
     };
     let done = create();
     if done.is_err() {
-        // Only what was made here goes again.
+        // Only the files and folders that this call has created are removed.
         files.iter().for_each(|file| drop(std::fs::remove_file(file)));
         folders.iter().for_each(|folder| drop(std::fs::remove_dir(folder)));
     }

@@ -13,12 +13,12 @@ use macula_workload::admin::{AdminRequest, op};
 use macula_workload::kv::limits::VALUE_LEN_MAX;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, exchange, len, list, millis, tell, text, within};
+use super::client::{TargetArgs, exchange, len, list, millis, print_response, send, text, within};
 use super::follow::{EventDisposition, Resume, StreamRequest, follow_from};
 use super::report::{count, field, number, report, table};
 use super::shell;
 use super::typed::{self, add_json};
-use super::{CommandFailure, input_bytes, print, print_bytes, print_json, say};
+use super::{CommandFailure, input_bytes, print, print_bytes, print_json, print_stderr};
 use crate::output::is_raw;
 
 /// Target node of a request, and the timeout for the voters.
@@ -59,7 +59,7 @@ pub(super) enum KvCommand {
         #[arg(long, default_value = "linearizable", value_parser = LEVELS)]
         level: String,
         #[command(flatten)]
-        asked: TimedTargetArgs,
+        timed: TimedTargetArgs,
     },
     /// Set the value of a key.
     #[command(
@@ -87,7 +87,7 @@ pub(super) enum KvCommand {
         #[arg(long, value_name = "DURATION", value_parser = lease::ttl)]
         ttl: Option<Duration>,
         #[command(flatten)]
-        asked: TimedTargetArgs,
+        timed: TimedTargetArgs,
     },
     /// Delete a key, or all keys with a prefix. Fails if a single key does not exist.
     #[command(
@@ -108,7 +108,7 @@ pub(super) enum KvCommand {
         #[arg(long, requires = "prefix")]
         force: bool,
         #[command(flatten)]
-        asked: TimedTargetArgs,
+        timed: TimedTargetArgs,
     },
     /// List the keys with a prefix in alphabetical order, with their values.
     #[command(
@@ -138,7 +138,7 @@ pub(super) enum KvCommand {
         #[arg(long, default_value = "linearizable", value_parser = LEVELS)]
         level: String,
         #[command(flatten)]
-        asked: TimedTargetArgs,
+        timed: TimedTargetArgs,
     },
     /// Carry out several operations atomically, if conditions hold.
     #[command(
@@ -147,7 +147,7 @@ pub(super) enum KvCommand {
     )]
     Txn {
         #[command(flatten)]
-        asked: TimedTargetArgs,
+        timed: TimedTargetArgs,
     },
     /// Grant, keep alive, revoke and list leases. The keys of a lease are deleted when it ends.
     #[command(subcommand)]
@@ -182,9 +182,9 @@ const LEVELS: [&str; 3] = ["linearizable", "lease", "stale"];
 
 pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
     match command {
-        KvCommand::Get { key, raw, typed, level, asked } => {
+        KvCommand::Get { key, raw, typed, level, timed } => {
             let form = if *typed { ValueForm::Typed } else { ValueForm::of(is_raw(*raw)) };
-            get(key, form, level, asked)
+            get(key, form, level, timed)
         }
         KvCommand::Put {
             key,
@@ -193,11 +193,11 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             expected,
             lease,
             ttl,
-            asked: TimedTargetArgs { within, target },
+            timed: TimedTargetArgs { within, target },
         } => {
-            let given = value.clone().map_or_else(|| piped(key), |value| Ok(value.into()))?;
+            let given = value.clone().map_or_else(|| read_stdin(key), |value| Ok(value.into()))?;
             if !typed && matches!(given[..], [b'{' | b'[', ..] | [b'0'..=b'9']) {
-                say(
+                print_stderr(
                     "note: stored as text. Typed maps of programs read only values written with --typed.",
                 );
             }
@@ -209,34 +209,35 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             let (ttl_ms, within_ms) = (ttl.map(millis), within.map(millis));
             let (name, key, expected, lease) = (key, key.clone(), *expected, *lease);
             let put = op::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
-            change(target, ("put", name), expected, put)
+            change(target, "put", name, expected, put)
         }
-        KvCommand::Delete { key, prefix: true, force, asked, .. } => {
-            delete_prefix(key, *force, asked)
+        KvCommand::Delete { key, prefix: true, force, timed, .. } => {
+            delete_prefix(key, *force, timed)
         }
-        KvCommand::Delete { key, expected, asked: TimedTargetArgs { within, target }, .. } => {
+        KvCommand::Delete { key, expected, timed: TimedTargetArgs { within, target }, .. } => {
             let (expected, within_ms) = (*expected, within.map(millis));
             let delete = op::KvDelete { key: key.clone(), expected, within_ms };
-            change(target, ("deleted", key), expected, delete)
+            change(target, "deleted", key, expected, delete)
         }
-        KvCommand::Range { prefix, from, after, keys_only, typed, max, level, asked } => {
-            let TimedTargetArgs { within, target } = asked;
+        KvCommand::Range { prefix, from, after, keys_only, typed, max, level, timed } => {
+            let TimedTargetArgs { within, target } = timed;
             let (prefix, from, after) = (prefix.clone(), from.clone(), after.clone());
             let (keys_only, max) = (*keys_only, *max);
             let (level, within_ms) = (level.clone(), within.map(millis));
             let range = op::KvRange { prefix, from, after, keys_only, max, level, within_ms };
-            let mut page = ask(target, range)?;
+            let mut page = send(target, range)?;
             if *typed {
                 decode_values(&mut page, target.json);
             }
-            found(target, keys_only, page)
+            print_page(target, keys_only, page)
         }
-        KvCommand::Txn { asked } => txn::run(asked),
+        KvCommand::Txn { timed } => txn::run(timed),
         KvCommand::Lease(command) => lease::run(command),
         KvCommand::Watch { prefix, after, count, progress, target } => {
-            let asked = StreamRequest::Keys(op::KvWatch { prefix: prefix.clone(), after: *after });
-            let resume = Resume::new(asked).showing_progress(*progress);
-            follow_from(target, resume, *count, |event| EventDisposition::Counts(line(event)))
+            let request =
+                StreamRequest::Keys(op::KvWatch { prefix: prefix.clone(), after: *after });
+            let resume = Resume::new(request).showing_progress(*progress);
+            follow_from(target, resume, *count, |event| EventDisposition::Counted(line(event)))
         }
     }
 }
@@ -248,7 +249,7 @@ fn delete_prefix(
 ) -> Result<(), CommandFailure> {
     let within_ms = within.map(millis);
     let request = op::KvDeletePrefix { prefix: prefix.to_owned(), force, within_ms };
-    tell(target, &exchange(target, request, &[])?.0, |done| {
+    print_response(target, &exchange(target, request, &[])?.0, |done| {
         let keys = count(number(done, "deleted"), "key", "keys");
         format!("deleted {keys} with the prefix {prefix:?}")
     })
@@ -279,9 +280,9 @@ fn get(
     TimedTargetArgs { within, target }: &TimedTargetArgs,
 ) -> Result<(), CommandFailure> {
     let (level, within_ms) = (level.to_owned(), within.map(millis));
-    let mut found = ask(target, op::KvGet { key: key.to_owned(), level, within_ms })?;
+    let mut found = send(target, op::KvGet { key: key.to_owned(), level, within_ms })?;
     if found.is_null() {
-        return Err(super::ask::not_found(target, format!("there is no key {key:?}")));
+        return Err(super::client::not_found(target, format!("there is no key {key:?}")));
     }
     add_json(&mut found);
     match form {
@@ -296,10 +297,10 @@ fn get(
     Ok(())
 }
 
-/// The value for a key from standard input.
-fn piped(key: &str) -> Result<Vec<u8>, CommandFailure> {
+/// Reads the value for a key from standard input.
+fn read_stdin(key: &str) -> Result<Vec<u8>, CommandFailure> {
     if std::io::stdin().is_terminal() {
-        say(&format!("enter the value of {key:?}, and end with Ctrl-D:"));
+        print_stderr(&format!("enter the value of {key:?}, and end with Ctrl-D:"));
     }
     let value = input_bytes(VALUE_LEN_MAX)?;
     if value.is_empty() {
@@ -327,7 +328,11 @@ fn decode_values(page: &mut Value, is_json: bool) {
 }
 
 /// Prints a page of keys, and how to get the next one.
-fn found(target: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), CommandFailure> {
+fn print_page(
+    target: &TargetArgs,
+    keys_only: bool,
+    mut found: Value,
+) -> Result<(), CommandFailure> {
     add_json(&mut found);
     match (target.json, keys_only) {
         (false, true) => {
@@ -335,7 +340,7 @@ fn found(target: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), C
                 print(&escape::line(&text(item, "key")))?;
             }
         }
-        _ => tell(target, &found, |found| {
+        _ => print_response(target, &found, |found| {
             let keys = count(len(found, "items"), "key", "keys");
             // Values may be long.
             let columns = ["key", "modified", "version", "lease", "value"];
@@ -348,7 +353,7 @@ fn found(target: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), C
         })?,
     }
     if let Some(last) = found.get("next_after").and_then(Value::as_str).filter(|_| !target.json) {
-        say(&format!("there are more keys: continue with --after {}", shell::quote(last)));
+        print_stderr(&format!("there are more keys: continue with --after {}", shell::quote(last)));
     }
     Ok(())
 }
@@ -356,35 +361,36 @@ fn found(target: &TargetArgs, keys_only: bool, mut found: Value) -> Result<(), C
 /// Changes a key, on a condition that may not hold. `verb` describes the change.
 fn change(
     target: &TargetArgs,
-    (verb, key): (&str, &str),
+    verb: &str,
+    key: &str,
     expected: Option<u64>,
-    asked: impl Into<AdminRequest>,
+    request: impl Into<AdminRequest>,
 ) -> Result<(), CommandFailure> {
-    let response = ask(target, asked)?;
+    let response = send(target, request)?;
     let is = |name: &str| response.get(name).and_then(Value::as_bool);
     let (is_done, was_there) = (is("done"), is("was_there"));
     if target.json || (is_done == Some(true) && was_there != Some(false)) {
-        tell(target, &response, |response| {
+        print_response(target, &response, |response| {
             let lease = response.get("lease").filter(|lease| !lease.is_null());
             let lease = lease.map(|_lease| format!(", lease {}", field(response, "lease")));
             let revision = field(response, "revision");
             format!("{verb} {key:?} at revision {revision}{}", lease.unwrap_or_default())
         })?;
     }
-    let why = match (is_done, was_there) {
+    let reason = match (is_done, was_there) {
         (Some(true), Some(false)) => format!("there is no key {key:?}"),
         (Some(true), _) => return Ok(()),
         _ => {
             let modified = number(&response, "modified");
-            format!("{}: nothing changed", unexpected(key, expected.unwrap_or(0), modified))
+            format!("{}: nothing changed", describe_conflict(key, expected.unwrap_or(0), modified))
         }
     };
-    Err(CommandFailure::Ran(anyhow!(why)))
+    Err(CommandFailure::Runtime(anyhow!(reason)))
 }
 
 /// Describes how a key differs from its expected revision. Revision 0 means that the key does not
 /// exist.
-fn unexpected(key: &str, expected: u64, modified: u64) -> String {
+fn describe_conflict(key: &str, expected: u64, modified: u64) -> String {
     match (expected, modified) {
         (_, 0) => format!("there is no key {key:?}"),
         (0, modified) => format!("{key:?} exists, and was changed last at revision {modified}"),

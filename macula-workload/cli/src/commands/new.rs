@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use macula_core::escape;
 
 use super::report::{aligned, report};
-use super::{CommandFailure, init, print, print_json, say};
+use super::{CommandFailure, init, print, print_json, print_stderr};
 use library::LibrarySource;
 
 /// Folder of the project's node.
@@ -106,12 +106,14 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
     let source = source.map_err(CommandFailure::Usage)?;
     if args.folder.symlink_metadata().is_ok() {
         let folder = args.folder.display();
-        return Err(CommandFailure::Ran(anyhow::anyhow!("nothing was created: {folder} exists")));
+        return Err(CommandFailure::Runtime(anyhow::anyhow!(
+            "nothing was created: {folder} exists"
+        )));
     }
     if let Err(error) = create(&args.folder, name, &source) {
         // The folder did not exist before.
         drop(std::fs::remove_dir_all(&args.folder));
-        return Err(CommandFailure::Ran(error.context("nothing was created")));
+        return Err(CommandFailure::Runtime(error.context("nothing was created")));
     }
     let folder = args.folder.to_string_lossy();
     if args.json {
@@ -133,7 +135,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         print(&report(&verdict, &aligned(&details), ""))?;
     }
     let folder = super::shell::quote_path(&args.folder);
-    say(&escape::line(&format!("continue with: cd {folder} && cargo test && cargo run")));
+    print_stderr(&escape::line(&format!("continue with: cd {folder} && cargo test && cargo run")));
     Ok(())
 }
 
@@ -167,7 +169,7 @@ fn create(folder: &Path, name: &str, source: &LibrarySource) -> anyhow::Result<(
         let written = std::fs::create_dir_all(parent).and_then(|()| std::fs::write(&path, text));
         written.with_context(|| path.display().to_string())?;
     }
-    init::found(&folder.join(NODE), None)
+    init::create_founder(&folder.join(NODE), None)
 }
 
 #[cfg(test)]

@@ -9,11 +9,13 @@ use macula_workload::path::{InvalidId, Path};
 use macula_workload::supervision::TreeNode;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, exchange, list, tell};
-use super::force::{ForceArgs, ask_forced};
+use super::client::{TargetArgs, exchange, list, print_response, send};
+use super::force::{ForceArgs, send_forced};
 use super::report::{count, details, field, number, report, span};
 use super::voters::VoterLoss;
-use super::{AnsiStyle, Color, CommandFailure, load, print, print_json, print_styled, some_time};
+use super::{
+    AnsiStyle, Color, CommandFailure, load, positive_duration, print, print_json, print_styled,
+};
 use crate::output::{clear, is_terminal};
 
 #[derive(Debug, clap::Args)]
@@ -34,7 +36,7 @@ pub(super) struct TreeArgs {
     #[arg(long, short)]
     watch: bool,
     /// Interval of --watch.
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = some_time)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive_duration)]
     interval: Duration,
     /// Coloured output.
     #[arg(long, value_enum, default_value_t = Color::Auto)]
@@ -58,7 +60,7 @@ pub(super) struct DrainArgs {
     #[arg(long, conflicts_with_all = ["within", "force"])]
     cancel: bool,
     /// Time limit for open calls, jobs and messages to finish: at most 50 s.
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = some_time)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = positive_duration)]
     within: Duration,
     #[command(flatten)]
     force: ForceArgs,
@@ -85,7 +87,7 @@ pub(super) fn text<'a>(value: &'a Value, name: &str) -> &'a str {
     value.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The name of a node, or the beginning of its id.
+/// Returns the name of a node, or the beginning of its id.
 pub(super) fn name(node: &Value) -> String {
     match text(node, "node_name") {
         "" => text(node, "node").chars().take(8).collect(),
@@ -107,13 +109,15 @@ pub(super) fn is_voter_loss(warning: &Value) -> bool {
 /// Formats the problems and the warnings of a status, each with its remedy.
 fn findings(status: &Value, has_loss: bool) -> String {
     let problems = list(status, "findings").iter().map(|finding| ("not ready", finding));
-    let warnings = list(status, "warnings").iter().filter(|of| !(has_loss && is_voter_loss(of)));
-    let lines = problems.chain(warnings.map(|finding| ("warning", finding))).map(|(level, of)| {
-        let [subsystem, reason, remedy] =
-            ["subsystem", "reason", "remedy"].map(|name| text(of, name));
-        // Nodes of earlier releases name no remedy.
-        format!("{level}: {subsystem}: {reason}\n  {remedy}").trim_end().to_owned()
-    });
+    let warnings =
+        list(status, "warnings").iter().filter(|finding| !(has_loss && is_voter_loss(finding)));
+    let lines =
+        problems.chain(warnings.map(|finding| ("warning", finding))).map(|(level, finding)| {
+            let [subsystem, reason, remedy] =
+                ["subsystem", "reason", "remedy"].map(|name| text(finding, name));
+            // Nodes of earlier releases name no remedy.
+            format!("{level}: {subsystem}: {reason}\n  {remedy}").trim_end().to_owned()
+        });
     lines.collect::<Vec<_>>().join("\n")
 }
 
@@ -134,9 +138,9 @@ fn features(status: &Value) -> Value {
 
 /// Fails if the node is not ready, so that scripts need only the exit code.
 pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
-    let status = ask(&args.target, op::Status {})?;
+    let status = send(&args.target, op::Status {})?;
     let is_ready = status.get("ready").and_then(Value::as_bool) == Some(true);
-    tell(&args.target, &status, |status| {
+    print_response(&args.target, &status, |status| {
         let up = span(Duration::from_secs(number(status, "up_s")));
         let leader = status.get("leader").filter(|leader| !leader.is_null());
         let leader = leader.map(|leader| format!(", leader {}", name(leader))).unwrap_or_default();
@@ -170,7 +174,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
     let findings = list(&status, "findings").iter();
     let findings = findings
         .map(|finding| format!("{}: {}", text(finding, "subsystem"), text(finding, "reason")));
-    Err(CommandFailure::Ran(anyhow::anyhow!(findings.collect::<Vec<_>>().join("; "))))
+    Err(CommandFailure::Runtime(anyhow::anyhow!(findings.collect::<Vec<_>>().join("; "))))
 }
 
 /// Parses the path of an actor.
@@ -179,13 +183,13 @@ pub(super) fn actor_path(text: &str) -> Result<Path, InvalidId> {
 }
 
 pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
-    let paint = AnsiStyle::new(args.color);
+    let style = AnsiStyle::new(args.color);
     loop {
-        let root: TreeNode =
-            serde_json::from_value(ask(&args.target, op::Tree {})?).map_err(anyhow::Error::from)?;
+        let root: TreeNode = serde_json::from_value(send(&args.target, op::Tree {})?)
+            .map_err(anyhow::Error::from)?;
         let path = args.path.clone().unwrap_or_default();
         let tree = root.find(&path).ok_or_else(|| {
-            super::ask::not_found(
+            super::client::not_found(
                 &args.target,
                 format!("no actor has the path {path}: `macula tree` lists the paths"),
             )
@@ -196,7 +200,7 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
                 if args.watch && is_terminal() {
                     clear()?;
                 }
-                print_styled(&paint.tree(tree, args.all))?;
+                print_styled(&style.tree(tree, args.all))?;
             }
         }
         if !args.watch {
@@ -207,8 +211,8 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
 }
 
 pub(super) fn restart(args: &RestartArgs) -> Result<(), CommandFailure> {
-    let done = ask(&args.target, op::RestartActor { path: args.path.clone() })?;
-    tell(&args.target, &done, |done| {
+    let done = send(&args.target, op::RestartActor { path: args.path.clone() })?;
+    print_response(&args.target, &done, |done| {
         let path = escape::line(&args.path);
         format!("restarted {path}, incarnation {}", number(done, "incarnation"))
     })
@@ -219,17 +223,17 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
     if args.cancel {
         return cancel_drain(&args.target);
     }
-    let within_ms = u64::try_from(args.within.as_millis()).unwrap_or(u64::MAX);
-    let done = ask_forced(&args.target, op::Drain { within_ms, force: args.force.force }.into())?;
+    let within_ms = super::client::millis(args.within);
+    let done = send_forced(&args.target, op::Drain { within_ms, force: args.force.force }.into())?;
     let is_complete = (number(&done, "calls"), number(&done, "messages")) == (0, 0);
-    tell(&args.target, &done, |done| match is_complete {
+    print_response(&args.target, &done, |done| match is_complete {
         true => "the node accepts no new calls, and can be stopped".to_owned(),
         false => format!("the node accepts no new calls; unfinished: {}", unfinished(done)),
     })?;
     if is_complete {
         return Ok(());
     }
-    Err(CommandFailure::Ran(anyhow::anyhow!(
+    Err(CommandFailure::Runtime(anyhow::anyhow!(
         "calls, jobs or messages did not finish in time: wait longer with --within, or stop the node"
     )))
 }
@@ -247,30 +251,30 @@ fn unfinished(done: &Value) -> String {
 
 fn cancel_drain(target: &TargetArgs) -> Result<(), CommandFailure> {
     let (done, _bytes) = exchange(target, op::CancelDrain {}, &[])?;
-    tell(target, &done, |done| match done.get("cancelled").and_then(Value::as_bool) {
+    print_response(target, &done, |done| match done.get("cancelled").and_then(Value::as_bool) {
         Some(true) => "the node takes work again".to_owned(),
         _ => "the node was not drained".to_owned(),
     })
 }
 
 pub(super) fn log_level(args: &LogLevelArgs) -> Result<(), CommandFailure> {
-    let done = ask(&args.target, op::LogLevel { filter: args.filter.clone() })?;
-    tell(&args.target, &done, |_done| {
+    let done = send(&args.target, op::LogLevel { filter: args.filter.clone() })?;
+    print_response(&args.target, &done, |_done| {
         format!("the log filter is {} until the node restarts", escape::line(&args.filter))
     })
 }
 
 /// Prints the address of the console, with the token that actions need.
 pub(super) fn console(args: &ConsoleArgs) -> Result<(), CommandFailure> {
-    let status = ask(&args.target, op::Status {})?;
+    let status = send(&args.target, op::Status {})?;
     let Some(endpoint) = status.get("endpoint").and_then(Value::as_str) else {
-        let why = "this node has no admin endpoint: set admin.listen, and restart the node";
-        return Err(CommandFailure::Ran(anyhow::anyhow!(why)));
+        let reason = "this node has no admin endpoint: set admin.listen, and restart the node";
+        return Err(CommandFailure::Runtime(anyhow::anyhow!(reason)));
     };
     let plain = endpoint.strip_prefix("http://").and_then(|address| address.parse().ok());
     if plain.is_some_and(|address: SocketAddr| !address.ip().is_loopback()) {
-        let why = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
-        return Err(CommandFailure::Ran(anyhow::anyhow!(why)));
+        let reason = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
+        return Err(CommandFailure::Runtime(anyhow::anyhow!(reason)));
     }
     let home = args.target.configuration()?;
     let config = load(home.as_deref(), &[])?;

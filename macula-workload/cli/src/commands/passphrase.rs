@@ -25,19 +25,19 @@ impl PassphraseArgs {
     /// it.
     pub(super) fn existing(&self, key: &Path) -> anyhow::Result<Zeroizing<String>> {
         let stored = self.stored(std::env::var(VARIABLE).ok())?;
-        stored.map_or_else(|| ask(&format!("passphrase of {}: ", key.display())), Ok)
+        stored.map_or_else(|| prompt_for(&format!("passphrase of {}: ", key.display())), Ok)
     }
 
     /// Returns the passphrase for a new key, or `None` if the key is not to be encrypted. Asks for it if
     /// `is_wanted`, and neither a file nor the environment has it.
-    pub(super) fn new_one(&self, is_wanted: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
+    pub(super) fn for_new_key(&self, is_wanted: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
         let stored = self.stored(std::env::var(VARIABLE).ok())?;
         if stored.is_some() || !is_wanted {
             return Ok(stored);
         }
-        let first = ask("new passphrase of the realm's key: ")?;
+        let first = prompt_for("new passphrase of the realm's key: ")?;
         ensure!(
-            ask("the same passphrase again: ")? == first,
+            prompt_for("the same passphrase again: ")? == first,
             "nothing changed: the two passphrases differ"
         );
         Ok(Some(first))
@@ -58,11 +58,11 @@ impl PassphraseArgs {
 }
 
 /// Asks at the terminal of the process, whatever standard input and output are.
-fn ask(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
+fn prompt_for(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let terminal = terminal::open().with_context(|| {
         format!("there is no terminal to ask for a passphrase: use --passphrase-file or {VARIABLE}")
     })?;
-    terminal::ask_at(&terminal, prompt)
+    terminal::prompt_at(&terminal, prompt)
 }
 
 #[cfg(test)]
@@ -90,10 +90,10 @@ mod tests {
         let args = PassphraseArgs { passphrase_file: Some(path.clone()) };
         write(" from the file \r\n");
         assert_eq!(args.stored(variable()).unwrap().unwrap().as_str(), " from the file ");
-        for (text, why) in [("\n", "no passphrase"), ("one\ntwo\n", "several lines")] {
+        for (text, reason) in [("\n", "no passphrase"), ("one\ntwo\n", "several lines")] {
             write(text);
             let told = args.stored(variable()).unwrap_err().to_string();
-            assert!(told.contains(why), "{told}");
+            assert!(told.contains(reason), "{told}");
         }
         std::fs::remove_file(path).unwrap();
     }

@@ -11,22 +11,22 @@ use macula_workload::{Node, NodeId};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde_json::Value;
 
-/// The name under which other nodes find it.
+/// Name under which other nodes call the actor.
 pub(super) const NAME: &str = "node/ping";
 
-/// The procedure that it answers.
+/// Procedure that the actor serves.
 const PROCEDURE: &str = "node.ping";
 
-/// A question from another node, and whom it is to.
+/// Request of another node, with the id of the called node.
 pub(super) struct Ping {
     node: NodeId,
     request: Value,
     reply: ReplyTo<Value>,
 }
 
-struct Pinged;
+struct PingActor;
 
-impl Actor for Pinged {
+impl Actor for PingActor {
     type Msg = Ping;
     type State = u64;
     type Arguments = u64;
@@ -46,21 +46,21 @@ impl Actor for Pinged {
         incarnation: &mut u64,
     ) -> Result<(), ActorProcessingErr> {
         let Ping { node, request, reply } = ping;
-        let answer = serde_json::json!({
+        let response = serde_json::json!({
             "node": node.to_string(),
             "incarnation": *incarnation,
             "echo": request,
         });
         // A caller that has disconnected is no failure of this actor.
-        drop(reply.send(answer));
+        drop(reply.send(response));
         Ok(())
     }
 }
 
-/// The actor as a child of the workload tier, and the handle to it.
+/// Returns the actor as a child of the workload tier, with its handle.
 pub(super) fn worker() -> anyhow::Result<(ChildSpec, Handle<Ping>)> {
     let incarnations = Arc::new(AtomicU64::new(0));
-    let make = move || (Pinged, incarnations.fetch_add(1, Ordering::Relaxed) + 1);
+    let make = move || (PingActor, incarnations.fetch_add(1, Ordering::Relaxed) + 1);
     Ok(Worker::new("ping", make)?.split())
 }
 
@@ -71,8 +71,8 @@ pub(super) fn serve(node: &Node, handle: &Handle<Ping>) -> anyhow::Result<()> {
 
     let advertised = node.rpc().serve_actor(PROCEDURE, handle, ping).idempotent().scoped();
     let is_refused = [
-        kept(node.serve(NAME, handle, ping).map(ServiceRegistration::keep))?,
-        kept(advertised.map(Advertisement::keep))?,
+        is_forbidden(node.serve(NAME, handle, ping).map(ServiceRegistration::keep))?,
+        is_forbidden(advertised.map(Advertisement::keep))?,
     ];
     if is_refused.contains(&true) {
         tracing::warn!("access rules forbid this node to serve {NAME} or {PROCEDURE}");
@@ -81,7 +81,7 @@ pub(super) fn serve(node: &Node, handle: &Handle<Ping>) -> anyhow::Result<()> {
 }
 
 /// Returns true if the access rules refuse the service.
-fn kept(served: Result<(), ServeError>) -> anyhow::Result<bool> {
+fn is_forbidden(served: Result<(), ServeError>) -> anyhow::Result<bool> {
     match served {
         Ok(()) => Ok(false),
         Err(ServeError::Forbidden(_)) => Ok(true),

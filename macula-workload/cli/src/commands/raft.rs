@@ -7,11 +7,11 @@ use anyhow::Context as _;
 use macula_workload::admin::{AdminRequest, op};
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, len, list, tell};
-use super::force::{ForceArgs, ask_forced};
+use super::client::{TargetArgs, len, list, print_response, send};
+use super::force::{ForceArgs, send_forced};
 use super::operate::text;
 use super::report::{as_u64, count, details, number, report, span, table};
-use super::{CommandFailure, escaped, print, say};
+use super::{CommandFailure, escaped, print, print_stderr};
 
 /// A node.
 #[derive(Debug, Clone, clap::Args)]
@@ -29,7 +29,7 @@ pub(super) struct ChangeArgs {
     #[command(flatten)]
     force: ForceArgs,
     #[command(flatten)]
-    of: NodeArgs,
+    subject: NodeArgs,
 }
 
 /// A node, or the default one.
@@ -114,7 +114,7 @@ pub(super) enum RaftCommand {
 }
 
 /// Fields that describe the cluster and the state of the node that was asked.
-const FACTS: [&str; 9] = [
+const STATUS_FIELDS: [&str; 9] = [
     "member",
     "group",
     "term",
@@ -130,20 +130,20 @@ pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
     if let RaftCommand::Recover { yes, target } = command {
         confirm(target, *yes)?;
     }
-    let (target, asked) = command.request();
-    let status = ask_forced(target, asked)?;
-    tell(target, &status, |status| {
+    let (target, request) = command.request();
+    let status = send_forced(target, request)?;
+    print_response(target, &status, |status| {
         let done = command.done().map(|done| format!("{done}\n")).unwrap_or_default();
-        format!("{done}{}", described(status))
+        format!("{done}{}", format_status(status))
     })?;
     match command {
-        RaftCommand::Status(_) => works(&status),
+        RaftCommand::Status(_) => ensure_available(&status),
         _ => Ok(()),
     }
 }
 
 /// Formats the status of the cluster.
-fn described(status: &Value) -> String {
+fn format_status(status: &Value) -> String {
     let members = list(status, "members");
     let voters = members.iter().filter(|member| text(member, "role") == "voter").count();
     let voters = as_u64(voters);
@@ -174,7 +174,7 @@ fn described(status: &Value) -> String {
         "last_index",
         "applied",
     ];
-    let status_text = report(&verdict, &details(status, &FACTS), &table(&columns, members));
+    let status_text = report(&verdict, &details(status, &STATUS_FIELDS), &table(&columns, members));
     let others = list(status, "other_groups");
     if others.is_empty() {
         return status_text;
@@ -187,10 +187,10 @@ fn described(status: &Value) -> String {
 }
 
 /// Fails if the cluster has no majority or no leader, or if the member is in no cluster.
-fn works(status: &Value) -> Result<(), CommandFailure> {
+fn ensure_available(status: &Value) -> Result<(), CommandFailure> {
     let has_majority = status.get("has_majority").and_then(Value::as_bool);
     let has_leader = status.get("leader").is_some_and(Value::is_string);
-    let why = match (has_majority, has_leader) {
+    let reason = match (has_majority, has_leader) {
         (Some(false), _) => "there is no majority: too few voters respond; start the others",
         (Some(true), false) => {
             "the cluster has no leader: the voters are electing one, so try again in a few seconds"
@@ -198,15 +198,15 @@ fn works(status: &Value) -> Result<(), CommandFailure> {
         (None, _) => "this voter is in no cluster yet",
         (Some(true), true) => return Ok(()),
     };
-    Err(CommandFailure::Ran(anyhow::anyhow!(why)))
+    Err(CommandFailure::Runtime(anyhow::anyhow!(reason)))
 }
 
 /// Prints the state of the voter and what may be lost, and asks for confirmation.
 fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
-    let found = escaped(&ask(target, op::RaftRecover { confirmed: false })?);
+    let found = escaped(&send(target, op::RaftRecover { confirmed: false })?);
     let voters = table(&["node", "life", "answers"], list(&found, "voters"));
-    let heard_ms = found.get("heard_leader_ago_ms").and_then(Value::as_u64);
-    let heard = heard_ms.map_or_else(
+    let contact_ms = found.get("heard_leader_ago_ms").and_then(Value::as_u64);
+    let last_contact = contact_ms.map_or_else(
         || "This voter has had no contact with a leader since its start.".to_owned(),
         |ms| {
             let ago = span(Duration::from_millis(ms));
@@ -214,7 +214,7 @@ fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
         },
     );
     let summary = format!(
-        "{heard} Acknowledged writes that only the lost voters have WILL BE LOST.\n{}\n\n{voters}\n",
+        "{last_contact} Acknowledged writes that only the lost voters have WILL BE LOST.\n{}\n\n{voters}\n",
         details(&found, &["group", "last_term", "last_index", "applied"])
     );
     if yes {
@@ -222,17 +222,17 @@ fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
         return if target.json { Ok(()) } else { Ok(print(&summary)?) };
     }
     if target.json || !std::io::stdin().is_terminal() {
-        say(&summary);
-        let why = "nothing was changed: add --yes to continue with this voter alone";
-        return Err(CommandFailure::Usage(anyhow::anyhow!(why)));
+        print_stderr(&summary);
+        let reason = "nothing was changed: add --yes to continue with this voter alone";
+        return Err(CommandFailure::Usage(anyhow::anyhow!(reason)));
     }
     print(&format!("{summary}\nType `yes` to continue with this voter alone:"))?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).context("cannot read the confirmation")?;
-    if answer.trim() == "yes" {
+    let mut input = String::new();
+    std::io::stdin().read_line(&mut input).context("cannot read the confirmation")?;
+    if input.trim() == "yes" {
         return Ok(());
     }
-    Err(CommandFailure::Ran(anyhow::anyhow!("not confirmed: nothing was changed")))
+    Err(CommandFailure::Runtime(anyhow::anyhow!("not confirmed: nothing was changed")))
 }
 
 impl RaftCommand {
@@ -240,13 +240,13 @@ impl RaftCommand {
     fn done(&self) -> Option<String> {
         Some(match self {
             Self::Status(_) => return None,
-            Self::AddVoter(change) => format!("{:?} is a voter", change.of.node),
+            Self::AddVoter(change) => format!("{:?} is a voter", change.subject.node),
             Self::AddLearner(NodeArgs { node, .. }) => format!("{node:?} is a learner"),
-            Self::RemoveVoter(change) => format!("removed {:?}", change.of.node),
+            Self::RemoveVoter(change) => format!("removed {:?}", change.subject.node),
             Self::Replace { old, new, .. } => format!("replaced {old:?} by {new:?}"),
             Self::Rebuild { .. } => "rebuilt the voter of this node".to_owned(),
             Self::Recover { .. } => "the voter of this node continues in a new cluster".to_owned(),
-            Self::Transfer(change) => format!("{:?} leads", change.of.node),
+            Self::Transfer(change) => format!("{:?} leads", change.subject.node),
             Self::Snapshot(_) => "took a snapshot".to_owned(),
         })
     }
@@ -260,18 +260,18 @@ impl RaftCommand {
             Self::Snapshot(OptionalNodeArgs { node, target }) => {
                 (target, op::RaftSnapshot { node: node.clone() }.into())
             }
-            Self::AddVoter(ChangeArgs { of: NodeArgs { node, target }, force }) => {
+            Self::AddVoter(ChangeArgs { subject: NodeArgs { node, target }, force }) => {
                 (target, op::RaftAddVoter { node: node.clone(), force: force.force }.into())
             }
             Self::AddLearner(NodeArgs { node, target }) => {
                 (target, op::RaftAddLearner { node: node.clone() }.into())
             }
-            Self::RemoveVoter(ChangeArgs { of: NodeArgs { node, target }, force }) => {
+            Self::RemoveVoter(ChangeArgs { subject: NodeArgs { node, target }, force }) => {
                 (target, op::RaftRemove { node: node.clone(), force: force.force }.into())
             }
             Self::Rebuild { target } => (target, op::RaftRebuild {}.into()),
             Self::Recover { target, .. } => (target, op::RaftRecover { confirmed: true }.into()),
-            Self::Transfer(ChangeArgs { of: NodeArgs { node, target }, force }) => {
+            Self::Transfer(ChangeArgs { subject: NodeArgs { node, target }, force }) => {
                 (target, op::RaftTransfer { node: node.clone(), force: force.force }.into())
             }
             Self::Replace { old, new, target, force } => (

@@ -1,4 +1,4 @@
-//! The files of a node and of a realm, as the commands make and mend them.
+//! Files of a node and of its realm, which the commands create and change.
 
 pub(super) mod issued;
 
@@ -25,23 +25,23 @@ pub(super) fn configuration_in(path: &Path) -> PathBuf {
     if path.is_dir() { path.join(CONFIGURATION) } else { path.to_owned() }
 }
 
-/// A span of some days from now on.
+/// Returns a validity of so many days from now.
 pub(super) fn days(days: u32) -> Validity {
     let lifetime = Duration::from_secs(u64::from(days) * 24 * 3_600);
     Validity::from_now(now(), lifetime)
 }
 
-/// The time, since the Unix epoch.
+/// Returns the time since the Unix epoch.
 pub(super) fn now() -> Duration {
     TokioClock.since_epoch()
 }
 
-/// A time as people and programs read it.
+/// Formats a time in ISO 8601.
 pub(super) fn date(since_epoch: Duration) -> String {
     format_date(since_epoch.as_secs()).to_string()
 }
 
-/// The authority whose key is in a folder. The passphrase is needed only if the key is encrypted.
+/// Loads the authority whose key is in a folder. The passphrase is needed only if the key is encrypted.
 pub(super) fn authority(folder: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<Authority> {
     let path = folder.join(REALM_KEY);
     if path.symlink_metadata().is_err() {
@@ -71,11 +71,11 @@ pub(super) fn certificate_in(path: &Path) -> anyhow::Result<(Certificate, X509Fi
     let first = certificates_in(path)?.into_iter().next();
     let first =
         first.with_context(|| format!("{}: the file has no certificate", path.display()))?;
-    let facts = first.parse().with_context(|| path.display().to_string())?;
-    Ok((first, facts))
+    let fields = first.parse().with_context(|| path.display().to_string())?;
+    Ok((first, fields))
 }
 
-/// All certificates of a file.
+/// Returns all certificates of a file.
 pub(super) fn certificates_in(path: &Path) -> anyhow::Result<Vec<Certificate>> {
     let text = read_public(path)?;
     Certificate::read_pem_bundle(&text).with_context(|| path.display().to_string())

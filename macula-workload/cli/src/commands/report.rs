@@ -58,7 +58,7 @@ pub(in crate::commands) fn span(span: Duration) -> String {
 }
 
 /// Formats the value of a field: times in ISO 8601, ages and durations with units.
-pub(in crate::commands) fn shown(field: &str, value: Option<&Value>) -> String {
+pub(in crate::commands) fn format_field(field: &str, value: Option<&Value>) -> String {
     match value.and_then(Value::as_u64) {
         Some(seconds) if field.ends_with("_ago_s") => {
             format!("{} ago", span(Duration::from_secs(seconds)))
@@ -69,7 +69,7 @@ pub(in crate::commands) fn shown(field: &str, value: Option<&Value>) -> String {
         Some(seconds) if field.ends_with("at_s") => time(seconds),
         Some(seconds) if field.ends_with("_s") => span(Duration::from_secs(seconds)),
         Some(millis) if field.ends_with("_ms") => span(Duration::from_millis(millis)),
-        _ => word(value),
+        _ => format_value(value),
     }
 }
 
@@ -79,22 +79,22 @@ pub(in crate::commands) fn as_u64(len: usize) -> u64 {
 }
 
 /// Returns a number of a response, or 0 if the response does not have it.
-pub(in crate::commands) fn number(answer: &Value, name: &str) -> u64 {
-    answer.get(name).and_then(Value::as_u64).unwrap_or_default()
+pub(in crate::commands) fn number(response: &Value, name: &str) -> u64 {
+    response.get(name).and_then(Value::as_u64).unwrap_or_default()
 }
 
 /// Formats a field of a response, or "-" if the response does not have it.
-pub(in crate::commands) fn field(answer: &Value, name: &str) -> String {
-    shown(name, answer.get(name))
+pub(in crate::commands) fn field(response: &Value, name: &str) -> String {
+    format_field(name, response.get(name))
 }
 
-/// A value as people read it.
-fn word(value: Option<&Value>) -> String {
+/// Formats a value without a unit.
+fn format_value(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => "-".to_owned(),
         Some(Value::String(text)) => text.clone(),
         Some(Value::Array(items)) => {
-            items.iter().map(|item| word(Some(item))).collect::<Vec<_>>().join(" ")
+            items.iter().map(|item| format_value(Some(item))).collect::<Vec<_>>().join(" ")
         }
         Some(other) => other.to_string(),
     }
@@ -110,12 +110,12 @@ pub(in crate::commands) fn count(number: u64, one: &str, many: &str) -> String {
 }
 
 /// Formats these fields of a response, one a line. Fields that the response does not have are left out.
-pub(in crate::commands) fn details(answer: &Value, fields: &[&str]) -> String {
+pub(in crate::commands) fn details(response: &Value, fields: &[&str]) -> String {
     let known = fields.iter().filter(|name| {
-        answer.get(**name).is_some_and(|value| !value.is_null() && *value != Value::Array(vec![]))
+        response.get(**name).is_some_and(|value| !value.is_null() && *value != Value::Array(vec![]))
     });
     let lines: Vec<(String, String)> =
-        known.map(|name| (title(name).to_owned(), field(answer, name))).collect();
+        known.map(|name| (title(name).to_owned(), field(response, name))).collect();
     aligned(&lines)
 }
 
@@ -140,7 +140,7 @@ pub(in crate::commands) fn report(verdict: &str, details: &str, table: &str) -> 
     text
 }
 
-/// A cell as wide as its column, unless that is too wide to read.
+/// Pads a cell to the width of its column, at most to [`COLUMN_WIDTH_MAX`].
 fn padded(cell: &str, width: usize) -> String {
     format!("{cell:<width$}", width = width.min(COLUMN_WIDTH_MAX))
 }
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn report_shows_verdict_then_details_then_table() {
-        let answer = json!({
+        let response = json!({
             "up_s": 61, "seen_ago_ms": 1_500, "expires_at_s": 1_800_000_000_u64, "ttl_ms": 250,
             "leader": null, "relays": [], "group": "a/1",
         });
@@ -186,8 +186,8 @@ mod tests {
             json!({ "node": "k5", "node_name": "one", "answers": true }),
             json!({ "node": "x7ab", "answers": null }),
         ];
-        let shown =
-            report("ready", &details(&answer, &fields), &table(&["node", "answers"], &rows));
+        let format_field =
+            report("ready", &details(&response, &fields), &table(&["node", "answers"], &rows));
         let expected = "\
 ready
   cluster  a/1
@@ -199,7 +199,7 @@ ready
 NAME  NODE  RESPONDS
 one   k5    true
 -     x7ab  -";
-        assert_eq!(shown, expected);
+        assert_eq!(format_field, expected);
     }
 
     #[test]
@@ -212,8 +212,8 @@ one   k5    true
 
     #[test]
     fn details_name_circuits_as_people_do() {
-        let shown = details(&json!({ "relayed_circuits": 3 }), &["relayed_circuits"]);
-        assert_eq!(shown, "  relayed_connections  3");
+        let format_field = details(&json!({ "relayed_circuits": 3 }), &["relayed_circuits"]);
+        assert_eq!(format_field, "  relayed_connections  3");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use macula_workload::admin::op;
 use serde_json::{Value, json};
 
-use super::ask::{TargetArgs, ask, len, list, millis, tell, within};
+use super::client::{TargetArgs, len, list, millis, print_response, send, within};
 use super::report::{count, report, table};
 use super::typed::argument;
 use super::{CommandFailure, print_json};
@@ -49,11 +49,11 @@ pub(super) fn run(command: &RpcCommand) -> Result<(), CommandFailure> {
             let input = argument(input)?;
             let within_ms = millis(*within);
             let call = op::RpcCall { procedure: procedure.clone(), argument: input, within_ms };
-            Ok(print_json(&ask(target, call)?)?)
+            Ok(print_json(&send(target, call)?)?)
         }
         RpcCommand::List { procedure: None, target } => {
-            let found = ask(target, op::RpcList {})?;
-            tell(target, &found, |found| {
+            let found = send(target, op::RpcList {})?;
+            print_response(target, &found, |found| {
                 let names = list(found, "procedures").iter();
                 let rows: Vec<Value> = names.map(|name| json!({ "procedure": name })).collect();
                 let verdict = count(len(found, "procedures"), "procedure", "procedures");
@@ -61,8 +61,8 @@ pub(super) fn run(command: &RpcCommand) -> Result<(), CommandFailure> {
             })
         }
         RpcCommand::List { procedure: Some(procedure), target } => {
-            let found = ask(target, op::RpcProviders { procedure: procedure.clone() })?;
-            tell(target, &found, |found| {
+            let found = send(target, op::RpcProviders { procedure: procedure.clone() })?;
+            print_response(target, &found, |found| {
                 let verdict = count(len(found, "providers"), "provider", "providers");
                 let rows = table(&["node", "status", "metadata"], list(found, "providers"));
                 report(&verdict, "", &rows)
@@ -70,9 +70,9 @@ pub(super) fn run(command: &RpcCommand) -> Result<(), CommandFailure> {
             match found.get("doubt").and_then(Value::as_str) {
                 None => Ok(()),
                 Some(uncertainty) => {
-                    let why =
+                    let reason =
                         anyhow::anyhow!("the list of providers may be incomplete: {uncertainty}");
-                    Err(CommandFailure::Ran(why))
+                    Err(CommandFailure::Runtime(reason))
                 }
             }
         }

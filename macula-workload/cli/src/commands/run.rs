@@ -16,10 +16,10 @@ use tokio::sync::broadcast;
 use super::{CommandFailure, RunArgs, home, load, log, ping, print, print_json, realm, runtime};
 
 /// Time limit for the reader of the events of a stopped node.
-const PRINT_WITHIN: Duration = Duration::from_millis(300);
+const PRINT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Time limit for threads that are blocked in system calls when the process ends.
-const THREADS_WITHIN: Duration = Duration::from_millis(300);
+const THREADS_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
     let mut config = load(args.config.as_deref(), &args.sets)?;
@@ -35,10 +35,10 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
         return Ok(print("the configuration is valid")?);
     }
     let mut args = args.clone();
-    let is_anybody = args.config.is_none() && config.tls == Tls::default();
-    if is_anybody && let Some((path, is_new)) = home::made()? {
-        let made = if is_new { "new" } else { "existing" };
-        tracing::info!(path = %path.display(), "using the {made} default configuration");
+    let has_no_identity = args.config.is_none() && config.tls == Tls::default();
+    if has_no_identity && let Some((path, is_new)) = home::open_or_create()? {
+        let age = if is_new { "new" } else { "existing" };
+        tracing::info!(path = %path.display(), "using the {age} default configuration");
         config = load(Some(&path), &args.sets)?;
         args.config = Some(path);
     }
@@ -48,7 +48,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
     let runtime = runtime()?;
     let done = runtime.block_on(serve(config, &args));
     // A thread may wait for a name server or a disk that hangs.
-    runtime.shutdown_timeout(THREADS_WITHIN);
+    runtime.shutdown_timeout(THREADS_TIMEOUT);
     done
 }
 
@@ -76,17 +76,11 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     let json = args.json;
     let (ping, handle) = ping::worker()?;
     let serves = config.mesh.role != MemberRole::Bootstrap;
-    let is_reached =
+    let is_reachable =
         !config.transport.listen.is_empty() || config.relay.uses != relay::ClientMode::Never;
     let has_seeds = !config.mesh.bootstrap.seeds.is_empty();
     let (file, sets) = (args.config.as_deref().map(realm::configuration_in), args.sets.clone());
-    let reload = move || {
-        // Variables that are not text are no configuration.
-        let variables = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        Config::load(file.as_deref(), variables, &sets)
-    };
+    let reload = move || Config::load(file.as_deref(), super::text_variables(), &sets);
     let builder = Node::builder().config(config).reload_with(reload).handle_signals();
     let builder = if serves { builder.workload(ping) } else { builder };
     let node = match builder.start().await {
@@ -94,7 +88,7 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
             tracing::info!(signal, "stopped during startup");
             return Ok(());
         }
-        started => started.map_err(super::unstarted)?,
+        started => started.map_err(super::start_failure)?,
     };
     if serves {
         ping::serve(&node, &handle)?;
@@ -102,21 +96,22 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     if args.host_bench_entities {
         crate::bench::entities::host(&node).await.map_err(anyhow::Error::from)?;
     }
-    if !is_reached {
+    if !is_reachable {
         tracing::warn!(
             "the node has no listen address and no relay: only nodes that this node connects to can call its services"
         );
     }
     let alone = tokio::spawn(alone::warn(node.mesh().clone(), has_seeds));
     let events = node.events();
-    let printed = tokio::task::spawn_blocking(move || if json { tell(events) } else { Ok(()) });
+    let printed =
+        tokio::task::spawn_blocking(move || if json { print_events(events) } else { Ok(()) });
     let done = node.run_until_signal().await;
     alone.abort();
     drop(node);
     // After the end of the tree no more events come, and the last ones are still printed. A tree
     // that did not stop in time may send more, and its output is cut off.
     if matches!(done, Ok(()) | Err(RunError::Ended(_))) {
-        let printed = tokio::time::timeout(PRINT_WITHIN, printed)
+        let printed = tokio::time::timeout(PRINT_TIMEOUT, printed)
             .await
             .context("standard output is not read");
         let printed = printed.and_then(|printed| printed.map_err(anyhow::Error::from).flatten());
@@ -128,7 +123,7 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
 }
 
 /// Prints each event until the tree has ended. Blocks while the reader is slow.
-fn tell(mut events: broadcast::Receiver<Event>) -> anyhow::Result<()> {
+fn print_events(mut events: broadcast::Receiver<Event>) -> anyhow::Result<()> {
     loop {
         match events.blocking_recv() {
             Ok(event) => print_json(&event)?,

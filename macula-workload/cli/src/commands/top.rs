@@ -1,4 +1,4 @@
-//! `macula top`: a node that runs, on the whole terminal.
+//! `macula top`: full-screen view of a running node.
 
 mod screen;
 
@@ -11,16 +11,16 @@ use macula_workload::admin::{AdminRequest, op};
 use macula_workload::supervision::{ChildState, TreeNode};
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, list};
+use super::client::{TargetArgs, list, send};
 use super::events::line;
 use super::operate::{name, text};
 use super::report::{number, span};
 use super::{CommandFailure, escaped};
 use crate::output::is_terminal;
-use screen::{Style, StyledRow, Terminal, bars, beside, cells, panel};
+use screen::{Style, StyledRow, Terminal, bars, cells, panel, side_by_side};
 
 /// Refresh interval.
-const REFRESH_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of values of a small time series.
 const SERIES_LEN: usize = 240;
@@ -73,7 +73,7 @@ const fn rounded(rate: f64) -> u64 {
     rate.round() as u64
 }
 
-/// The sum of a metric over its labels.
+/// Returns the sum of a metric over its labels.
 fn sum(metrics: &str, (name, label): (&str, &str)) -> f64 {
     let lines = metrics.lines().filter_map(|line| line.strip_prefix(name));
     let own = lines.filter(|rest| rest.starts_with([' ', '{']) && rest.contains(label));
@@ -98,7 +98,7 @@ pub(super) fn run(args: &TopArgs) -> Result<(), CommandFailure> {
         CounterRate::new("key-value requests", ("macula_kv_requests_total", "")),
     ];
     // Before the terminal is taken: an error is printed as everywhere.
-    let mut seen = look(args, &mut rates)?;
+    let mut responses = poll_node(args, &mut rates)?;
     if !is_terminal() || !std::io::stdin().is_terminal() {
         return Err(CommandFailure::Usage(anyhow::anyhow!(
             "`macula top` needs a terminal: use `macula status`, `macula tree` and `macula events` in scripts"
@@ -106,51 +106,52 @@ pub(super) fn run(args: &TopArgs) -> Result<(), CommandFailure> {
     }
     let terminal = Terminal::take()?;
     loop {
-        terminal.draw(&draw(terminal.size(), &seen, &rates))?;
-        if terminal.is_quit(REFRESH_EVERY)? {
+        terminal.draw(&draw(terminal.size(), &responses, &rates))?;
+        if terminal.wait_for_quit(REFRESH_INTERVAL)? {
             return Ok(());
         }
-        seen = look(args, &mut rates)?;
+        responses = poll_node(args, &mut rates)?;
     }
 }
 
 impl From<std::io::Error> for CommandFailure {
     fn from(error: std::io::Error) -> Self {
-        Self::Ran(error.into())
+        Self::Runtime(error.into())
     }
 }
 
-fn look(args: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
-    let ask = |request: AdminRequest| ask(&args.target, request).map(|answer| escaped(&answer));
-    let metrics = ask(op::Metrics {}.into())?;
+fn poll_node(args: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
+    let send =
+        |request: AdminRequest| send(&args.target, request).map(|response| escaped(&response));
+    let metrics = send(op::Metrics {}.into())?;
     let now = TokioClock.now();
     rates.iter_mut().for_each(|rate| rate.take(text(&metrics, "text"), now));
     Ok(LastResponses {
-        status: ask(op::Status {}.into())?,
-        peers: ask(op::Peers {}.into())?,
-        connections: ask(op::Connections {}.into())?,
-        events: ask(op::RecentEvents {}.into())?,
-        tree: serde_json::from_value(ask(op::Tree {}.into())?).ok(),
+        status: send(op::Status {}.into())?,
+        peers: send(op::Peers {}.into())?,
+        connections: send(op::Connections {}.into())?,
+        events: send(op::RecentEvents {}.into())?,
+        tree: serde_json::from_value(send(op::Tree {}.into())?).ok(),
     })
 }
 
 /// Draws a picture of this width and height.
 fn draw(
     (width, height): (usize, usize),
-    seen: &LastResponses,
+    responses: &LastResponses,
     rates: &[CounterRate],
 ) -> Vec<StyledRow> {
     let series = width.saturating_sub(3) / 4;
     let half = width.saturating_sub(1) / 2;
     let middle = height.saturating_sub(SERIES_HEIGHT + 2) / 2;
     let below = height.saturating_sub(SERIES_HEIGHT + 2 + middle);
-    let latest = list(&seen.events, "events").iter().rev().filter_map(line).take(below);
+    let latest = list(&responses.events, "events").iter().rev().filter_map(line).take(below);
     let latest = latest.map(|event| StyledRow::new(Style::PLAIN, event)).collect();
-    let mut rows = vec![header(&seen.status)];
-    rows.extend(beside(rates.iter().map(|rate| draw_rate(rate, series)).collect()));
-    rows.extend(beside(vec![
-        draw_actors(seen.tree.as_ref(), half, middle),
-        draw_members(seen, half, middle),
+    let mut rows = vec![header(&responses.status)];
+    rows.extend(side_by_side(rates.iter().map(|rate| draw_rate(rate, series)).collect()));
+    rows.extend(side_by_side(vec![
+        draw_actors(responses.tree.as_ref(), half, middle),
+        draw_members(responses, half, middle),
     ]));
     rows.extend(panel(" latest events ", latest, width, below));
     rows.push(StyledRow::new(Style::DIM, " q quits"));
@@ -179,7 +180,7 @@ fn draw_rate(rate: &CounterRate, width: usize) -> Vec<StyledRow> {
     panel(&title, bars(&values, SERIES_HEIGHT - 2), width, SERIES_HEIGHT)
 }
 
-/// The actors that do not run, and then those that were restarted most.
+/// Draws the actors that do not run, and then those with the most restarts.
 fn draw_actors(tree: Option<&TreeNode>, width: usize, height: usize) -> Vec<StyledRow> {
     let mut all = Vec::new();
     if let Some(tree) = tree {
@@ -234,9 +235,9 @@ fn collect<'a>(node: &'a TreeNode, all: &mut Vec<&'a TreeNode>) {
     node.children.iter().for_each(|child| collect(child, all));
 }
 
-fn draw_members(seen: &LastResponses, width: usize, height: usize) -> Vec<StyledRow> {
-    let links = list(&seen.connections, "connections");
-    let members = list(&seen.peers, "peers");
+fn draw_members(responses: &LastResponses, width: usize, height: usize) -> Vec<StyledRow> {
+    let links = list(&responses.connections, "connections");
+    let members = list(&responses.peers, "peers");
     let row = |style, texts: [&str; 4]| {
         cells(style, texts, [None, Some(10), Some(14), Some(10)], width.saturating_sub(2))
     };
@@ -260,8 +261,8 @@ fn draw_members(seen: &LastResponses, width: usize, height: usize) -> Vec<Styled
 /// Returns what the command draws first, on a terminal that is large enough for all of it.
 #[cfg(test)]
 pub(super) fn drawn(args: &TopArgs) -> String {
-    let seen = look(args, &mut []).unwrap();
-    screen::plain(&draw((400, 60), &seen, &[]))
+    let responses = poll_node(args, &mut []).unwrap();
+    screen::plain(&draw((400, 60), &responses, &[]))
 }
 
 #[cfg(test)]

@@ -7,10 +7,10 @@ use macula_workload::pubsub::PAYLOAD_LEN_MAX;
 use macula_workload::topic::pattern_here;
 use serde_json::Value;
 
-use super::ask::{TargetArgs, ask, exchange, tell, text};
+use super::client::{TargetArgs, exchange, print_response, send, text};
 use super::follow::{EventDisposition, StreamRequest, follow};
 use super::report::{count, details, number, report};
-use super::{CommandFailure, input, say, typed};
+use super::{CommandFailure, input, print_stderr, typed};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PubArgs {
@@ -96,7 +96,7 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
     let value = match args.message.as_ref().or(value) {
         Some(value) if args.typed => value.clone(),
         Some(value) => unambiguous(value),
-        None => piped(*retain)?,
+        None => read_stdin(*retain)?,
     };
     let (at_least_once, retain, keep) = (*at_least_once, *retain, *keep);
     let retained = match (retain, value.is_empty()) {
@@ -106,17 +106,18 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
     };
     let payload = if args.typed { typed::encode(value.as_bytes())? } else { value.into_bytes() };
     let published = match String::from_utf8(payload) {
-        Ok(value) => {
-            ask(target, op::Publish { topic, value, value_hex: None, at_least_once, retain, keep })?
-        }
+        Ok(value) => send(
+            target,
+            op::Publish { topic, value, value_hex: None, at_least_once, retain, keep },
+        )?,
         Err(binary) => {
             let (value, value_hex) = (String::new(), Some(HEXLOWER.encode(binary.as_bytes())));
-            let asked = op::Publish { topic, value, value_hex, at_least_once, retain, keep };
-            exchange(target, asked, &[])?.0
+            let request = op::Publish { topic, value, value_hex, at_least_once, retain, keep };
+            exchange(target, request, &[])?.0
         }
     };
     let subscribers = number(&published, "subscribers");
-    tell(target, &published, |published| {
+    print_response(target, &published, |published| {
         let (done, reached) = match published.get("delivered").and_then(Value::as_u64) {
             Some(delivered) => ("delivered", delivered),
             None => ("sent", subscribers),
@@ -126,7 +127,7 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
         report(&verdict, &details(published, &["doubt"]), "")
     })?;
     if subscribers == 0 && has_slash {
-        say(
+        print_stderr(
             "macula: no subscribers; the segments of a topic have dots between them, as in home.kitchen",
         );
     }
@@ -136,7 +137,7 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
 /// Returns a text that no program decodes as another number. The byte of a single digit is a number in MessagePack.
 fn unambiguous(text: &str) -> String {
     let [digit @ b'0'..=b'9'] = text.as_bytes() else { return text.to_owned() };
-    say(&format!(
+    print_stderr(&format!(
         "note: sent as the text \"{text} \", since programs would decode the digit alone as {digit}. Use --typed for a number, or standard input for exact bytes."
     ));
     format!("{text} ")
@@ -144,7 +145,7 @@ fn unambiguous(text: &str) -> String {
 
 /// Reads a message from standard input. Refuses an empty one if it would delete the retained
 /// message.
-fn piped(retain: bool) -> Result<String, CommandFailure> {
+fn read_stdin(retain: bool) -> Result<String, CommandFailure> {
     let value = input(PAYLOAD_LEN_MAX)?;
     if retain && value.is_empty() {
         return Err(CommandFailure::Usage(anyhow::anyhow!(
@@ -160,39 +161,39 @@ pub(super) fn subscribe(args: &SubArgs) -> Result<(), CommandFailure> {
     let pattern = pattern.as_ref().or(topic_flag.as_ref()).cloned().unwrap_or_default();
     refuse_foreign(&pattern)?;
     let group = group.clone();
-    let asked =
+    let request =
         StreamRequest::Messages(op::Subscribe { pattern, group, last: *last, retained: *retained });
-    follow(target, asked, *count, |response| {
+    follow(target, request, *count, |response| {
         if let Some(publisher) = response.get("refused_by").and_then(Value::as_str) {
             let publisher = escape::line(publisher);
-            say(&format!(
+            print_stderr(&format!(
                 "macula: no messages come from {publisher}: its access rules forbid the subscription"
             ));
         }
         match (response.get("topic"), response.get("missed")) {
             (None, _) => EventDisposition::Silent,
-            (Some(_), Some(_)) => EventDisposition::Aside(line(response)),
+            (Some(_), Some(_)) => EventDisposition::Uncounted(line(response)),
             (Some(_), None) if *typed => typed_line(response),
-            (Some(_), None) => EventDisposition::Counts(line(response)),
+            (Some(_), None) => EventDisposition::Counted(line(response)),
         }
     })
 }
 
 /// Refuses a pattern of MQTT, NATS or AMQP, which would be taken for the name of a topic, and names the one to write.
 fn refuse_foreign(pattern: &str) -> Result<(), CommandFailure> {
-    let Some(here) = pattern_here(pattern) else { return Ok(()) };
+    let Some(equivalent) = pattern_here(pattern) else { return Ok(()) };
     Err(CommandFailure::Usage(anyhow::anyhow!(
-        "{pattern:?} is a pattern of another system: write {here:?}. Dots separate the segments of topics and patterns, as in home.kitchen; `*` matches one segment, and `**` at the end any number"
+        "{pattern:?} is a pattern of another system: write {equivalent:?}. Dots separate the segments of topics and patterns, as in home.kitchen; `*` matches one segment, and `**` at the end any number"
     )))
 }
 
 fn typed_line(response: &Value) -> EventDisposition {
     let topic = text(response, "topic");
     let Some(value) = typed::decode_exactly(&typed::bytes_of(response)) else {
-        say(&format!("macula: a message of {} is not MessagePack", escape::line(&topic)));
+        print_stderr(&format!("macula: a message of {} is not MessagePack", escape::line(&topic)));
         return EventDisposition::Silent;
     };
-    EventDisposition::Counts(format!("{topic} {}", typed::line(&value)))
+    EventDisposition::Counted(format!("{topic} {}", typed::line(&value)))
 }
 
 fn line(response: &Value) -> String {

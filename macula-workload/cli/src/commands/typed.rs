@@ -32,8 +32,8 @@ pub(super) fn decode_exactly(bytes: &[u8]) -> Option<Value> {
 pub(super) fn encode(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
     check_integers(json)?;
     let value: Value = serde_json::from_slice(json).map_err(|error| {
-        let why = "the value is not JSON, which --typed needs (a text has quotes: '\"north\"')";
-        CommandFailure::Usage(anyhow!("{why}: {error}"))
+        let reason = "the value is not JSON, which --typed needs (a text has quotes: '\"north\"')";
+        CommandFailure::Usage(anyhow!("{reason}: {error}"))
     })?;
     let bytes = wire::encode(&ExactValue(value));
     Ok(bytes.map_err(|error| CommandFailure::Usage(error.into()))?.into())
@@ -65,12 +65,12 @@ pub(super) fn argument(text: &str) -> Result<Value, CommandFailure> {
 }
 
 fn check_integers(json: &[u8]) -> Result<(), CommandFailure> {
-    ExactValue::check_integers(json).map_err(|why| CommandFailure::Usage(anyhow!(why)))
+    ExactValue::check_integers(json).map_err(|reason| CommandFailure::Usage(anyhow!(reason)))
 }
 
 /// Adds the JSON of all typed values to a response.
-pub(super) fn add_json(answer: &mut Value) {
-    match answer {
+pub(super) fn add_json(response: &mut Value) {
+    match response {
         Value::Array(all) => all.iter_mut().for_each(add_json),
         Value::Object(fields) => {
             let is_text = fields.get("value").is_some_and(Value::is_string);
@@ -169,12 +169,12 @@ mod tests {
         assert_eq!(decode(b""), None);
         assert_eq!(decode(b"two words"), None);
         assert_eq!(decode(&[0xff, 0xd8, 0xff, 0xe0]), None);
-        let mut answer =
+        let mut response =
             json!({ "items": [{ "value_hex": "82a161" }, { "value_hex": "93010203" }] });
-        add_json(&mut answer);
+        add_json(&mut response);
         let expected = json!({ "items": [
             { "value_hex": "82a161" }, { "value_hex": "93010203", "value_json": [1, 2, 3] },
         ] });
-        assert_eq!(answer, expected);
+        assert_eq!(response, expected);
     }
 }

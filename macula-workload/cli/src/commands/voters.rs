@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::ask::list;
+use super::client::list;
 use super::operate::name;
 use super::report::{count, number, span};
 

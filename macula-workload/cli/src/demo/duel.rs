@@ -5,8 +5,8 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::entity::{Entities, Entity, EntityAddress, EntityContext, Request};
 use serde::{Deserialize, Serialize};
 
-use super::tell::Narrator;
-use super::world::{DemoCluster, DemoRole, PATIENCE};
+use super::cluster::{DemoCluster, DemoRole, TIMEOUT};
+use super::narrator::Narrator;
 
 const ID: &str = "final";
 
@@ -37,27 +37,27 @@ impl Request<Duel> for DuelMove {
 }
 
 /// Plays the match. The node of the rooms must have no other role.
-pub(super) async fn play(world: &mut DemoCluster, narrator: Narrator) -> anyhow::Result<()> {
+pub(super) async fn play(cluster: &mut DemoCluster, narrator: Narrator) -> anyhow::Result<()> {
     narrator.chapter("A match continues on another node")?;
-    let (players, mut moves) = (world.node(DemoRole::Players)?.clone(), Vec::new());
+    let (players, mut moves) = (cluster.node(DemoRole::Players)?.clone(), Vec::new());
     let mut hosts = [DemoRole::Rooms, DemoRole::Scores].into_iter();
     for turns in MOVES {
         let host = hosts.next().context("too few hosts")?;
         if host != DemoRole::Rooms {
-            narrator.kill(world.name(DemoRole::Rooms)?)?;
-            world.kill(DemoRole::Rooms).await?;
+            narrator.kill(cluster.name(DemoRole::Rooms)?)?;
+            cluster.kill(DemoRole::Rooms).await?;
         }
-        world.node(host)?.spawn_entities(Entities::<Duel>::new().on::<DuelMove>()).await?;
+        cluster.node(host)?.spawn_entities(Entities::<Duel>::new().on::<DuelMove>()).await?;
         for turn in turns {
             let began = TokioClock.now();
             moves = players
                 .entity::<Duel>(ID)
                 .call(&DuelMove(turn.to_owned()))
-                .timeout(PATIENCE)
+                .timeout(TIMEOUT)
                 .await?;
             let took = TokioClock.now() - began;
             let owner = players.entities().owner(&EntityAddress::new(Duel::KIND, ID)?).await?;
-            let (name, _) = world
+            let (name, _) = cluster
                 .nodes()
                 .find(|(_, node)| Some(node.id()) == owner)
                 .context("the match has no node")?;

@@ -13,7 +13,7 @@ pub(super) const ROOMS: [&str; 2] = ["red", "blue"];
 
 /// Failure that an actor produces on request.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Trouble {
+pub(super) enum InjectedFailure {
     Panic,
     Error,
     Hang,
@@ -25,14 +25,14 @@ struct Disconnected(#[source] std::io::Error);
 
 /// Fails in the given way.
 #[expect(clippy::panic, reason = "the demo shows what a panic does")]
-pub(super) async fn fail(trouble: Trouble) -> Result<(), ActorProcessingErr> {
-    match trouble {
-        Trouble::Panic => panic!("divided a prize among zero players"),
-        Trouble::Error => {
+pub(super) async fn fail(failure: InjectedFailure) -> Result<(), ActorProcessingErr> {
+    match failure {
+        InjectedFailure::Panic => panic!("divided a prize among zero players"),
+        InjectedFailure::Error => {
             let cause = std::io::Error::new(std::io::ErrorKind::ConnectionReset, "reset by peer");
             Err(Disconnected(cause).into())
         }
-        Trouble::Hang => std::future::pending().await,
+        InjectedFailure::Hang => std::future::pending().await,
     }
 }
 

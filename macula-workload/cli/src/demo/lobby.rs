@@ -26,23 +26,23 @@ use macula_workload::supervision::{Handle, Strategy, Supervisor, Worker};
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use serde::{Deserialize, Serialize};
 
-use super::game::{PLAYERS, ROOMS, Trouble, fail, waiting_mailbox};
+use super::cluster::{DemoCluster, DemoRole, call_remote};
+use super::game::{InjectedFailure, PLAYERS, ROOMS, fail, waiting_mailbox};
 use super::matchmaker::{Match, MatchLocator};
 use super::scores::{self, RemoteScoreboard, Score, Win};
-use super::world::{DemoCluster, DemoRole, ask_remote};
 
 /// Actor that wins rounds, and reports them to a scoreboard.
 pub(super) struct Player;
 
 pub(super) enum PlayerMsg {
-    /// The player has won this round; answered when the score is safe.
+    /// The player has won this round. The reply comes when a majority has the score.
     Won(u32, RpcReplyPort<Score>),
-    Trouble(Trouble),
+    InjectedFailure(InjectedFailure),
 }
 
 pub(super) struct PlayerState {
     name: &'static str,
-    /// Whichever is the round's turn counts it.
+    /// Scoreboards, which count the rounds in turn.
     scoreboards: Arc<[RemoteScoreboard]>,
 }
 
@@ -71,10 +71,10 @@ impl Actor for Player {
                 let turn = usize::try_from(round)?;
                 let scoreboard = state.scoreboards.iter().cycle().nth(turn);
                 let scoreboard = scoreboard.ok_or("no scoreboard is available")?;
-                reply.send(ask_remote(scoreboard, &win).await?)?;
+                reply.send(call_remote(scoreboard, &win).await?)?;
                 Ok(())
             }
-            PlayerMsg::Trouble(trouble) => fail(trouble).await,
+            PlayerMsg::InjectedFailure(failure) => fail(failure).await,
         }
     }
 }
@@ -112,25 +112,29 @@ impl Actor for GameRoom {
     }
 }
 
-/// Watches over the tournament, badly.
+/// Actor of the tournament, which only fails.
 pub(super) struct Referee;
 
 impl Actor for Referee {
-    type Msg = Trouble;
+    type Msg = InjectedFailure;
     type State = ();
     type Arguments = ();
 
-    async fn pre_start(&self, _: ActorRef<Trouble>, (): ()) -> Result<(), ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        _: ActorRef<InjectedFailure>,
+        (): (),
+    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 
     async fn handle(
         &self,
-        _myself: ActorRef<Trouble>,
-        trouble: Trouble,
+        _myself: ActorRef<InjectedFailure>,
+        failure: InjectedFailure,
         _state: &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        fail(trouble).await
+        fail(failure).await
     }
 }
 
@@ -140,12 +144,12 @@ pub(super) struct Lobby {
     /// The rooms, from the node of the players.
     pub(super) rooms: Vec<RemoteHandle<Play, usize>>,
     /// The rooms, from their own node.
-    pub(super) house: Vec<Handle<PlayMsg>>,
+    pub(super) local_rooms: Vec<Handle<PlayMsg>>,
     /// The matchmaker, from the node of the players.
     pub(super) matchmaker: NamedHandle<u32, Match>,
     /// Registry of the current matchmaker.
-    pub(super) office: MatchLocator,
-    pub(super) referee: Handle<Trouble>,
+    pub(super) locator: MatchLocator,
+    pub(super) referee: Handle<InjectedFailure>,
 }
 
 /// The period of the lobby's supervisors.
@@ -153,51 +157,52 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 impl Lobby {
     /// Spawns the lobby into the workload tiers of the nodes.
-    pub(super) async fn open(world: &DemoCluster) -> anyhow::Result<Self> {
-        scores::open(world.scorers(), world.scorers().count()).await?;
-        let house = open_rooms(world.node(DemoRole::Rooms)?).await?;
-        let node = world.node(DemoRole::Players)?;
-        let scoreboards = world
+    pub(super) async fn open(cluster: &DemoCluster) -> anyhow::Result<Self> {
+        scores::open(cluster.scorers(), cluster.scorers().count()).await?;
+        let local_rooms = open_rooms(cluster.node(DemoRole::Rooms)?).await?;
+        let node = cluster.node(DemoRole::Players)?;
+        let scoreboards = cluster
             .scorers()
             .map(|scorer| node.remote(scorer.id()).handle(scores::NAME).wait_for_ready());
         let scoreboards = scoreboards.collect();
-        let there = node.remote(world.node(DemoRole::Rooms)?.id());
+        let remote = node.remote(cluster.node(DemoRole::Rooms)?.id());
         let rooms =
-            ROOMS.map(|room| there.handle(&format!("workload/rooms/{room}")).wait_for_ready());
+            ROOMS.map(|room| remote.handle(&format!("workload/rooms/{room}")).wait_for_ready());
         let players = open_players(node, &scoreboards).await?;
         let referee = open_tournament(node).await?;
-        let office = MatchLocator::default();
+        let locator = MatchLocator::default();
         // The first node that takes part is elected, and must be one that can be stopped.
-        let first = world.node(DemoRole::Rooms)?;
-        office.open(world.name(DemoRole::Rooms)?, first).await?;
-        office.after(None).await?;
-        for (name, node) in world.nodes().filter(|(_, node)| node.id() != first.id()) {
-            office.open(name, node).await?;
+        let first = cluster.node(DemoRole::Rooms)?;
+        locator.open(cluster.name(DemoRole::Rooms)?, first).await?;
+        locator.after(None).await?;
+        for (name, node) in cluster.nodes().filter(|(_, node)| node.id() != first.id()) {
+            locator.open(name, node).await?;
         }
         let matchmaker = MatchLocator::from(node);
-        Ok(Self { players, rooms: rooms.into(), house, matchmaker, office, referee })
+        Ok(Self { players, rooms: rooms.into(), local_rooms, matchmaker, locator, referee })
     }
 
-    /// Opens the rooms again, on a node that has come back, and its scoreboard. It takes part again, too.
-    pub(super) async fn reopen_rooms(&mut self, world: &DemoCluster) -> anyhow::Result<()> {
-        let rooms = std::iter::once(world.node(DemoRole::Rooms)?);
-        scores::open(rooms, world.scorers().count()).await?;
-        self.house = open_rooms(world.node(DemoRole::Rooms)?).await?;
-        self.office.open(world.name(DemoRole::Rooms)?, world.node(DemoRole::Rooms)?).await
+    /// Starts the rooms, the scoreboard and the matchmaker's candidacy on a restarted node.
+    pub(super) async fn reopen_rooms(&mut self, cluster: &DemoCluster) -> anyhow::Result<()> {
+        let rooms = std::iter::once(cluster.node(DemoRole::Rooms)?);
+        scores::open(rooms, cluster.scorers().count()).await?;
+        self.local_rooms = open_rooms(cluster.node(DemoRole::Rooms)?).await?;
+        self.locator.open(cluster.name(DemoRole::Rooms)?, cluster.node(DemoRole::Rooms)?).await
     }
 }
 
 async fn open_rooms(node: &Node) -> anyhow::Result<Vec<Handle<PlayMsg>>> {
     let mut rooms = Vec::new();
-    let mut house = Supervisor::new("rooms")?.strategy(Strategy::RestForOne).intensity(10, MINUTE);
+    let mut supervisor =
+        Supervisor::new("rooms")?.strategy(Strategy::RestForOne).intensity(10, MINUTE);
     for name in ROOMS {
         let (spec, handle) =
             Worker::new(name, || (GameRoom, ()))?.mailbox(waiting_mailbox()).split();
         node.serve(&format!("workload/rooms/{name}"), &handle, PlayMsg)?.keep();
-        house = house.child(spec);
+        supervisor = supervisor.child(spec);
         rooms.push(handle);
     }
-    node.spawn_supervisor(house).await.context("cannot start the rooms")?;
+    node.spawn_supervisor(supervisor).await.context("cannot start the rooms")?;
     Ok(rooms)
 }
 
@@ -220,7 +225,7 @@ async fn open_players(
     Ok(players)
 }
 
-async fn open_tournament(node: &Node) -> anyhow::Result<Handle<Trouble>> {
+async fn open_tournament(node: &Node) -> anyhow::Result<Handle<InjectedFailure>> {
     let (spec, referee) =
         Worker::new("referee", || (Referee, ()))?.mailbox(waiting_mailbox()).split();
     let tournament =

@@ -16,8 +16,8 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::game::{PLAYERS, ROOMS, Trouble, fail, waiting_mailbox};
-use super::world::PATIENCE;
+use super::cluster::TIMEOUT;
+use super::game::{InjectedFailure, PLAYERS, ROOMS, fail, waiting_mailbox};
 
 /// The name of the election, and that under which the matchmaker is found.
 const NAME: &str = "matchmaker";
@@ -27,7 +27,7 @@ const LIVENESS: Duration = Duration::from_millis(250);
 
 pub(super) enum MatchMsg {
     Pair(u32, ReplyTo<Match>),
-    Trouble(Trouble),
+    InjectedFailure(InjectedFailure),
 }
 
 /// Pair of players, their room, and the fencing token of the matchmaker.
@@ -68,18 +68,18 @@ impl Actor for Matchmaker {
                 match leadership.check() {
                     // A caller that misses the response repeats its request.
                     Ok(token) => drop(reply.send(Match { pair, room, token })),
-                    Err(over) => reply.fail(over.to_string()),
+                    Err(deposed) => reply.fail(deposed.to_string()),
                 }
                 Ok(())
             }
-            MatchMsg::Trouble(trouble) => fail(trouble).await,
+            MatchMsg::InjectedFailure(failure) => fail(failure).await,
         }
     }
 }
 
-/// The matchmaker of the moment.
+/// Matchmaker of the current leadership.
 #[derive(Clone)]
-pub(super) struct Now {
+pub(super) struct CurrentMatchmaker {
     /// The name of its node.
     pub(super) node: String,
     pub(super) token: FencingToken,
@@ -88,12 +88,12 @@ pub(super) struct Now {
 
 /// Registry of the current matchmaker.
 #[derive(Clone, Default)]
-pub(super) struct MatchLocator(watch::Sender<Option<Now>>);
+pub(super) struct MatchLocator(watch::Sender<Option<CurrentMatchmaker>>);
 
 impl MatchLocator {
-    /// Has a node take part.
+    /// Makes a node a candidate in the election.
     pub(super) async fn open(&self, name: &str, node: &Node) -> anyhow::Result<()> {
-        let (office, name, mesh) = (self.clone(), name.to_owned(), node.mesh().clone());
+        let (locator, name, mesh) = (self.clone(), name.to_owned(), node.mesh().clone());
         let served = Mutex::<Option<ServiceRegistration>>::default();
         let make = move |leadership: Leadership| {
             let (spec, handle) = worker(leadership.clone())?;
@@ -102,7 +102,7 @@ impl MatchLocator {
             drop(served.take());
             *served = mesh.serve(NAME, &handle, MatchMsg::Pair).ok();
             let (node, token) = (name.clone(), leadership.token());
-            office.0.send_replace(Some(Now { node, token, handle }));
+            locator.0.send_replace(Some(CurrentMatchmaker { node, token, handle }));
             Ok(spec)
         };
         let singleton = Singleton::new("matchmaking", node.elections(), NAME, make);
@@ -110,18 +110,23 @@ impl MatchLocator {
         Ok(())
     }
 
-    /// The matchmaker that has come after a token, or the first one.
-    pub(super) async fn after(&self, token: Option<FencingToken>) -> anyhow::Result<Now> {
-        let mut office = self.0.subscribe();
-        let is_later = |now: &Option<Now>| now.as_ref().is_some_and(|now| Some(now.token) > token);
-        let there = tokio::time::timeout(PATIENCE, office.wait_for(is_later)).await;
-        there
+    /// Waits for a matchmaker with a later token, or for the first one.
+    pub(super) async fn after(
+        &self,
+        token: Option<FencingToken>,
+    ) -> anyhow::Result<CurrentMatchmaker> {
+        let mut locator = self.0.subscribe();
+        let is_later = |current: &Option<CurrentMatchmaker>| {
+            current.as_ref().is_some_and(|current| Some(current.token) > token)
+        };
+        let elected = tokio::time::timeout(TIMEOUT, locator.wait_for(is_later)).await;
+        elected
             .context("no matchmaker was elected in time")??
             .clone()
             .context("no matchmaker is running")
     }
 
-    /// The way to it from a node.
+    /// Returns the handle by which a node calls the matchmaker.
     pub(super) fn from(node: &Node) -> NamedHandle<u32, Match> {
         node.named(NAME)
     }

@@ -19,8 +19,8 @@ use macula_workload::supervision::Worker;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::{Deserialize, Serialize};
 
+use super::cluster::TIMEOUT;
 use super::game::waiting_mailbox;
-use super::world::PATIENCE;
 
 /// Name of a scoreboard.
 pub(super) const NAME: &str = "workload/scoreboard";
@@ -32,7 +32,7 @@ const BUCKET: &str = "scores";
 const POINTS: &[u8] = b"points";
 
 /// Polling interval.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Counters of a player.
 type PlayerCounters = OrMap<PnCounter>;
@@ -41,7 +41,7 @@ type PlayerCounters = OrMap<PnCounter>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Score {
     pub(super) points: i64,
-    /// The last round that was counted by who answers.
+    /// Last round that the responding scoreboard has counted.
     pub(super) round: u32,
 }
 
@@ -67,7 +67,7 @@ fn key_of(crdts: &Crdts, player: &str) -> ReplicatedKey<PlayerCounters, ()> {
 
 /// Reads the points of a player from all reachable nodes.
 pub(super) async fn points(node: &Node, player: &str) -> anyhow::Result<i64> {
-    let key = key_of(node.crdt(), player).with_level(ConsistencyLevel::All).timeout(PATIENCE);
+    let key = key_of(node.crdt(), player).with_level(ConsistencyLevel::All).timeout(TIMEOUT);
     Ok(key.read(|counters| count_of(counters, POINTS)).await?)
 }
 
@@ -78,7 +78,7 @@ struct ReportWin(Win, ReplyTo<Score>);
 
 struct Board {
     crdts: Crdts,
-    /// The counter of the rounds that this one has counted.
+    /// Name of the counter of the rounds that this scoreboard has counted.
     rounds: Vec<u8>,
 }
 
@@ -127,7 +127,7 @@ impl Board {
         // Only other nodes may have the counts of an earlier incarnation of this node.
         key.read(|_counters| ()).await?;
         let (round, rounds) = (win.round, self.rounds.clone());
-        // A change of nothing waits, too, until enough have what was changed before.
+        // An empty update also waits until a majority has the earlier changes.
         key.update(move |counters, write| {
             let counted = count_of(counters, &rounds);
             let mut changes = DeltaBuilder::of(counters);
@@ -152,7 +152,7 @@ impl Board {
     }
 }
 
-/// Has each of these nodes count, once it knows all of `count` that do.
+/// Starts a scoreboard on each node, once the node is connected to all `count` replicas.
 pub(super) async fn open<'a>(
     nodes: impl Iterator<Item = &'a Node> + Clone,
     count: usize,
@@ -161,13 +161,13 @@ pub(super) async fn open<'a>(
         node.crdt().open(BUCKET).await?;
     }
     for node in nodes {
-        let met = async {
-            while !has_met(node, count).await? {
-                tokio::time::sleep(LOOK_EVERY).await;
+        let connected = async {
+            while !is_connected(node, count).await? {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())
         };
-        tokio::time::timeout(PATIENCE, met)
+        tokio::time::timeout(TIMEOUT, connected)
             .await
             .context("the scoreboards did not connect in time")??;
         let handle = node.spawn(worker(node)?).await.context("cannot start the scoreboard")?;
@@ -176,7 +176,7 @@ pub(super) async fn open<'a>(
     Ok(())
 }
 
-async fn has_met(node: &Node, count: usize) -> anyhow::Result<bool> {
+async fn is_connected(node: &Node, count: usize) -> anyhow::Result<bool> {
     let stats = node.crdt().stats(BUCKET).await?;
     Ok(stats.members >= count && stats.in_touch + 1 >= count)
 }

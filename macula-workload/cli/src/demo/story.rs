@@ -12,17 +12,17 @@ use macula_workload::supervision::{
 };
 use tokio::sync::broadcast::error::TryRecvError;
 
-use super::game::{PLAYERS, ROOMS, Trouble};
+use super::cluster::{DemoCluster, DemoRole, TIMEOUT, call_named, call_remote};
+use super::game::{InjectedFailure, PLAYERS, ROOMS};
 use super::lobby::{Lobby, Play, PlayerMsg};
 use super::matchmaker::MatchMsg;
+use super::narrator::{DemoResult, Narrator, ScoreLine};
 use super::scores::{Score, points};
-use super::tell::{DemoResult, Narrator, ScoreLine};
-use super::world::{DemoCluster, DemoRole, PATIENCE, ask_named, ask_remote};
 
 /// Number of rounds.
 const ROUNDS: u32 = 40;
 
-/// Something that the demo breaks.
+/// Fault that the demo injects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DemoFault {
     PlayerPanics,
@@ -78,7 +78,7 @@ impl DemoFault {
 }
 
 pub(super) struct Story {
-    world: DemoCluster,
+    cluster: DemoCluster,
     lobby: Lobby,
     narrator: Narrator,
     rng: SeededRng,
@@ -98,10 +98,10 @@ pub(super) struct Story {
 impl Story {
     /// Plays the whole story.
     pub(super) async fn play(narrator: Narrator, seed: u64, nodes: u8) -> anyhow::Result<()> {
-        let world = DemoCluster::start(usize::from(nodes)).await?;
-        let lobby = Lobby::open(&world).await?;
+        let cluster = DemoCluster::start(usize::from(nodes)).await?;
+        let lobby = Lobby::open(&cluster).await?;
         let mut story = Self {
-            world,
+            cluster,
             lobby,
             narrator,
             rng: SeededRng::from_seed(seed),
@@ -114,8 +114,8 @@ impl Story {
             tokens: Vec::new(),
         };
         narrator.chapter(&format!("A game lobby on {nodes} nodes of one realm"))?;
-        story.tell_trees().await?;
-        story.tell_matchmaker(None).await?;
+        story.print_trees().await?;
+        story.print_matchmaker(None).await?;
         let faults = story.faults();
         narrator.chapter(&format!("{ROUNDS} rounds with {} faults", faults.len()))?;
         for round in 1..=ROUNDS {
@@ -123,113 +123,115 @@ impl Story {
                 story.fault(round, *fault).await?;
             }
             story.round(round).await.with_context(|| format!("round {round}"))?;
-            story.tell_events()?;
+            story.print_events()?;
         }
         story.end().await
     }
 
     /// Returns the faults to inject. A node is stopped only if the demo can go on without it.
     fn faults(&self) -> Vec<(u32, DemoFault)> {
-        let can_go = self.world.is_alone(DemoRole::Rooms);
-        FAULTS.into_iter().filter(|(_, fault)| *fault != DemoFault::NodeGone || can_go).collect()
+        let can_stop = self.cluster.has_dedicated_node(DemoRole::Rooms);
+        FAULTS.into_iter().filter(|(_, fault)| *fault != DemoFault::NodeGone || can_stop).collect()
     }
 
-    async fn tell_trees(&mut self) -> anyhow::Result<()> {
-        for member in self.world.members() {
+    async fn print_trees(&mut self) -> anyhow::Result<()> {
+        for member in self.cluster.members() {
             self.narrator.tree(&member.name, &member.node()?.snapshot().await)?;
         }
         Ok(())
     }
 
     async fn round(&mut self, round: u32) -> anyhow::Result<()> {
-        let found = ask_named(&self.lobby.matchmaker, &round).await?;
+        let found = call_named(&self.lobby.matchmaker, &round).await?;
         self.fence.check(found.token)?;
         let room = self.lobby.rooms.get(found.room).context("no such room")?;
         let play = Play { pair: found.pair, rng: self.rng.next_u64() };
-        let winner = ask_remote(room, &play).await?;
+        let winner = call_remote(room, &play).await?;
         let player = self.lobby.players.get(winner).context("no such player")?;
         let Score { round: counted, .. } =
-            ask(player, |reply| PlayerMsg::Won(round, reply)).await?;
+            call_local(player, |reply| PlayerMsg::Won(round, reply)).await?;
         ensure!(counted == round, "the scoreboard counted round {counted} instead");
         *self.won.get_mut(winner).context("no such player")? += 1;
         Ok(())
     }
 
-    /// Breaks something, and waits until it is whole again.
+    /// Injects a fault, and waits for the recovery.
     async fn fault(&mut self, round: u32, fault: DemoFault) -> anyhow::Result<()> {
         self.narrator.fault(round, &fault.describe())?;
         match fault {
             DemoFault::TransportKilled => {
-                let parts = self.world.node(DemoRole::Scores)?.infrastructure();
+                let parts = self.cluster.node(DemoRole::Scores)?.infrastructure();
                 kill_supervisor(&parts.transport).await?;
             }
             DemoFault::PoolKilled => {
-                let parts = self.world.node(DemoRole::Players)?.infrastructure();
+                let parts = self.cluster.node(DemoRole::Players)?.infrastructure();
                 kill_supervisor(&parts.pool).await?;
             }
             DemoFault::NodeGone => self.lose_node().await?,
-            DemoFault::TournamentMeltsDown => self.melt_tournament().await?,
+            DemoFault::TournamentMeltsDown => self.melt_down_tournament().await?,
             DemoFault::ReplicatorKilled => {
-                kill(&self.world.node(DemoRole::Scores)?.replicator().actor).await?;
+                kill(&self.cluster.node(DemoRole::Scores)?.replicator().actor).await?;
             }
             DemoFault::RoomKilled => {
-                let [room, .., last] = self.lobby.house.as_slice() else { bail!("too few rooms") };
+                let [room, .., last] = self.lobby.local_rooms.as_slice() else {
+                    bail!("too few rooms")
+                };
                 let before_last = last.incarnation();
                 kill(room).await?;
-                reborn(last, before_last).await?;
+                wait_restarted(last, before_last).await?;
             }
             DemoFault::MatchmakerHangs => {
-                let matchmaker = self.lobby.office.after(None).await?.handle;
+                let matchmaker = self.lobby.locator.after(None).await?.handle;
                 let before = matchmaker.incarnation();
-                matchmaker.send(MatchMsg::Trouble(Trouble::Hang)).await?;
-                reborn(&matchmaker, before).await?;
+                matchmaker.send(MatchMsg::InjectedFailure(InjectedFailure::Hang)).await?;
+                wait_restarted(&matchmaker, before).await?;
             }
-            DemoFault::PlayerPanics => self.trouble(0, Trouble::Panic).await?,
-            DemoFault::PlayerErrs => self.trouble(1, Trouble::Error).await?,
+            DemoFault::PlayerPanics => self.failure(0, InjectedFailure::Panic).await?,
+            DemoFault::PlayerErrs => self.failure(1, InjectedFailure::Error).await?,
         }
-        self.tell_events()
+        self.print_events()
     }
 
     /// Prints the matchmaker, once there is one with a later token than `after`.
-    async fn tell_matchmaker(&mut self, after: Option<FencingToken>) -> anyhow::Result<()> {
-        let now = self.lobby.office.after(after).await?;
+    async fn print_matchmaker(&mut self, after: Option<FencingToken>) -> anyhow::Result<()> {
+        let now = self.lobby.locator.after(after).await?;
         self.tokens.push(now.token);
         self.narrator.matchmaker(&now.node, now.token)
     }
 
-    async fn trouble(&self, player: usize, trouble: Trouble) -> anyhow::Result<()> {
+    async fn failure(&self, player: usize, failure: InjectedFailure) -> anyhow::Result<()> {
         let player = self.lobby.players.get(player).context("no such player")?;
         let before = player.incarnation();
-        player.send(PlayerMsg::Trouble(trouble)).await?;
-        reborn(player, before).await
+        player.send(PlayerMsg::InjectedFailure(failure)).await?;
+        wait_restarted(player, before).await
     }
 
     /// Stops the node of the rooms. A round that starts meanwhile waits, and is played when the
     /// node is back.
     async fn lose_node(&mut self) -> anyhow::Result<()> {
-        let before = self.lobby.office.after(None).await?;
-        let moves = before.node == self.world.name(DemoRole::Rooms)?;
-        self.world.leave(DemoRole::Rooms).await?;
+        let before = self.lobby.locator.after(None).await?;
+        let moves = before.node == self.cluster.name(DemoRole::Rooms)?;
+        self.cluster.leave(DemoRole::Rooms).await?;
         if moves {
-            self.tell_matchmaker(Some(before.token)).await?;
+            self.print_matchmaker(Some(before.token)).await?;
         }
         let room = self.lobby.rooms.first().context("no room")?.clone();
         let waiting =
-            tokio::spawn(async move { ask_remote(&room, &Play { pair: (0, 1), rng: 0 }).await });
-        self.world.come_back(DemoRole::Rooms).await?;
-        self.lobby.reopen_rooms(&self.world).await?;
+            tokio::spawn(async move { call_remote(&room, &Play { pair: (0, 1), rng: 0 }).await });
+        self.cluster.restart(DemoRole::Rooms).await?;
+        self.lobby.reopen_rooms(&self.cluster).await?;
         ensure!(waiting.await?? == 0, "the restarted room chose another winner");
         self.returned += 1;
         Ok(())
     }
 
     /// Two failures are within the tournament's intensity, the third is not.
-    async fn melt_tournament(&self) -> anyhow::Result<()> {
+    async fn melt_down_tournament(&self) -> anyhow::Result<()> {
         let referee = &self.lobby.referee;
         for _ in 0..3 {
             let before = referee.incarnation();
-            referee.send(Trouble::Panic).await?;
-            reborn(referee, before).await?;
+            referee.send(InjectedFailure::Panic).await?;
+            wait_restarted(referee, before).await?;
         }
         ensure!(
             self.tournament_incarnation()? == 2,
@@ -241,7 +243,7 @@ impl Story {
     fn tournament_incarnation(&self) -> anyhow::Result<u64> {
         let path = macula_core::path::Path::parse("workload/tournament")?;
         Ok(self
-            .world
+            .cluster
             .node(DemoRole::Players)?
             .supervisor(&path)
             .context("the tournament is not running")?
@@ -249,21 +251,21 @@ impl Story {
     }
 
     /// Prints and counts the events so far.
-    fn tell_events(&mut self) -> anyhow::Result<()> {
-        let mut heard = Vec::new();
-        for member in self.world.members() {
+    fn print_events(&mut self) -> anyhow::Result<()> {
+        let mut events = Vec::new();
+        for member in self.cluster.members() {
             loop {
                 match member.next_event() {
                     Ok(event) => {
                         self.narrator.event(&member.name, &event)?;
-                        heard.push(event);
+                        events.push(event);
                     }
                     Err(TryRecvError::Lagged(lost)) => self.narrator.lost(lost)?,
                     Err(TryRecvError::Empty | TryRecvError::Closed) => break,
                 }
             }
         }
-        heard.iter().for_each(|event| self.count(event));
+        events.iter().for_each(|event| self.count(event));
         Ok(())
     }
 
@@ -280,21 +282,23 @@ impl Story {
 
     async fn end(mut self) -> anyhow::Result<()> {
         let healed = self.heal().await;
-        self.tell_events()?;
+        self.print_events()?;
         self.narrator.chapter("The supervision trees at the end")?;
-        self.tell_trees().await?;
+        self.print_trees().await?;
         self.narrator.chapter("The scores")?;
         let mut lines = Vec::new();
         for (player, expected) in PLAYERS.into_iter().zip(self.won.iter().copied()) {
             let mut found = Vec::new();
-            for node in self.world.scorers() {
+            for node in self.cluster.scorers() {
                 found.push(points(node, player).await?);
             }
             lines.push(ScoreLine { player, expected, found });
         }
         self.narrator.scores(&lines)?;
-        if self.world.is_alone(DemoRole::Rooms) && self.world.is_alone(DemoRole::Scores) {
-            super::duel::play(&mut self.world, self.narrator).await?;
+        if self.cluster.has_dedicated_node(DemoRole::Rooms)
+            && self.cluster.has_dedicated_node(DemoRole::Scores)
+        {
+            super::duel::play(&mut self.cluster, self.narrator).await?;
         }
         let total: u32 = lines.iter().map(|line| line.expected).sum();
         let scores_right = total == ROUNDS && lines.iter().all(ScoreLine::is_right);
@@ -307,15 +311,15 @@ impl Story {
             restarts: self.restarts,
         };
         self.narrator.verdict(&verdict)?;
-        self.world.stop().await?;
+        self.cluster.stop().await?;
         ensure!(verdict.is_good(), "the demo failed: see its result");
         Ok(())
     }
 
-    /// A demo whose faults did not bite proves nothing.
+    /// Returns true if each fault has caused a failure. Otherwise the demo proves nothing.
     fn every_fault_was_seen(&self) -> bool {
         let kinds = ["panic", "killed", "hung", "error", "meltdown"];
-        let gone = u32::from(self.world.is_alone(DemoRole::Rooms));
+        let gone = u32::from(self.cluster.has_dedicated_node(DemoRole::Rooms));
         self.failures >= FAULTS.len() - 1
             && self.returned == gone
             && kinds.iter().all(|&kind| self.kinds.contains(kind))
@@ -323,16 +327,16 @@ impl Story {
 
     /// Waits until everything runs, on all nodes.
     async fn heal(&mut self) -> bool {
-        for member in self.world.members() {
+        for member in self.cluster.members() {
             let Ok(node) = member.node() else { return false };
             let mut events = node.events();
-            let whole = async {
+            let healthy = async {
                 while !node.snapshot().await.is_healthy() {
-                    // Whatever the outcome: something has happened, or events were lost.
+                    // An event and a loss of events both call for a new check.
                     drop(events.recv().await);
                 }
             };
-            if tokio::time::timeout(PATIENCE, whole).await.is_err() {
+            if tokio::time::timeout(TIMEOUT, healthy).await.is_err() {
                 return false;
             }
         }
@@ -341,15 +345,15 @@ impl Story {
 }
 
 /// Repeats a call until there is a response: all requests of the game may be repeated.
-async fn ask<M: Send + 'static, R: Send + 'static>(
+async fn call_local<M: Send + 'static, R: Send + 'static>(
     handle: &Handle<M>,
     request: impl Fn(ractor::RpcReplyPort<R>) -> M,
 ) -> anyhow::Result<R> {
-    let answer = async {
+    let response = async {
         loop {
             match handle.call(&request).await {
-                Ok(answer) => return Ok(answer),
-                // The mailbox has waited for as long as it may, or the actor ended with the question.
+                Ok(response) => return Ok(response),
+                // The wait for the restart has timed out, or the actor ended during the request.
                 Err(
                     ActorCallError::NoReply | ActorCallError::Unavailable(Availability::Restarting),
                 ) => {}
@@ -357,12 +361,12 @@ async fn ask<M: Send + 'static, R: Send + 'static>(
             }
         }
     };
-    Ok(tokio::time::timeout(PATIENCE, answer).await.context("no response in time")??)
+    Ok(tokio::time::timeout(TIMEOUT, response).await.context("no response in time")??)
 }
 
 /// Waits for the next incarnation of an actor.
-async fn reborn<M: Send + 'static>(handle: &Handle<M>, before: u64) -> anyhow::Result<()> {
-    let restarted = tokio::time::timeout(PATIENCE, handle.wait_restarted(before)).await;
+async fn wait_restarted<M: Send + 'static>(handle: &Handle<M>, before: u64) -> anyhow::Result<()> {
+    let restarted = tokio::time::timeout(TIMEOUT, handle.wait_restarted(before)).await;
     restarted
         .context("the actor did not restart in time")?
         .context("the actor will not restart")?;
@@ -373,18 +377,18 @@ async fn reborn<M: Send + 'static>(handle: &Handle<M>, before: u64) -> anyhow::R
 async fn kill<M: Send + 'static>(handle: &Handle<M>) -> anyhow::Result<()> {
     let before = handle.incarnation();
     handle.actor_ref().context("the actor is not running")?.kill();
-    reborn(handle, before).await
+    wait_restarted(handle, before).await
 }
 
 /// Kills a supervisor with its subtree, and waits for its restart.
 async fn kill_supervisor(handle: &SupervisorHandle) -> anyhow::Result<()> {
     let before = handle.incarnation();
     handle.cell().context("the actor is not running")?.kill();
-    let back = async {
+    let restarted = async {
         while handle.incarnation() == before || handle.presence() != Availability::Up {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, back).await.context("the actor did not restart in time")?;
+    tokio::time::timeout(TIMEOUT, restarted).await.context("the actor did not restart in time")?;
     Ok(())
 }

@@ -20,7 +20,7 @@ use tracing_subscriber::registry::LookupSpan;
 use client::{exporter_variable, variable};
 
 /// Time limit for the spans that are left at the end of the process.
-const SENT_WITHIN: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The name of the node of this process.
 static NODE: OnceLock<String> = OnceLock::new();
@@ -36,7 +36,7 @@ pub(super) struct TraceFlushGuard(SdkTracerProvider);
 impl Drop for TraceFlushGuard {
     fn drop(&mut self) {
         // The process ends, and the log is closed already.
-        drop(self.0.shutdown_with_timeout(SENT_WITHIN));
+        drop(self.0.shutdown_with_timeout(FLUSH_TIMEOUT));
     }
 }
 

@@ -1,6 +1,6 @@
-//! The `crdts` crate beside this, for the types that both have, in the same run: how many bytes a state has,
-//! and how fast it changes and is merged. Its states are encoded as `MessagePack`, which is as short as serde
-//! makes them. Its counters need more of its features; what they are made of is its clock.
+//! Comparison with the `crdts` crate, for the types that both have: size of states, and speed of updates and merges.
+//! The states of that crate are encoded as `MessagePack`, the shortest form that serde gives. Its counters need further
+//! features, so their vector clock is measured instead.
 
 use std::hint::black_box;
 
@@ -32,21 +32,21 @@ pub(super) fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     let elements = (ELEMENTS / scale).max(10);
     let changes = (CHANGES / scale).max(10);
     let mut results = sets(elements)?;
-    results.extend(grown(elements)?);
+    results.extend(grow_only_sets(elements)?);
     results.extend(scalars(changes)?);
     Ok(results)
 }
 
 /// Returns the bytes that a replica sends of a key to an empty one: the state and the causal
 /// context.
-fn sent<C: Crdt>(bucket: &Bucket) -> anyhow::Result<f64> {
+fn sent_len<C: Crdt>(bucket: &Bucket) -> anyhow::Result<f64> {
     let mut out = Encoder::default();
     bucket.read::<C>(KEY)?.context("the benchmark key does not exist")?.encode(&mut out);
     out.context(bucket.context());
     Ok(number(out.len()))
 }
 
-fn packed(theirs: &impl serde::Serialize) -> anyhow::Result<f64> {
+fn msgpack_len(theirs: &impl serde::Serialize) -> anyhow::Result<f64> {
     Ok(number(rmp_serde::to_vec(theirs)?.len()))
 }
 
@@ -101,8 +101,8 @@ fn sets(elements: usize) -> anyhow::Result<Vec<Measure>> {
         Ok(())
     })?;
     Ok(vec![
-        Measure::new("crdts_or_set_bytes", "B", sent::<OrSet>(&one)?)
-            .against("Orswot of crdts 7.3.2", packed(&theirs)?)
+        Measure::new("crdts_or_set_bytes", "B", sent_len::<OrSet>(&one)?)
+            .against("Orswot of crdts 7.3.2", msgpack_len(&theirs)?)
             .note("10,000 elements of 8 bytes, added one by one"),
         Measure::new("crdts_or_set_add", "1/s", adds).against("Orswot of crdts 7.3.2", their_adds),
         Measure::new("crdts_or_set_merge", "elements/s", merges)
@@ -111,7 +111,7 @@ fn sets(elements: usize) -> anyhow::Result<Vec<Measure>> {
     ])
 }
 
-fn grown(elements: usize) -> anyhow::Result<Vec<Measure>> {
+fn grow_only_sets(elements: usize) -> anyhow::Result<Vec<Measure>> {
     let ours = || {
         let mut ours = bucket(1)?;
         for number in 0..elements {
@@ -135,8 +135,8 @@ fn grown(elements: usize) -> anyhow::Result<Vec<Measure>> {
         Ok(())
     })?;
     Ok(vec![
-        Measure::new("crdts_g_set_bytes", "B", sent::<GSet>(&ours()?)?)
-            .against("GSet of crdts 7.3.2", packed(&theirs())?)
+        Measure::new("crdts_g_set_bytes", "B", sent_len::<GSet>(&ours()?)?)
+            .against("GSet of crdts 7.3.2", msgpack_len(&theirs())?)
             .note("the crdts type has no dots, and cannot be removed as a whole"),
         Measure::new("crdts_g_set_add", "1/s", adds).against("GSet of crdts 7.3.2", their_adds),
     ])
@@ -182,12 +182,12 @@ fn scalars(changes: usize) -> anyhow::Result<Vec<Measure>> {
         Ok(())
     })?;
     Ok(vec![
-        Measure::new("crdts_mv_register_bytes", "B", sent::<MvRegister>(&ours)?)
-            .against("MVReg of crdts 7.3.2", packed(&theirs)?),
+        Measure::new("crdts_mv_register_bytes", "B", sent_len::<MvRegister>(&ours)?)
+            .against("MVReg of crdts 7.3.2", msgpack_len(&theirs)?),
         Measure::new("crdts_mv_register_set", "1/s", sets)
             .against("MVReg of crdts 7.3.2", their_sets),
-        Measure::new("crdts_g_counter_bytes", "B", sent::<GCounter>(&sums)?)
-            .against("VClock of crdts 7.3.2, the basis of its counter", packed(&clock)?),
+        Measure::new("crdts_g_counter_bytes", "B", sent_len::<GCounter>(&sums)?)
+            .against("VClock of crdts 7.3.2, the basis of its counter", msgpack_len(&clock)?),
         Measure::new("crdts_g_counter_count", "1/s", counts)
             .against("VClock of crdts 7.3.2, the basis of its counter", their_counts),
     ])

@@ -25,7 +25,7 @@ const NODES: u32 = 100;
 const WRITERS: u32 = 10;
 
 /// Maximum time to converge, in virtual time.
-const WITHIN: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Replica without storage on disk.
 #[derive(Debug)]
@@ -76,37 +76,37 @@ impl MachineAdapter for ReplicaSim {
 
     fn effect(output: Output) -> OutputEffect<Bytes, ()> {
         let Output::Send { to, frame } = output else { return OutputEffect::Nothing };
-        let address = to.checked_sub(1).and_then(|place| u32::try_from(place).ok());
+        let address = to.checked_sub(1).and_then(|index| u32::try_from(index).ok());
         address.map_or(OutputEffect::Nothing, |address| OutputEffect::Send(Address(address), frame))
     }
 }
 
-/// The replicas, in touch with one another.
+/// Returns a simulation of replicas that are all connected.
 pub(super) fn group(seed: u64, nodes: u32, config: Config) -> anyhow::Result<Sim<ReplicaSim>> {
     config.check()?;
     let near: BTreeSet<u64> = (1..=u64::from(nodes)).collect();
-    let make = move |mut birth: NodeStart<BenchReplica>| {
+    let make = move |mut start: NodeStart<BenchReplica>| {
         let parts = ReplicaParts {
             config,
             kinds: Arc::new(Kinds::default()),
-            node: number_of(birth.address),
-            life: birth.incarnation,
-            seed: birth.entropy.next_u64(),
+            node: number_of(start.address),
+            life: start.incarnation,
+            seed: start.entropy.next_u64(),
             saved: None,
         };
         #[expect(clippy::expect_used, reason = "the configuration was checked")]
         let mut replica = Replica::new(parts).expect("the configuration of the replica is valid");
-        let wall = birth.moment.since_epoch;
-        replica.handle(birth.moment.now, Input { wall, event: Event::Near(near.clone()) });
+        let wall = start.moment.since_epoch;
+        replica.handle(start.moment.now, Input { wall, event: Event::Near(near.clone()) });
         BenchReplica(replica)
     };
     Ok(Sim::new(seed, nodes, Faults::NONE, make))
 }
 
-/// Has a replica change a key.
+/// Changes a key at a replica.
 pub(super) fn write(sim: &mut Sim<ReplicaSim>, at: Address, key: &str, change: KeyMutation) {
-    let (key, level, within) = (key.into(), ConsistencyLevel::Local, WITHIN);
-    let event = Event::Write { ticket: 0, key, change, level, within };
+    let (key, level, timeout) = (key.into(), ConsistencyLevel::Local, TIMEOUT);
+    let event = Event::Write { ticket: 0, key, change, level, within: timeout };
     sim.input(at, |moment| Input { wall: moment.since_epoch, event });
 }
 
@@ -121,9 +121,9 @@ fn is_equal(sim: &Sim<ReplicaSim>) -> bool {
         })
 }
 
-/// Runs until all have the same, and gives how long that took in virtual time.
+/// Runs until all replicas are equal, and returns the virtual time that it took.
 pub(super) fn converged(sim: &mut Sim<ReplicaSim>) -> anyhow::Result<Duration> {
-    sim.run_until_holds(WITHIN, is_equal)?.context("the replicas did not converge in time")
+    sim.run_until_holds(TIMEOUT, is_equal)?.context("the replicas did not converge in time")
 }
 
 /// Measures the time until concurrent writes of ten among a hundred replicas have reached all of

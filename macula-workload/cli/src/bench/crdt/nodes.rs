@@ -1,5 +1,4 @@
-//! Three nodes, over QUIC on the loopback interface: how long it takes until what one has written is on both
-//! others.
+//! Replication latency among three nodes, over QUIC on the loopback interface.
 
 use anyhow::Context as _;
 use macula_core::clock::{Clock as _, TokioClock};
@@ -14,7 +13,7 @@ use crate::bench::report::{Measure, quantile};
 const WRITES: usize = 2_000;
 
 /// Maximum number of polls, every 10 ms, until the nodes are connected.
-const LOOKS_MAX: usize = 6_000;
+const POLLS_MAX: usize = 6_000;
 
 async fn start(realm: &EphemeralRealm, seed: Option<&Node>) -> anyhow::Result<Node> {
     let mut config = Config::default();
@@ -25,19 +24,19 @@ async fn start(realm: &EphemeralRealm, seed: Option<&Node>) -> anyhow::Result<No
     Ok(Node::builder().config(config).credentials(realm.issue()?).start().await?)
 }
 
-async fn met(nodes: &[Node; 3]) -> anyhow::Result<()> {
+async fn wait_connected(nodes: &[Node; 3]) -> anyhow::Result<()> {
     for node in nodes {
-        let mut looks = 0;
+        let mut polls = 0;
         while node.crdt().stats("bench").await?.in_touch < 2 {
-            looks += 1;
-            anyhow::ensure!(looks < LOOKS_MAX, "the nodes did not connect in time");
+            polls += 1;
+            anyhow::ensure!(polls < POLLS_MAX, "the nodes did not connect in time");
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }
     Ok(())
 }
 
-async fn heard(subscription: &mut KeySubscription) -> anyhow::Result<()> {
+async fn expect_remote_change(subscription: &mut KeySubscription) -> anyhow::Result<()> {
     let delivery = subscription.next().await.context("the subscription of the bucket ended")?;
     anyhow::ensure!(!delivery.is_local && delivery.lost == 0, "unexpected change notification");
     Ok(())
@@ -48,7 +47,7 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Measure> {
     let first = start(&realm, None).await?;
     let (second, third) = (start(&realm, Some(&first)).await?, start(&realm, Some(&first)).await?);
     let nodes = [first, second, third];
-    met(&nodes).await?;
+    wait_connected(&nodes).await?;
     let [first, second, third] = &nodes;
     let mut here = second.crdt().subscribe("bench", "bench/").await?;
     let mut there = third.crdt().subscribe("bench", "bench/").await?;
@@ -57,14 +56,14 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Measure> {
     for _ in 0..(WRITES / scale).max(10) {
         let begin = TokioClock.now();
         counter.increment(1).await?;
-        heard(&mut here).await?;
-        heard(&mut there).await?;
+        expect_remote_change(&mut here).await?;
+        expect_remote_change(&mut there).await?;
         times.push((TokioClock.now() - begin).as_secs_f64() * 1e3);
         let begin = TokioClock.now();
         counter.clone().with_level(ConsistencyLevel::All).increment(1).await?;
         waits.push((TokioClock.now() - begin).as_secs_f64() * 1e3);
-        heard(&mut here).await?;
-        heard(&mut there).await?;
+        expect_remote_change(&mut here).await?;
+        expect_remote_change(&mut there).await?;
     }
     for node in nodes {
         node.stop().await?;

@@ -13,17 +13,17 @@ const CHANGES: usize = 1_000_000;
 const FIRST: usize = 1_000;
 
 /// Number of elements present at any time.
-const THERE: usize = 100;
+const LIVE_ELEMENTS: usize = 100;
 
 /// Memory use after a number of changes.
-struct After {
+struct MemoryUse {
     /// Bytes held by two replicas that add and remove elements in turn.
     held: f64,
     /// Resident bytes of the process: at the end, and after the first changes.
     process: (f64, f64),
 }
 
-fn after(changes: usize) -> anyhow::Result<After> {
+fn memory_after(changes: usize) -> anyhow::Result<MemoryUse> {
     const KEY: &str = "bench/set";
     let mut both = [bucket(1)?, bucket(2)?];
     let mut first = resident()?;
@@ -35,7 +35,7 @@ fn after(changes: usize) -> anyhow::Result<After> {
         let (one, other) = if turn % 2 == 0 { (one, other) } else { (other, one) };
         let add = one.update(KEY, WALL, |set: &OrSet, write| set.add(element(turn), write))?;
         other.join(&add, WALL)?;
-        if let Some(old) = turn.checked_sub(THERE) {
+        if let Some(old) = turn.checked_sub(LIVE_ELEMENTS) {
             // The replica that removes an element is not always the one that added it.
             let gone = element(old);
             let remove = other.update(KEY, WALL, |set: &OrSet, _| Ok(set.remove(&gone)))?;
@@ -48,7 +48,7 @@ fn after(changes: usize) -> anyhow::Result<After> {
         bucket.weight() + out.len()
     });
     let held = number(held.sum());
-    Ok(After { held, process: (resident()?, first) })
+    Ok(MemoryUse { held, process: (resident()?, first) })
 }
 
 fn resident() -> anyhow::Result<f64> {
@@ -58,7 +58,7 @@ fn resident() -> anyhow::Result<f64> {
 /// Measures memory use. Must be the first measurement of a process: freed memory is reused, and
 /// then nothing grows.
 pub(super) fn measure(scale: usize) -> anyhow::Result<[Measure; 2]> {
-    let (few, many) = (after(FIRST)?, after((CHANGES / scale).max(FIRST))?);
+    let (few, many) = (memory_after(FIRST)?, memory_after((CHANGES / scale).max(FIRST))?);
     let held = Measure::new("soak_memory", "B", many.held)
         .against("after 1,000 adds and removes", few.held)
         .note("two replicas with 100 elements after 1,000,000 adds and removes: states, keys, contexts");

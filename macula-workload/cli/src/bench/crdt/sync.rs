@@ -22,14 +22,20 @@ const KEYS: usize = 1_000_000;
 
 /// Duration of the partition: long enough for each replica to treat the other as unreachable, so
 /// that nothing is pushed.
-const APART: Duration = Duration::from_secs(60);
+const PARTITION_DURATION: Duration = Duration::from_secs(60);
 
-/// Nothing is done but by comparisons, and these when there is cause.
-const SELDOM_MS: u64 = 24 * 3_600_000;
+/// Interval of periodic syncs and garbage collection, so long that only triggered syncs run.
+const LONG_INTERVAL_MS: u64 = 24 * 3_600_000;
 
 fn config() -> Config {
     let limits = Limits { keys_max: 2 * KEYS, ..Limits::default() };
-    Config { limits, sync_ms: SELDOM_MS, collect_ms: SELDOM_MS, retire_ms: 0, ..Config::default() }
+    Config {
+        limits,
+        sync_ms: LONG_INTERVAL_MS,
+        collect_ms: LONG_INTERVAL_MS,
+        retire_ms: 0,
+        ..Config::default()
+    }
 }
 
 fn key(number: usize) -> String {
@@ -60,7 +66,7 @@ fn differing(sim: &mut Sim<ReplicaSim>, keys: usize, differ: usize) -> anyhow::R
         count(sim, at, number);
         size += len_of(sim, at, number)?;
     }
-    sim.run_until(sim.now() + APART)?;
+    sim.run_until(sim.now() + PARTITION_DURATION)?;
     let before = sim.sent().bytes;
     sim.heal_partition();
     converged(sim)?;
@@ -71,7 +77,7 @@ fn differing(sim: &mut Sim<ReplicaSim>, keys: usize, differ: usize) -> anyhow::R
 pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Vec<Measure>> {
     let keys = (KEYS / amounts.scale).max(1_000);
     let mut sim = group(amounts.seed, 2, config())?;
-    // The second one comes when all is there, and is sent all.
+    // The second replica starts after all writes, and receives all keys.
     sim.crash(Address(1));
     (0..keys).for_each(|number| count(&mut sim, Address(0), number));
     let before = sim.sent().bytes;

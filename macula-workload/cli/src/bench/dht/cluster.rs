@@ -19,10 +19,10 @@ use serde_bytes::ByteBuf;
 pub(super) const SERVERS: usize = 5;
 
 /// Maximum time until the nodes have found one another.
-const JOIN_WITHIN: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polling interval.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Request for a response of `len` bytes.
 pub(super) struct SizedRequest {
@@ -63,7 +63,7 @@ struct DhtBenchNode {
 /// Nodes over verified QUIC on the loopback interface.
 pub(super) struct DhtTestbed {
     servers: Vec<DhtBenchNode>,
-    asker: DhtBenchNode,
+    client: DhtBenchNode,
 }
 
 impl DhtTestbed {
@@ -79,23 +79,23 @@ impl DhtTestbed {
         let usual = transport::Config::default();
         let mut servers: Vec<DhtBenchNode> = Vec::with_capacity(SERVERS);
         for _ in 0..SERVERS {
-            let through = servers.first();
-            servers.push(DhtBenchNode::start(realm, through, usual.clone(), dht.clone()).await?);
+            let seed = servers.first();
+            servers.push(DhtBenchNode::start(realm, seed, usual.clone(), dht.clone()).await?);
         }
         // The client cannot be dialled, so it stores nothing, and queries other nodes for
         // everything.
-        let nowhere = transport::Config { listen: Vec::new(), ..usual };
-        let asker = DhtBenchNode::start(realm, servers.first(), nowhere, dht).await?;
+        let not_listening = transport::Config { listen: Vec::new(), ..usual };
+        let client = DhtBenchNode::start(realm, servers.first(), not_listening, dht).await?;
         for server in &servers {
-            server.finds(SERVERS - 1).await?;
+            server.wait_for_peers(SERVERS - 1).await?;
         }
-        asker.finds(SERVERS).await?;
-        Ok(Self { servers, asker })
+        client.wait_for_peers(SERVERS).await?;
+        Ok(Self { servers, client })
     }
 
     /// Returns the DHT, as seen by the client node.
     pub(super) const fn dht(&self) -> &Dht {
-        self.asker.infra.mesh.dht()
+        self.client.infra.mesh.dht()
     }
 
     /// Returns the DHT, as seen by each server.
@@ -108,15 +108,15 @@ impl DhtTestbed {
     pub(super) fn plain(&self, len: usize) -> anyhow::Result<Vec<RemoteHandle<ByteBuf, ByteBuf>>> {
         let name = format!("plain/{len}");
         let handle = |member: &DhtBenchNode| {
-            let ask = move |_request: ByteBuf, reply| SizedRequest { len, reply };
-            member.infra.mesh.serve(&name, &member.plain, ask)?.keep();
-            Ok(self.asker.infra.mesh.remote(member.infra.mesh.node()).handle(&name))
+            let to_request = move |_request: ByteBuf, reply| SizedRequest { len, reply };
+            member.infra.mesh.serve(&name, &member.plain, to_request)?.keep();
+            Ok(self.client.infra.mesh.remote(member.infra.mesh.node()).handle(&name))
         };
         self.servers.iter().map(handle).collect()
     }
 
     pub(super) async fn stop(self) {
-        self.asker.stop().await;
+        self.client.stop().await;
         for member in self.servers {
             member.stop().await;
         }
@@ -126,11 +126,11 @@ impl DhtTestbed {
 impl DhtBenchNode {
     async fn start(
         realm: &EphemeralRealm,
-        through: Option<&Self>,
+        seed: Option<&Self>,
         transport: transport::Config,
         dht: node::Config,
     ) -> anyhow::Result<Self> {
-        let seeds = through.and_then(|other| other.infra.mesh.listening().first().copied());
+        let seeds = seed.and_then(|other| other.infra.mesh.listening().first().copied());
         let seeds = seeds.into_iter().map(Seed::Address).collect();
         let bootstrap = bootstrap::Config { seeds, ..bootstrap::Config::default() };
         let discovery = Discovery { bootstrap, dht, ..Discovery::default() };
@@ -146,15 +146,15 @@ impl DhtBenchNode {
     }
 
     /// Waits until lookups find `others` other nodes.
-    async fn finds(&self, others: usize) -> anyhow::Result<()> {
+    async fn wait_for_peers(&self, others: usize) -> anyhow::Result<()> {
         let dht = self.infra.mesh.dht();
         let key = dht.key(space::ANY, b"anything");
         let waiting = async {
             while !dht.lookup(key).await.is_ok_and(|found| found.closest.len() == others) {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let waited = tokio::time::timeout(JOIN_WITHIN, waiting).await;
+        let waited = tokio::time::timeout(JOIN_TIMEOUT, waiting).await;
         waited.with_context(|| {
             format!("lookups did not find {others} other nodes in time: {:?}", dht.stats())
         })

@@ -38,16 +38,16 @@ pub(super) enum DhtOperation {
     Lookup,
 }
 
-/// The name under which a caller's record is, and its providers.
+/// Returns the name of a caller's record and providers.
 pub(super) fn name(caller: usize) -> [u8; 8] {
     (caller as u64).to_be_bytes()
 }
 
 /// Runs `callers` concurrent callers with `each` operations each. Returns the total time, and that
 /// of each operation.
-pub(super) async fn ask(
+pub(super) async fn run_operations(
     dht: &Dht,
-    what: DhtOperation,
+    operation: DhtOperation,
     callers: usize,
     each: usize,
 ) -> anyhow::Result<DhtTimings> {
@@ -57,7 +57,7 @@ pub(super) async fn ask(
             let mut times = Vec::with_capacity(each);
             for turn in 0..each as u64 {
                 let begin = TokioClock.now();
-                once(&dht, what, &name(caller), turn).await?;
+                once(&dht, operation, &name(caller), turn).await?;
                 times.push(TokioClock.now() - begin);
             }
             Ok(times)
@@ -66,7 +66,7 @@ pub(super) async fn ask(
     .await
 }
 
-/// Plain calls instead, to each of the nodes in turn.
+/// Runs plain calls, to each of the nodes in turn.
 pub(super) async fn call(
     handles: &[RemoteHandle<ByteBuf, ByteBuf>],
     len: usize,
@@ -91,9 +91,9 @@ pub(super) async fn call(
 
 /// Times of a load run.
 pub(super) struct DhtTimings {
-    /// From the first question to the last answer.
+    /// Time from the first request to the last response.
     whole: Duration,
-    /// Each single one.
+    /// Time of each operation.
     pub(super) each: Vec<Duration>,
 }
 
@@ -118,8 +118,8 @@ where
     Ok(DhtTimings { whole: TokioClock.now() - begin, each })
 }
 
-async fn once(dht: &Dht, what: DhtOperation, name: &[u8], turn: u64) -> anyhow::Result<()> {
-    match what {
+async fn once(dht: &Dht, operation: DhtOperation, name: &[u8], turn: u64) -> anyhow::Result<()> {
+    match operation {
         DhtOperation::Put { before } => {
             let condition = match before + turn {
                 0 => RecordCondition::Absent,
@@ -131,7 +131,7 @@ async fn once(dht: &Dht, what: DhtOperation, name: &[u8], turn: u64) -> anyhow::
             anyhow::ensure!(stored.is_reached(), "a put did not reach its quorum");
         }
         DhtOperation::Get | DhtOperation::GetCached => {
-            let got = dht.get(space::ANY, name, what == DhtOperation::Get).await?;
+            let got = dht.get(space::ANY, name, operation == DhtOperation::Get).await?;
             anyhow::ensure!(got.record.is_some(), "a stored record was not found");
         }
         DhtOperation::Lookup => {

@@ -1,4 +1,4 @@
-//! Real nodes: how many operations a second, and what batching, memory and patience make of them.
+//! Real nodes: operations per second, and the effects of batching, the cache and a fixed delay.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::ROUNDS;
 use super::cluster::DhtTestbed;
-use super::load::{DhtOperation, TTL, ask, call, name};
+use super::load::{DhtOperation, TTL, call, name, run_operations};
 use crate::bench::report::{Measure, quantile};
 use crate::bench::round_count;
 
@@ -58,9 +58,9 @@ struct DhtSamples {
 
 /// Length of a request and of its response, in bytes.
 #[derive(Clone, Copy)]
-struct Bytewise {
+struct MessageSizes {
     request: usize,
-    answer: usize,
+    response: usize,
 }
 
 pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
@@ -83,7 +83,7 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
 
 /// Puts all records, and makes the nodes that serve provide under all names.
 async fn prepare(cluster: &DhtTestbed) -> anyhow::Result<()> {
-    ask(cluster.dht(), DhtOperation::Put { before: 0 }, CALLERS, 1).await?;
+    run_operations(cluster.dht(), DhtOperation::Put { before: 0 }, CALLERS, 1).await?;
     let mut providing = JoinSet::new();
     for server in cluster.servers() {
         for caller in 0..CALLERS {
@@ -116,25 +116,32 @@ async fn rounds(
     let mut before = 1;
     for _ in 0..round_count(scale, ROUNDS) {
         let each = part(4_000, CALLERS);
-        samples.put.plain.push(plain_put.ask(part(80_000, CALLERS)).await?);
+        samples.put.plain.push(plain_put.rate(part(80_000, CALLERS)).await?);
         samples.put.both(pair, DhtOperation::Put { before }, CALLERS, each).await?;
         before += each as u64;
         let changes = part(2_000, CALLERS) as u64;
         samples.changed.push(get_changed(batched.dht(), before..before + changes).await?);
         // Both clusters have the same sequence numbers.
-        ask(unbatched.dht(), DhtOperation::Put { before }, CALLERS, part(2_000, CALLERS)).await?;
+        run_operations(
+            unbatched.dht(),
+            DhtOperation::Put { before },
+            CALLERS,
+            part(2_000, CALLERS),
+        )
+        .await?;
         before += changes;
-        samples.get.plain.push(plain_get.ask(part(80_000, CALLERS)).await?);
+        samples.get.plain.push(plain_get.rate(part(80_000, CALLERS)).await?);
         samples.get.both(pair, DhtOperation::Get, CALLERS, part(16_000, CALLERS)).await?;
-        samples.find.plain.push(plain_find.ask(part(80_000, CALLERS)).await?);
+        samples.find.plain.push(plain_find.rate(part(80_000, CALLERS)).await?);
         samples.find.both(pair, DhtOperation::Find, CALLERS, part(8_000, CALLERS)).await?;
         samples.lookup.both(pair, DhtOperation::Lookup, MANY, part(20_000, MANY)).await?;
         let cached =
-            ask(batched.dht(), DhtOperation::GetCached, CALLERS, part(400_000, CALLERS)).await?;
+            run_operations(batched.dht(), DhtOperation::GetCached, CALLERS, part(400_000, CALLERS))
+                .await?;
         samples.cached.push(cached.rate());
-        let times = ask(batched.dht(), DhtOperation::Get, FEW, part(400, FEW)).await?;
+        let times = run_operations(batched.dht(), DhtOperation::Get, FEW, part(400, FEW)).await?;
         samples.latency.extend(micros(times.each));
-        let times = ask(fixed.dht(), DhtOperation::Get, FEW, part(400, FEW)).await?;
+        let times = run_operations(fixed.dht(), DhtOperation::Get, FEW, part(400, FEW)).await?;
         samples.fixed_latency.extend(micros(times.each));
     }
     Ok(samples)
@@ -144,8 +151,8 @@ async fn rounds(
 async fn get_changed(dht: &Dht, sequences: Range<u64>) -> anyhow::Result<f64> {
     let mut rates = Vec::new();
     for before in sequences {
-        ask(dht, DhtOperation::Put { before }, CALLERS, 1).await?;
-        rates.push(ask(dht, DhtOperation::Get, CALLERS, 1).await?.rate());
+        run_operations(dht, DhtOperation::Put { before }, CALLERS, 1).await?;
+        rates.push(run_operations(dht, DhtOperation::Get, CALLERS, 1).await?.rate());
     }
     Ok(quantile(&mut rates, 0.5))
 }
@@ -155,47 +162,50 @@ impl OperationRates {
     async fn both(
         &mut self,
         [batched, unbatched]: [&Dht; 2],
-        what: DhtOperation,
+        operation: DhtOperation,
         callers: usize,
         each: usize,
     ) -> anyhow::Result<()> {
-        self.batched.push(ask(batched, what, callers, each).await?.rate());
-        self.unbatched.push(ask(unbatched, what, callers, each).await?.rate());
+        self.batched.push(run_operations(batched, operation, callers, each).await?.rate());
+        self.unbatched.push(run_operations(unbatched, operation, callers, each).await?.rate());
         Ok(())
     }
 
     /// Compares the rate with that of plain calls.
-    fn beside_plain(&mut self, name: &'static str, plain: &'static str) -> Measure {
+    fn against_plain(&mut self, name: &'static str, plain: &'static str) -> Measure {
         Measure::new(name, "1/s", quantile(&mut self.batched, 0.5))
             .against(plain, quantile(&mut self.plain, 0.5))
     }
 
     /// Compares the rate with that of one operation in each request.
-    fn beside_unbatched(&mut self, name: &'static str) -> Measure {
+    fn against_unbatched(&mut self, name: &'static str) -> Measure {
         Measure::new(name, "1/s", quantile(&mut self.batched, 0.5))
             .against("one operation per request", quantile(&mut self.unbatched, 0.5))
     }
 }
 
-/// Plain calls with as many bytes.
+/// Plain calls with the sizes of a DHT request and its response.
 struct PlainCalls {
     handles: Vec<RemoteHandle<ByteBuf, ByteBuf>>,
     len: usize,
 }
 
 impl PlainCalls {
-    fn new(cluster: &DhtTestbed, Bytewise { request, answer }: Bytewise) -> anyhow::Result<Self> {
-        Ok(Self { handles: cluster.plain(answer)?, len: request })
+    fn new(
+        cluster: &DhtTestbed,
+        MessageSizes { request, response }: MessageSizes,
+    ) -> anyhow::Result<Self> {
+        Ok(Self { handles: cluster.plain(response)?, len: request })
     }
 
-    async fn ask(&self, each: usize) -> anyhow::Result<f64> {
+    async fn rate(&self, each: usize) -> anyhow::Result<f64> {
         Ok(call(&self.handles, self.len, CALLERS, each).await?.rate())
     }
 }
 
 /// Returns the encoded lengths of one request and its response: for a put, for a get, and for
 /// providers.
-async fn sizes(dht: &Dht) -> anyhow::Result<[Bytewise; 3]> {
+async fn sizes(dht: &Dht) -> anyhow::Result<[MessageSizes; 3]> {
     let name = name(0);
     let key = dht.key(space::ANY, &name);
     let found = dht.lookup(key).await?;
@@ -207,8 +217,8 @@ async fn sizes(dht: &Dht) -> anyhow::Result<[Bytewise; 3]> {
     let providers: Vec<_> = providers.iter().map(|found| found.signed().clone()).collect();
     let sized = |op: KademliaRpc, result: OpResult| {
         let request = Request { ops: vec![op] }.encode()?.len();
-        let answer = DhtReply { results: vec![result] }.encode()?.len();
-        anyhow::Ok(Bytewise { request, answer })
+        let response = DhtReply { results: vec![result] }.encode()?.len();
+        anyhow::Ok(MessageSizes { request, response })
     };
     let total = providers.len() as u64;
     Ok([
@@ -237,27 +247,27 @@ fn report(mut samples: DhtSamples) -> Vec<Measure> {
     let request = "a plain call with a request and a response of the same size";
     let cached = quantile(&mut samples.cached, 0.5);
     vec![
-        samples.put.beside_plain("put", "a plain call with the size of one STORE request").note(
+        samples.put.against_plain("put", "a plain call with the size of one STORE request").note(
             "64 callers on one node; each put queries the five other nodes and stores the record on all of them; without the rate limit per peer",
         ),
         samples
             .get
-            .beside_plain("get", request)
+            .against_plain("get", request)
             .note("without the cache; each get queries three nodes at once; the records do not change, so their signatures are verified once"),
         Measure::new("get_changed", "1/s", quantile(&mut samples.changed, 0.5))
             .against("gets of unchanged records", quantile(&mut samples.get.batched, 0.5))
             .note("each get verifies a signature"),
-        samples.find.beside_plain("find_providers", request).note(
+        samples.find.against_plain("find_providers", request).note(
             "each call queries three nodes at once, and verifies the signatures of the five providers in the first response",
         ),
-        samples.put.beside_unbatched("put_batching"),
-        samples.get.beside_unbatched("get_batching").note(
+        samples.put.against_unbatched("put_batching"),
+        samples.get.against_unbatched("get_batching").note(
             "queued operations are cancelled when another response suffices, so the unbatched side sends fewer operations in total",
         ),
-        samples.find.beside_unbatched("find_batching").note("likewise"),
+        samples.find.against_unbatched("find_batching").note("likewise"),
         samples
             .lookup
-            .beside_unbatched("batching_gain")
+            .against_unbatched("batching_gain")
             .note("lookups of 256 callers on one node, with the same operations on both sides"),
         Measure::new("cache_gain", "1/s", cached)
             .against("gets without the cache", quantile(&mut samples.get.batched, 0.5)),

@@ -12,14 +12,14 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Duration of a partition, in which nodes look themselves up three times, and of the recovery
 /// after it.
-const PARTED: Duration = Duration::from_secs(1_800);
-const HEALING: Duration = Duration::from_secs(1_200);
+const PARTITION_DURATION: Duration = Duration::from_secs(1_800);
+const RECOVERY_DURATION: Duration = Duration::from_secs(1_200);
 
 /// Number of lookups behind each figure.
 const LOOKUPS: usize = 1_000;
 
 /// Minimum number of nodes and lookups for a meaningful figure.
-const LEAST: usize = 40;
+const SAMPLE_MIN: usize = 40;
 
 /// Minimum time that a mesh is simulated for.
 const SPAN_MIN: Duration = Duration::from_secs(120);
@@ -42,12 +42,12 @@ struct Sizes {
 
 impl Sizes {
     fn plan(self, nodes: usize) -> DhtSimPlan {
-        let nodes = (nodes / self.scale).max(LEAST);
+        let nodes = (nodes / self.scale).max(SAMPLE_MIN);
         DhtSimPlan::honest(self.seed, u32::try_from(nodes).unwrap_or(u32::MAX))
     }
 
     fn lookups(self) -> usize {
-        (LOOKUPS / self.scale).max(LEAST)
+        (LOOKUPS / self.scale).max(SAMPLE_MIN)
     }
 
     fn span(self, whole: Duration) -> Duration {
@@ -58,9 +58,9 @@ impl Sizes {
 
 pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Vec<Measure>> {
     let sizes = Sizes { seed: amounts.seed, scale: amounts.scale };
-    // The one whose memory is measured, before anything else is on the heap.
-    let (mut mesh, memory) = joined_and_weighed(&sizes.plan(10_000))?;
-    // A mesh is one thread's affair, and there is a second.
+    // The memory of this mesh is measured before anything else is on the heap.
+    let (mut mesh, memory) = join_and_measure_memory(&sizes.plan(10_000))?;
+    // A simulation uses one thread, so the other meshes run on a second.
     let (honest, others) = std::thread::scope(|scope| {
         let others = scope.spawn(move || others(sizes));
         (honest(&mut mesh, sizes), others.join())
@@ -76,11 +76,11 @@ pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Vec<Measure>> {
     Ok(results)
 }
 
-/// The mesh of all nodes having joined, and how much the process has grown for each.
+/// Joins all nodes, and measures the growth of the process for each.
 #[expect(clippy::cast_precision_loss, reason = "bytes far below 2^52")]
-fn joined_and_weighed(plan: &DhtSimPlan) -> anyhow::Result<(DhtSimMesh, Measure)> {
+fn join_and_measure_memory(plan: &DhtSimPlan) -> anyhow::Result<(DhtSimMesh, Measure)> {
     let before = resident_bytes()?;
-    let mesh = joined(plan)?;
+    let mesh = join_mesh(plan)?;
     let grown = resident_bytes()?.saturating_sub(before) as f64;
     let memory = Measure::new("node_memory", "B", grown / f64::from(plan.nodes))
         .against("the counted size of tables and lookups", mesh.memory() as f64)
@@ -88,15 +88,15 @@ fn joined_and_weighed(plan: &DhtSimPlan) -> anyhow::Result<(DhtSimMesh, Measure)
     Ok((mesh, memory))
 }
 
-fn joined(plan: &DhtSimPlan) -> anyhow::Result<DhtSimMesh> {
+fn join_mesh(plan: &DhtSimPlan) -> anyhow::Result<DhtSimMesh> {
     let mut mesh = DhtSimMesh::new(plan);
     mesh.join_all()?;
     Ok(mesh)
 }
 
-/// The mesh without enemies: as it is, with nodes that come and go, and after a partition.
+/// Measures the mesh without hostile nodes: at rest, under churn, and after a partition.
 fn honest(mesh: &mut DhtSimMesh, sizes: Sizes) -> anyhow::Result<Vec<Measure>> {
-    let figures = looked_up(mesh, sizes)?;
+    let figures = run_lookups(mesh, sizes)?;
     let mut results = vec![
         exact("exact_10k", &figures).note(SETTINGS),
         spread("hops_10k", "hops", &figures.hops)?,
@@ -105,24 +105,24 @@ fn honest(mesh: &mut DhtSimMesh, sizes: Sizes) -> anyhow::Result<Vec<Measure>> {
             .note("encoded requests and responses, without the overhead of QUIC"),
     ];
     mesh.churn(CHURN, sizes.span(HOUR))?;
-    results.push(exact("exact_churn", &looked_up(mesh, sizes)?).note(
+    results.push(exact("exact_churn", &run_lookups(mesh, sizes)?).note(
         "the same mesh, right after an hour in which 20 % of the nodes crashed and were replaced",
     ));
-    mesh.part(sizes.span(PARTED))?;
-    mesh.run(sizes.span(HEALING))?;
+    mesh.part(sizes.span(PARTITION_DURATION))?;
+    mesh.run(sizes.span(RECOVERY_DURATION))?;
     results.push(
-        exact("exact_healed", &looked_up(mesh, sizes)?)
+        exact("exact_healed", &run_lookups(mesh, sizes)?)
             .note("then a partition into halves for 30 minutes, and 20 minutes of recovery"),
     );
     Ok(results)
 }
 
-/// The smaller mesh, and the one with enemies.
+/// Measures the smaller mesh, and the one with hostile nodes.
 fn others(sizes: Sizes) -> anyhow::Result<Vec<Measure>> {
-    let mut small = joined(&sizes.plan(1_000))?;
-    let small = looked_up(&mut small, sizes)?;
-    let mut hostile = joined(&DhtSimPlan { hostile: HOSTILE, ..sizes.plan(10_000) })?;
-    let hostile = looked_up(&mut hostile, sizes)?;
+    let mut small = join_mesh(&sizes.plan(1_000))?;
+    let small = run_lookups(&mut small, sizes)?;
+    let mut hostile = join_mesh(&DhtSimPlan { hostile: HOSTILE, ..sizes.plan(10_000) })?;
+    let hostile = run_lookups(&mut hostile, sizes)?;
     Ok(vec![
         exact("exact_1k", &small),
         exact("exact_hostile", &hostile).note(
@@ -133,8 +133,8 @@ fn others(sizes: Sizes) -> anyhow::Result<Vec<Measure>> {
 }
 
 fn large(sizes: Sizes) -> anyhow::Result<Vec<Measure>> {
-    let mut mesh = joined(&sizes.plan(100_000))?;
-    let figures = looked_up(&mut mesh, sizes)?;
+    let mut mesh = join_mesh(&sizes.plan(100_000))?;
+    let figures = run_lookups(&mut mesh, sizes)?;
     Ok(vec![
         exact("exact_100k", &figures),
         spread("hops_100k", "hops", &figures.hops)?,
@@ -143,7 +143,7 @@ fn large(sizes: Sizes) -> anyhow::Result<Vec<Measure>> {
     ])
 }
 
-fn looked_up(mesh: &mut DhtSimMesh, sizes: Sizes) -> anyhow::Result<Figures> {
+fn run_lookups(mesh: &mut DhtSimMesh, sizes: Sizes) -> anyhow::Result<Figures> {
     let figures = mesh.measure(sizes.lookups())?;
     anyhow::ensure!(figures.lookups == sizes.lookups(), "some lookups did not end");
     Ok(figures)
@@ -155,7 +155,7 @@ fn exact(name: &'static str, figures: &Figures) -> Measure {
         .against("the share of the closest nodes that was found", figures.found_percent())
 }
 
-/// The median, and the hundredth that is worst.
+/// Returns the median and the 99th percentile.
 fn spread(name: &'static str, unit: &'static str, sorted: &[usize]) -> anyhow::Result<Measure> {
     let at = |part| u32::try_from(quantile(sorted, part)).context("the count exceeds 32 bits");
     Ok(Measure::new(name, unit, at(0.5)?.into()).p99(at(0.99)?.into()))

@@ -10,21 +10,21 @@ use macula_workload::{Node, NodeId};
 
 use super::counter::{Hot, Work};
 use super::hot;
-use crate::bench::kv::cluster::{KvTestbed, WITHIN};
+use crate::bench::kv::cluster::{KvTestbed, TIMEOUT};
 use crate::bench::report::{Measure, quantile};
 
 /// Waits until each of the three hosts has a third of the shards, and returns the leader of the voters.
-pub(super) async fn balanced(cluster: &KvTestbed) -> anyhow::Result<NodeId> {
+pub(super) async fn wait_balanced(cluster: &KvTestbed) -> anyhow::Result<NodeId> {
     let is_even = |kind: &&KindShards| {
         kind.free == 0 && kind.hosts.iter().filter(|host| host.shards >= 42).count() == 3
     };
-    let end = TokioClock.now() + WITHIN;
+    let end = TokioClock.now() + TIMEOUT;
     let placement = || cluster.client().entities().placement();
     while !placement().await.is_ok_and(|placed| placed.kinds.iter().filter(is_even).count() == 2) {
         ensure!(TokioClock.now() < end, "the hosts did not share the shards in time");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    cluster.settled().await
+    cluster.wait_settled().await
 }
 
 /// Returns the id of an entity whose owner is the leader, or is not.
@@ -46,22 +46,22 @@ async fn entity_on(
 pub(super) async fn takeovers(cluster: &mut KvTestbed, count: usize) -> anyhow::Result<Vec<f64>> {
     let (node, mut took) = (cluster.client().clone(), Vec::new());
     for round in 0..count {
-        let (id, owner) = entity_on(&node, balanced(cluster).await?, round % 3 == 0).await?;
-        let write = || node.entity::<Hot>(&id).call(&Work::Write).timeout(WITHIN);
+        let (id, owner) = entity_on(&node, wait_balanced(cluster).await?, round % 3 == 0).await?;
+        let write = || node.entity::<Hot>(&id).call(&Work::Write).timeout(TIMEOUT);
         let (before, began) = (write().await?, TokioClock.now());
         cluster.kill(owner)?;
         ensure!(write().await? == before + 1, "an acknowledged write was lost");
         took.push((TokioClock.now() - began).as_secs_f64() * 1e3);
         cluster.restart(owner)?;
     }
-    balanced(cluster).await?;
+    wait_balanced(cluster).await?;
     Ok(took)
 }
 
 /// Returns the longest wait of 16 callers while a host stops in order and joins again, in milliseconds.
 async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Result<f64> {
     let (node, is_done) = (cluster.client().clone(), AtomicBool::new(false));
-    let (_, host) = entity_on(&node, balanced(cluster).await?, of_leader).await?;
+    let (_, host) = entity_on(&node, wait_balanced(cluster).await?, of_leader).await?;
     let load = async {
         let mut longest = Duration::ZERO;
         while !is_done.load(Ordering::Relaxed) {
@@ -72,7 +72,7 @@ async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Resul
     let deploy = async {
         cluster.terminate(host).await.context("the host did not stop")?;
         cluster.restart(host)?;
-        balanced(cluster).await?;
+        wait_balanced(cluster).await?;
         is_done.store(true, Ordering::Relaxed);
         Ok(())
     };

@@ -17,19 +17,19 @@ use crate::os::{self, resident_bytes_of};
 const VOTERS: usize = 3;
 
 /// Maximum time to wait for a response or for an expected state, even on the slowest machine.
-pub(in crate::bench) const WITHIN: Duration = Duration::from_secs(60);
+pub(in crate::bench) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polling interval.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Default log filter of the voters, which would otherwise log each loss of a killed one.
 const QUIET: &str = "error";
 
 /// Rate limit of one node, in requests per second. High enough to measure the capacity of a voter,
 /// not its limit.
-const ASKS_PER_S_MAX: u32 = 10_000_000;
+const REQUESTS_PER_S_MAX: u32 = 10_000_000;
 
-/// A voter in a process of its own, which is killed with it.
+/// Voter in a process of its own, which is killed on drop.
 struct VoterProcess {
     node: NodeId,
     configuration: PathBuf,
@@ -49,20 +49,20 @@ pub(in crate::bench) struct KvTestbed {
 
 impl VoterProcess {
     fn new(
-        place: &ScratchDir,
+        scratch: &ScratchDir,
         number: usize,
         flags: &'static [&'static str],
     ) -> anyhow::Result<Self> {
         let address = free_address()?;
-        let folder = place.at(&format!("voter-{number}"));
-        let first = place.at("voter-0");
+        let folder = scratch.at(&format!("voter-{number}"));
+        let first = scratch.at("voter-0");
         let listen = address.to_string();
-        let mut words = vec!["--listen", &listen];
+        let mut arguments = vec!["--listen", &listen];
         let founds = number == 0;
         if !founds {
-            words.extend(["--join", text(&first)?]);
+            arguments.extend(["--join", text(&first)?]);
         }
-        let node = init(&folder, &words)?;
+        let node = init(&folder, &arguments)?;
         let configuration = folder.join("macula.toml");
         Ok(Self { node, configuration, address, founds, flags, process: None })
     }
@@ -74,7 +74,7 @@ impl VoterProcess {
         let sets = [
             format!("mesh.seeds={seeds}"),
             format!("consensus.role={role}"),
-            format!("consensus.kv.asks_per_s_max={ASKS_PER_S_MAX}"),
+            format!("consensus.kv.asks_per_s_max={REQUESTS_PER_S_MAX}"),
         ];
         for set in sets {
             command.args(["--set", &set]);
@@ -109,10 +109,10 @@ fn free_address() -> anyhow::Result<SocketAddr> {
     Ok(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
 }
 
-/// Makes a node's folder, and gives its id.
-fn init(folder: &Path, words: &[&str]) -> anyhow::Result<NodeId> {
+/// Creates the folder of a node, and returns its id.
+fn init(folder: &Path, arguments: &[&str]) -> anyhow::Result<NodeId> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("init").arg(folder).arg("--json").args(words).stderr(Stdio::null());
+    command.arg("init").arg(folder).arg("--json").args(arguments).stderr(Stdio::null());
     let output = command.output().context("cannot run `macula init`")?;
     ensure!(output.status.success(), "`macula init` failed: {}", output.status);
     let reported: serde_json::Value = serde_json::from_slice(&output.stdout)?;
@@ -124,49 +124,49 @@ fn init(folder: &Path, words: &[&str]) -> anyhow::Result<NodeId> {
 }
 
 impl KvTestbed {
-    /// Starts all, and waits until each voter votes and has what there is.
+    /// Starts the nodes, and waits until all voters are members and have caught up.
     pub(in crate::bench) async fn start(
-        place: &ScratchDir,
+        scratch: &ScratchDir,
         flags: &'static [&'static str],
     ) -> anyhow::Result<Self> {
         let voters: anyhow::Result<Vec<VoterProcess>> =
-            (0..VOTERS).map(|number| VoterProcess::new(place, number, flags)).collect();
+            (0..VOTERS).map(|number| VoterProcess::new(scratch, number, flags)).collect();
         let mut voters = voters?;
         let seeds = seeds(&voters);
         for voter in &mut voters {
             voter.start(&seeds)?;
         }
-        let client = place.at("client");
-        init(&client, &["--join", text(&place.at("voter-0"))?, "--role", "operator"])?;
+        let client = scratch.at("client");
+        init(&client, &["--join", text(&scratch.at("voter-0"))?, "--role", "operator"])?;
         let seeds = format!("mesh.seeds={seeds}");
         let config = Config::load(Some(&client.join("macula.toml")), [], &[seeds])?;
         let client = Node::builder().config(config).start().await?;
         let cluster = Self { voters, client };
         for voter in cluster.voters.iter().filter(|voter| !voter.founds) {
-            cluster.take_in(voter.node).await?;
+            cluster.add_voter(voter.node).await?;
         }
-        cluster.settled().await?;
+        cluster.wait_settled().await?;
         Ok(cluster)
     }
 
-    /// The client.
+    /// Returns the client of the key-value store.
     pub(in crate::bench) fn kv(&self) -> &Kv {
         self.client.kv()
     }
 
-    async fn take_in(&self, node: NodeId) -> anyhow::Result<()> {
-        let end = TokioClock.now() + WITHIN;
+    async fn add_voter(&self, node: NodeId) -> anyhow::Result<()> {
+        let end = TokioClock.now() + TIMEOUT;
         // Until all have found one another.
         while let Err(error) = self.kv().operator().add_voter(node).await {
             ensure!(TokioClock.now() < end, "cannot add {node} as a voter: {error}");
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Waits until all voters have what there is, and gives the leader.
-    pub(in crate::bench) async fn settled(&self) -> anyhow::Result<NodeId> {
-        let end = TokioClock.now() + WITHIN;
+    /// Waits until all voters have caught up, and returns the leader.
+    pub(in crate::bench) async fn wait_settled(&self) -> anyhow::Result<NodeId> {
+        let end = TokioClock.now() + TIMEOUT;
         loop {
             match self.leader().await {
                 Ok(Some(leader)) => return Ok(leader),
@@ -176,11 +176,11 @@ impl KvTestbed {
                 ),
                 Err(error) => ensure!(TokioClock.now() < end, "the voters do not respond: {error}"),
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The leader, if all follow it and have what it has.
+    /// Returns the leader, if all voters follow it and have caught up.
     async fn leader(&self) -> anyhow::Result<Option<NodeId>> {
         let operator = self.kv().operator();
         let status = operator.status(None).await?;
@@ -192,11 +192,11 @@ impl KvTestbed {
         }
         for voter in &self.voters {
             let theirs = operator.status(Some(voter.node)).await?;
-            let is_well = theirs.is_in_touch
+            let is_current = theirs.is_in_touch
                 && leads(&theirs) == leader
                 && theirs.term == status.term
                 && theirs.applied >= status.applied;
-            if !is_well {
+            if !is_current {
                 return Ok(None);
             }
         }

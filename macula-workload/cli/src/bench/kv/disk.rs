@@ -16,7 +16,7 @@ pub(super) const VALUE_LEN: usize = 256;
 /// File systems in memory, which never write to a disk.
 const NO_DISKS: [&str; 2] = ["tmpfs", "ramfs"];
 
-/// A folder for the files of one run, which goes with it, and the file system that it is on.
+/// Temporary folder of one run, with the type and the device of its file system.
 pub(in crate::bench) struct ScratchDir {
     folder: PathBuf,
     kind: String,
@@ -24,16 +24,16 @@ pub(in crate::bench) struct ScratchDir {
 }
 
 impl ScratchDir {
-    pub(in crate::bench) fn new(within: &Path) -> anyhow::Result<Self> {
-        let within = within.canonicalize();
-        let within = within.context("cannot open the folder for temporary files (--dir)")?;
-        let (kind, device) = os::file_system_of(&within)?;
-        let shown = within.display();
+    pub(in crate::bench) fn new(parent: &Path) -> anyhow::Result<Self> {
+        let parent = parent.canonicalize();
+        let parent = parent.context("cannot open the folder for temporary files (--dir)")?;
+        let (kind, device) = os::file_system_of(&parent)?;
+        let shown = parent.display();
         ensure!(
             !NO_DISKS.contains(&kind.as_str()),
             "{shown} is on {kind}, which is not stored on a disk: choose another folder with --dir"
         );
-        let folder = within.join(format!("macula-bench-kv-{}", std::process::id()));
+        let folder = parent.join(format!("macula-bench-kv-{}", std::process::id()));
         std::fs::create_dir(&folder).with_context(|| folder.display().to_string())?;
         Ok(Self { folder, kind, device })
     }
@@ -42,8 +42,8 @@ impl ScratchDir {
         self.folder.join(name)
     }
 
-    /// On what the files are.
-    pub(in crate::bench) fn described(&self) -> String {
+    /// Describes the file system.
+    pub(in crate::bench) fn describe(&self) -> String {
         format!("{} on {}", self.kind, self.device)
     }
 }
@@ -58,8 +58,8 @@ impl Drop for ScratchDir {
 pub(super) struct PlainFile(File);
 
 impl PlainFile {
-    pub(super) fn new(place: &ScratchDir) -> anyhow::Result<Self> {
-        let file = OpenOptions::new().create_new(true).append(true).open(place.at("plain"));
+    pub(super) fn new(scratch: &ScratchDir) -> anyhow::Result<Self> {
+        let file = OpenOptions::new().create_new(true).append(true).open(scratch.at("plain"));
         Ok(Self(file.context("cannot create a plain file")?))
     }
 

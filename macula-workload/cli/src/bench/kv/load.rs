@@ -58,7 +58,7 @@ impl Load {
     /// Runs `callers` concurrent callers with `each` sequential operations each.
     pub(super) async fn run(
         &self,
-        what: KvOperation,
+        operation: KvOperation,
         callers: u64,
         each: usize,
     ) -> anyhow::Result<KvTimings> {
@@ -70,7 +70,7 @@ impl Load {
                 let mut took = Vec::with_capacity(each);
                 for number in (caller..).step_by(37).take(each) {
                     let began = TokioClock.now();
-                    load.once(what, key(number)).await?;
+                    load.once(operation, key(number)).await?;
                     took.push(TokioClock.now() - began);
                 }
                 anyhow::Ok(took)
@@ -83,8 +83,8 @@ impl Load {
         Ok(KvTimings { each: all, took: TokioClock.now() - began })
     }
 
-    async fn once(&self, what: KvOperation, key: Bytes) -> anyhow::Result<()> {
-        match what {
+    async fn once(&self, operation: KvOperation, key: Bytes) -> anyhow::Result<()> {
+        match operation {
             KvOperation::Put => drop(self.kv.put(key, self.value.clone()).await?),
             KvOperation::Get(level) => {
                 let found = self.kv.get_at(key, level).await?;
@@ -97,7 +97,7 @@ impl Load {
     }
 
     /// Puts `puts` values. Returns the events per second that `watches` watchers receive together.
-    pub(super) async fn watched(&self, watches: usize, puts: usize) -> anyhow::Result<f64> {
+    pub(super) async fn watch_rate(&self, watches: usize, puts: usize) -> anyhow::Result<f64> {
         let mut watching = JoinSet::new();
         let began = TokioClock.now();
         for _ in 0..watches {
@@ -124,8 +124,8 @@ impl Load {
         while let Some(put) = putting.join_next().await {
             put??;
         }
-        while let Some(watched) = watching.join_next().await {
-            watched?.context("a watch")?;
+        while let Some(watch_rate) = watching.join_next().await {
+            watch_rate?.context("a watch")?;
         }
         Ok(rate(watches * puts, TokioClock.now() - began))
     }

@@ -12,17 +12,17 @@ use tokio::task::JoinSet;
 use super::{BODY_LEN, rate};
 
 /// Maximum time until the subscribers are known.
-const KNOWN_WITHIN: Duration = Duration::from_secs(30);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time that a reader waits for one message. On an overloaded machine, the others may
 /// declare a starved node dead, and its messages never arrive.
-const READ_WITHIN: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of messages that a publisher at a steady rate publishes before it yields.
 const BURST_MAX: usize = 256;
 
 /// Polling interval.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct Feed {
     pubsub: PubSub,
@@ -40,11 +40,11 @@ impl Feed {
         let topic = topic.parse()?;
         let known = async {
             while pubsub.subscribers(&topic).await? < subscriptions.len() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())
         };
-        let known = tokio::time::timeout(KNOWN_WITHIN, known).await;
+        let known = tokio::time::timeout(DISCOVERY_TIMEOUT, known).await;
         known.context("not all subscribers were discovered in time")??;
         Ok(Self { pubsub, topic, subscriptions })
     }
@@ -67,7 +67,7 @@ impl Feed {
                         payload(Some(event))?;
                         continue;
                     }
-                    let message = tokio::time::timeout(READ_WITHIN, subscription.next()).await;
+                    let message = tokio::time::timeout(READ_TIMEOUT, subscription.next()).await;
                     let message = message.with_context(|| {
                         format!("only {read} of {count} messages arrived in time")
                     })?;

@@ -41,7 +41,7 @@ impl PubSubTestbed {
         Ok(nodes)
     }
 
-    /// All others subscribe to a topic, and the first one knows of it.
+    /// Subscribes all other nodes to a topic, and waits until the publisher knows them.
     pub(super) async fn feed(&self, topic: &str) -> anyhow::Result<Feed> {
         let subscribe = |node: &Node| {
             Ok(node
@@ -56,9 +56,9 @@ impl PubSubTestbed {
         Feed::new(self.one.mesh().pubsub().clone(), topic, subscriptions?).await
     }
 
-    /// The first of the others has many subscriptions that want something else: a topic `w.feed.one`
-    /// is looked up among all of them in its last segment.
-    pub(super) fn subscribe_beside(&self, count: usize) -> anyhow::Result<Vec<Subscription>> {
+    /// Adds many subscriptions at the first subscriber, which differ from the topic `w.feed.one` only in their last
+    /// segment.
+    pub(super) fn subscribe_unrelated(&self, count: usize) -> anyhow::Result<Vec<Subscription>> {
         let Some(other) = self.others.first() else { return Ok(Vec::new()) };
         let subscribe = |number| {
             let pattern = format!("w.*.{number}");

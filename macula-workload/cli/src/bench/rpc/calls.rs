@@ -44,7 +44,7 @@ struct RpcSamples {
     relayed: Relayed,
 }
 
-/// The same, between two nodes that a third carries.
+/// Samples between two nodes that a relay connects.
 #[derive(Default)]
 struct Relayed {
     sequential: Vec<f64>,
@@ -82,9 +82,9 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
         let len = each * BULK_CALLERS;
         samples.raw_bulk.push(gigabits(len, raw.bulk(BULK_CALLERS, each, BULK_LEN).await?));
         let more = bodies * HUGE_LEN / BULK_LEN;
-        samples.bulk.push(gigabits(len, bulk(&nodes.swallow, more, BULK_LEN).await?));
-        samples.huge.push(gigabits(len, bulk(&nodes.swallow, bodies, HUGE_LEN).await?));
-        carried(&relayed, &part, &mut samples.relayed).await?;
+        samples.bulk.push(gigabits(len, bulk(&nodes.discard, more, BULK_LEN).await?));
+        samples.huge.push(gigabits(len, bulk(&nodes.discard, bodies, HUGE_LEN).await?));
+        measure_relayed(&relayed, &part, &mut samples.relayed).await?;
     }
     // Nodes look up some metrics only once, so the runs without metrics have nodes of their own.
     telemetry::set_recording(false);
@@ -103,8 +103,8 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     Ok(results)
 }
 
-/// A round over a relay: with a tenth of the calls.
-async fn carried(
+/// Measures one round over a relay, with a tenth of the calls.
+async fn measure_relayed(
     nodes: &RpcTestbed,
     part: &impl Fn(usize) -> usize,
     samples: &mut Relayed,
@@ -114,7 +114,7 @@ async fn carried(
     samples.callers.push(rate(each * CALLERS, concurrent(&nodes.echo, each).await?));
     let bodies = (part(200) / BULK_CALLERS).max(1);
     let len = bodies * BULK_CALLERS * BULK_LEN;
-    samples.bulk.push(gigabits(len, bulk(&nodes.swallow, bodies, BULK_LEN).await?));
+    samples.bulk.push(gigabits(len, bulk(&nodes.discard, bodies, BULK_LEN).await?));
     Ok(())
 }
 
@@ -186,9 +186,9 @@ pub(super) async fn sequential(
         let mut times = Vec::with_capacity(calls);
         for _ in 0..calls {
             let begin = TokioClock.now();
-            let answer = echo.call(&request).await?;
+            let response = echo.call(&request).await?;
             times.push(TokioClock.now() - begin);
-            anyhow::ensure!(answer == request, "unexpected response");
+            anyhow::ensure!(response == request, "unexpected response");
         }
         Ok(times)
     })
@@ -206,8 +206,8 @@ pub(super) async fn concurrent(
         callers.spawn(async move {
             let request = ByteBuf::from(vec![7; BODY_LEN]);
             for _ in 0..each {
-                let answer = echo.call(&request).await?;
-                anyhow::ensure!(answer.len() == BODY_LEN, "unexpected response");
+                let response = echo.call(&request).await?;
+                anyhow::ensure!(response.len() == BODY_LEN, "unexpected response");
             }
             anyhow::Ok(())
         });
@@ -219,19 +219,19 @@ pub(super) async fn concurrent(
 }
 
 async fn bulk(
-    swallow: &RemoteHandle<ByteBuf, ByteBuf>,
+    discard: &RemoteHandle<ByteBuf, ByteBuf>,
     bodies: usize,
     len: usize,
 ) -> anyhow::Result<Duration> {
-    let within = Duration::from_secs(60);
+    let timeout = Duration::from_secs(60);
     let begin = TokioClock.now();
     let mut callers = JoinSet::new();
     for _ in 0..BULK_CALLERS {
-        let swallow = swallow.clone();
+        let discard = discard.clone();
         callers.spawn(async move {
             let body = ByteBuf::from(vec![7; len]);
             for _ in 0..bodies {
-                swallow.timeout(within).call(&body).await?;
+                discard.timeout(timeout).call(&body).await?;
             }
             anyhow::Ok(())
         });

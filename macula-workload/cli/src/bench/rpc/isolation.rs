@@ -54,7 +54,7 @@ async fn testbed(realm: &EphemeralRealm, is_isolated: bool) -> anyhow::Result<Rp
     let nodes = Box::pin(RpcTestbed::direct_with(realm, config)).await?;
     let echo = |body: ByteBuf| async { Ok::<_, String>(body) };
     nodes.two.rpc().serve(FUNCTION, echo).await?;
-    named::known(&nodes.one, &[FUNCTION]).await?;
+    named::wait_for_providers(&nodes.one, &[FUNCTION]).await?;
     Ok(nodes)
 }
 
@@ -66,8 +66,8 @@ async fn function_rate(from: &Node, callers: usize, each: usize) -> anyhow::Resu
         calling.spawn(async move {
             let request = ByteBuf::from(vec![7; BODY_LEN]);
             for _ in 0..each {
-                let answer: ByteBuf = rpc.request(FUNCTION, &request).await?;
-                anyhow::ensure!(answer == request, "unexpected response");
+                let response: ByteBuf = rpc.request(FUNCTION, &request).await?;
+                anyhow::ensure!(response == request, "unexpected response");
             }
             anyhow::Ok(())
         });

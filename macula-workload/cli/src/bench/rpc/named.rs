@@ -9,20 +9,20 @@ use macula_workload::rpc::{StreamReceiver, StreamSender};
 use serde_bytes::ByteBuf;
 
 use super::BODY_LEN;
-use super::nodes::{EchoRequest, Echoes};
+use super::nodes::{EchoHandle, EchoRequest};
 
 const ECHO: &str = "bench.echo";
 
 const COUNT: &str = "bench.count";
 
 /// Maximum time until the procedures are known.
-const KNOWN_WITHIN: Duration = Duration::from_secs(30);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polling interval.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum duration of a stream.
-const STREAM_WITHIN: Duration = Duration::from_secs(600);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Counts the items of a stream, and sends the result.
 async fn count(
@@ -37,24 +37,24 @@ async fn count(
 }
 
 /// Provides both procedures, and waits until another node knows of them.
-pub(super) async fn provide(on: &Node, echoes: &Echoes, to: &Node) -> anyhow::Result<()> {
-    let ask = |request, reply| EchoRequest { request, reply, swallow: false };
-    on.rpc().serve_actor(ECHO, echoes, ask).await?;
+pub(super) async fn provide(on: &Node, echoes: &EchoHandle, to: &Node) -> anyhow::Result<()> {
+    let to_request = |request, reply| EchoRequest { request, reply, discard: false };
+    on.rpc().serve_actor(ECHO, echoes, to_request).await?;
     on.rpc().serve_stream(COUNT, count).await?;
-    known(to, &[ECHO, COUNT]).await
+    wait_for_providers(to, &[ECHO, COUNT]).await
 }
 
 /// Waits until a node knows providers of these procedures.
-pub(super) async fn known(to: &Node, names: &[&str]) -> anyhow::Result<()> {
+pub(super) async fn wait_for_providers(to: &Node, names: &[&str]) -> anyhow::Result<()> {
     let known = async {
         for name in names {
             while to.rpc().providers(&name.parse()?).await.is_ok_and(|found| found.is_empty()) {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(KNOWN_WITHIN, known).await?
+    tokio::time::timeout(DISCOVERY_TIMEOUT, known).await?
 }
 
 /// Calls by name, one after the other; gives the time of each.
@@ -65,9 +65,9 @@ pub(super) async fn sequential(from: &Node, calls: usize) -> anyhow::Result<Vec<
         let mut times = Vec::with_capacity(calls);
         for _ in 0..calls {
             let begin = TokioClock.now();
-            let answer: ByteBuf = rpc.request(ECHO, &request).await?;
+            let response: ByteBuf = rpc.request(ECHO, &request).await?;
             times.push(TokioClock.now() - begin);
-            anyhow::ensure!(answer == request, "unexpected response");
+            anyhow::ensure!(response == request, "unexpected response");
         }
         Ok(times)
     })
@@ -79,7 +79,7 @@ pub(super) async fn stream(from: &Node, items: usize) -> anyhow::Result<Duration
     let rpc = from.rpc().clone();
     tokio::spawn(async move {
         let (mut sender, mut receiver) =
-            rpc.stream::<ByteBuf, u64>(COUNT).timeout(STREAM_WITHIN).await?;
+            rpc.stream::<ByteBuf, u64>(COUNT).timeout(STREAM_TIMEOUT).await?;
         let item = ByteBuf::from(vec![7; BODY_LEN]);
         let begin = TokioClock.now();
         for _ in 0..items {

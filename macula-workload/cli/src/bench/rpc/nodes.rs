@@ -22,11 +22,11 @@ const BODY_LEN_MAX: usize = 256 * 1024 * 1024;
 pub(super) struct EchoRequest {
     pub(super) request: ByteBuf,
     pub(super) reply: ReplyTo<ByteBuf>,
-    pub(super) swallow: bool,
+    pub(super) discard: bool,
 }
 
-/// The actor that answers.
-pub(super) type Echoes = Handle<EchoRequest>;
+/// Handle of the echo actor.
+pub(super) type EchoHandle = Handle<EchoRequest>;
 
 struct Echo;
 
@@ -42,21 +42,21 @@ impl Actor for Echo {
     async fn handle(
         &self,
         _: ActorRef<EchoRequest>,
-        ask: EchoRequest,
+        echo_request: EchoRequest,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        let answer = if ask.swallow { ByteBuf::new() } else { ask.request };
+        let response = if echo_request.discard { ByteBuf::new() } else { echo_request.request };
         // A caller that has gone needs no answer.
-        drop(ask.reply.send(answer));
+        drop(echo_request.reply.send(response));
         Ok(())
     }
 }
 
 /// Maximum time until two nodes have reservations at their relay.
-const PLACED_WITHIN: Duration = Duration::from_secs(30);
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polling interval.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Two nodes, and handles of the first to the actor on the second.
 pub(super) struct RpcTestbed {
@@ -64,11 +64,11 @@ pub(super) struct RpcTestbed {
     pub(super) two: Node,
     relay: Option<Node>,
     pub(super) echo: RemoteHandle<ByteBuf, ByteBuf>,
-    pub(super) swallow: RemoteHandle<ByteBuf, ByteBuf>,
+    pub(super) discard: RemoteHandle<ByteBuf, ByteBuf>,
 }
 
 impl RpcTestbed {
-    /// Two that are connected directly.
+    /// Starts two nodes, and connects them directly.
     pub(super) async fn direct(realm: &EphemeralRealm) -> anyhow::Result<Self> {
         Box::pin(Self::direct_with(realm, Config::default())).await
     }
@@ -83,7 +83,7 @@ impl RpcTestbed {
         config.mesh.bootstrap.seeds = seeds.collect();
         let one = node(realm, config).await?;
         one.mesh().add_address(two.id(), two.mesh().listening());
-        let (nodes, echoes) = Self::between((one, two), None).await?;
+        let (nodes, echoes) = Self::between(one, two, None).await?;
         named::provide(&nodes.two, &echoes, &nodes.one).await?;
         Ok(nodes)
     }
@@ -100,18 +100,18 @@ impl RpcTestbed {
         let seeds = relay.mesh().listening().into_iter().map(Seed::Address);
         config.mesh.bootstrap.seeds = seeds.collect();
         let (one, two) = (node(realm, config.clone()).await?, node(realm, config).await?);
-        let deadline = TokioClock.now() + PLACED_WITHIN;
+        let deadline = TokioClock.now() + RESERVATION_TIMEOUT;
         while [&one, &two].iter().any(|node| node.mesh().relay().places().is_empty()) {
             anyhow::ensure!(
                 TokioClock.now() < deadline,
                 "the nodes got no reservation at the relay in time"
             );
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         one.mesh().add_address(two.id(), [Overlay::address_of(two.id())]);
-        let (nodes, _echoes) = Self::between((one, two), Some(relay)).await?;
+        let (nodes, _echoes) = Self::between(one, two, Some(relay)).await?;
         let waits = nodes.echo.clone().wait_for_ready();
-        waits.timeout(PLACED_WITHIN).call(&ByteBuf::new()).await?;
+        waits.timeout(RESERVATION_TIMEOUT).call(&ByteBuf::new()).await?;
         let via = nodes.one.mesh().relay_of(nodes.two.id());
         anyhow::ensure!(
             via == nodes.relay.as_ref().map(Node::id),
@@ -121,18 +121,19 @@ impl RpcTestbed {
     }
 
     async fn between(
-        (one, two): (Node, Node),
+        one: Node,
+        two: Node,
         relay: Option<Node>,
-    ) -> anyhow::Result<(Self, Echoes)> {
+    ) -> anyhow::Result<(Self, EchoHandle)> {
         let mailbox = Mailbox { capacity: 65_536, ..Mailbox::default() };
         let worker = Worker::new("echo", || (Echo, ()))?.mailbox(mailbox);
         let handle = two.spawn(worker).await?;
-        let ask = |swallow| move |request, reply| EchoRequest { request, reply, swallow };
-        two.serve("workload/echo", &handle, ask(false))?.keep();
-        two.serve("workload/swallow", &handle, ask(true))?.keep();
+        let echo_request = |discard| move |request, reply| EchoRequest { request, reply, discard };
+        two.serve("workload/echo", &handle, echo_request(false))?.keep();
+        two.serve("workload/swallow", &handle, echo_request(true))?.keep();
         let remote = one.remote(two.id());
-        let (echo, swallow) = (remote.handle("workload/echo"), remote.handle("workload/swallow"));
-        Ok((Self { one, two, relay, echo, swallow }, handle))
+        let (echo, discard) = (remote.handle("workload/echo"), remote.handle("workload/swallow"));
+        Ok((Self { one, two, relay, echo, discard }, handle))
     }
 
     pub(super) async fn stop(self) -> anyhow::Result<()> {

@@ -83,21 +83,21 @@ impl Actor for CountingActor {
     async fn pre_start(
         &self,
         _myself: ActorRef<CountingMessage>,
-        (enough, done): Self::Arguments,
+        (target, done): Self::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
-        Ok((0, enough, done))
+        Ok((0, target, done))
     }
 
     async fn handle(
         &self,
         _myself: ActorRef<CountingMessage>,
         message: CountingMessage,
-        (count, enough, done): &mut Self::State,
+        (count, target, done): &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             CountingMessage::Count => {
                 *count += 1;
-                if *count == *enough {
+                if *count == *target {
                     *count = 0;
                     done.notify_one();
                 }

@@ -90,9 +90,9 @@ async fn raw_calls(raw: &ActorRef<CountingMessage>, calls: usize) -> anyhow::Res
     let (raw, begin) = (raw.clone(), TokioClock.now());
     tokio::spawn(async move {
         for number in 0..calls as u64 {
-            let answer =
+            let response =
                 raw.call(|port| CountingMessage::Echo(number, port), Some(CALL_TIMEOUT)).await?;
-            anyhow::ensure!(answer == CallResult::Success(number), "unexpected response");
+            anyhow::ensure!(response == CallResult::Success(number), "unexpected response");
         }
         anyhow::Ok(())
     })
@@ -104,11 +104,11 @@ async fn handle_calls(handle: &Handle<CountingMessage>, calls: usize) -> anyhow:
     let (handle, begin) = (handle.clone(), TokioClock.now());
     tokio::spawn(async move {
         for number in 0..calls as u64 {
-            let answer = handle
+            let response = handle
                 .timeout(CALL_TIMEOUT)
                 .call(|port| CountingMessage::Echo(number, port))
                 .await?;
-            anyhow::ensure!(answer == number, "unexpected response");
+            anyhow::ensure!(response == number, "unexpected response");
         }
         anyhow::Ok(())
     })

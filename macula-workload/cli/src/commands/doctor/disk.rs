@@ -15,15 +15,15 @@ use super::{CheckContext, Finding, existing};
 /// Number of measured writes.
 const ROUNDS: usize = 15;
 
-/// The longest that storing may take before elections and writes suffer.
+/// Duration of a sync from which elections and writes are delayed.
 const SYNC_SLOW: Duration = Duration::from_millis(30);
 
-/// From here on a voter loses its leadership now and then.
+/// Duration of a sync from which a voter loses its leadership now and then.
 const SYNC_BAD: Duration = Duration::from_millis(300);
 
 /// Returns a folder on each file system with data of the node.
-fn folders(facts: &CheckContext) -> Vec<PathBuf> {
-    let config = &facts.config;
+fn folders(context: &CheckContext) -> Vec<PathBuf> {
+    let config = &context.config;
     let folders = [config.data_folder(), config.consensus().folder, config.crdt().folder];
     let mut devices = BTreeSet::new();
     let folders = folders.iter().flatten().filter_map(|folder| existing(folder));
@@ -32,8 +32,8 @@ fn folders(facts: &CheckContext) -> Vec<PathBuf> {
 }
 
 /// Checks that the disks of the node's data have free space.
-pub(super) fn space(facts: &CheckContext) -> Vec<Finding> {
-    let low = folders(facts).into_iter().filter_map(|folder| {
+pub(super) fn space(context: &CheckContext) -> Vec<Finding> {
+    let low = folders(context).into_iter().filter_map(|folder| {
         let free = DiskSpace::of(&folder).filter(DiskSpace::is_low)?.free_bytes;
         let found = format!("{} MB are free at {}", free >> 20, folder.display());
         let advice = "free space, or move consensus.folder and crdt.folder to another disk: writes fail when the disk is full";
@@ -42,9 +42,9 @@ pub(super) fn space(facts: &CheckContext) -> Vec<Finding> {
     low.collect()
 }
 
-/// Storing a page takes few milliseconds.
-pub(super) fn sync(facts: &CheckContext) -> Vec<Finding> {
-    folders(facts).iter().flat_map(|folder| sync_in(folder)).collect()
+/// Checks that a write and sync of a page takes few milliseconds.
+pub(super) fn sync(context: &CheckContext) -> Vec<Finding> {
+    folders(context).iter().flat_map(|folder| sync_in(folder)).collect()
 }
 
 fn sync_in(folder: &Path) -> Vec<Finding> {
@@ -69,7 +69,7 @@ fn sync_in(folder: &Path) -> Vec<Finding> {
     }
 }
 
-/// The median time to store a page.
+/// Returns the median duration of a write and sync of a page.
 fn measure(path: &Path) -> std::io::Result<Duration> {
     let mut file =
         create_file(File::options().write(true).create(true).truncate(true), path, PRIVATE_MODE)?;

@@ -16,9 +16,9 @@ const RECENT: Duration = Duration::from_secs(10 * 60);
 /// Minimum number of failures that are reported. Supervision handles single ones.
 const FAILURES_MIN: usize = 3;
 
-/// Few actors have failed lately.
-pub(super) fn failures(facts: &CheckContext) -> Vec<Finding> {
-    find(&facts.events, TokioClock.since_epoch()).into_iter().collect()
+/// Checks that few actors have failed recently.
+pub(super) fn failures(context: &CheckContext) -> Vec<Finding> {
+    find(&context.events, TokioClock.since_epoch()).into_iter().collect()
 }
 
 fn find(events: &[Value], now: Duration) -> Option<Finding> {

@@ -6,23 +6,23 @@ use macula_workload::bootstrap::Seed;
 use macula_workload::{Config, Node};
 use serde_json::Value;
 
-use super::super::ask::list;
+use super::super::client::list;
 use super::super::operate::{is_voter_loss, text, voter_loss};
 use super::super::runtime;
 use super::super::voters::VoterLoss;
 use super::{CheckContext, Finding, NAT};
 
 /// Checks that other machines can reach the node, if its mesh has nodes on other machines.
-pub(super) fn addresses(facts: &CheckContext) -> Vec<Finding> {
-    let Config { transport, mesh, .. } = &facts.config;
-    let is_far = |seed: &Seed| {
+pub(super) fn addresses(context: &CheckContext) -> Vec<Finding> {
+    let Config { transport, mesh, .. } = &context.config;
+    let is_remote = |seed: &Seed| {
         !seed.to_string().starts_with("127.") && !seed.to_string().starts_with("localhost")
     };
     let is_local = transport.listen.iter().all(|address| address.ip().is_loopback());
     if is_local
         && !transport.listen.is_empty()
         && mesh.advertise.is_empty()
-        && mesh.bootstrap.seeds.iter().any(is_far)
+        && mesh.bootstrap.seeds.iter().any(is_remote)
     {
         let found = "the node listens on this machine only, and its seeds are on other machines";
         let advice = "set transport.listen to an address that other machines reach, such as \"0.0.0.0:7400\"";
@@ -31,9 +31,9 @@ pub(super) fn addresses(facts: &CheckContext) -> Vec<Finding> {
     Vec::new()
 }
 
-/// The names of seeds have addresses.
-pub(super) fn seeds(facts: &CheckContext) -> Vec<Finding> {
-    let seeds = facts.config.mesh.bootstrap.seeds.iter().map(ToString::to_string);
+/// Checks that the names of the seeds resolve.
+pub(super) fn seeds(context: &CheckContext) -> Vec<Finding> {
+    let seeds = context.config.mesh.bootstrap.seeds.iter().map(ToString::to_string);
     let unresolved = seeds.filter_map(|seed| {
         // Names of services have no port, and are looked up by the node.
         let error = seed.contains(':').then(|| seed.to_socket_addrs().err())??;
@@ -43,15 +43,16 @@ pub(super) fn seeds(facts: &CheckContext) -> Vec<Finding> {
     unresolved.collect()
 }
 
-/// A node with seeds finds its mesh.
-pub(super) fn mesh(facts: &CheckContext) -> Vec<Finding> {
-    let has_seeds = !facts.config.mesh.bootstrap.seeds.is_empty() || !facts.config.peers.is_empty();
+/// Checks that a node with seeds finds its mesh.
+pub(super) fn mesh(context: &CheckContext) -> Vec<Finding> {
+    let has_seeds =
+        !context.config.mesh.bootstrap.seeds.is_empty() || !context.config.peers.is_empty();
     if !has_seeds {
         return Vec::new();
     }
-    let members = match &facts.status {
+    let members = match &context.status {
         Some(status) => status.get("members").and_then(Value::as_u64).unwrap_or_default(),
-        None => match joined(facts) {
+        None => match count_members_by_joining(context) {
             Ok(members) => members,
             Err(error) => {
                 let advice = "correct this error first: the node cannot start";
@@ -67,8 +68,8 @@ pub(super) fn mesh(facts: &CheckContext) -> Vec<Finding> {
 }
 
 /// Joins with the node's identity, without listening, and returns how many members are known then.
-fn joined(facts: &CheckContext) -> anyhow::Result<u64> {
-    let mut config = facts.config.clone();
+fn count_members_by_joining(context: &CheckContext) -> anyhow::Result<u64> {
+    let mut config = context.config.clone();
     config.transport.listen = Vec::new();
     config.admin = macula_workload::config::AdminSection {
         socket: macula_workload::config::DataPath::None,
@@ -84,7 +85,7 @@ fn joined(facts: &CheckContext) -> anyhow::Result<u64> {
         let node = Node::builder().config(config).start().await?;
         let mut peers = node.mesh().membership().peers();
         let found =
-            tokio::time::timeout(facts.within, peers.wait_for(|peers| !peers.is_empty())).await;
+            tokio::time::timeout(context.within, peers.wait_for(|peers| !peers.is_empty())).await;
         let members = found.map_or(0, |found| found.map_or(0, |peers| peers.len()));
         node.stop().await?;
         Ok(u64::try_from(members).unwrap_or(u64::MAX))
@@ -92,8 +93,8 @@ fn joined(facts: &CheckContext) -> anyhow::Result<u64> {
 }
 
 /// Describes the NAT of a running node, if a peer on another machine has shown it.
-pub(super) fn kind_of_nat(facts: &CheckContext) -> Option<&'static str> {
-    match text(facts.status.as_ref()?, "nat") {
+pub(super) fn kind_of_nat(context: &CheckContext) -> Option<&'static str> {
+    match text(context.status.as_ref()?, "nat") {
         "none" => Some("none, peers see an address of this machine"),
         "cone" => Some("cone, with one public port for all peers"),
         "unclassified" => Some("present, of a kind that no peer could test"),
@@ -102,9 +103,9 @@ pub(super) fn kind_of_nat(facts: &CheckContext) -> Option<&'static str> {
     }
 }
 
-/// UDP passes the network of the node, and the node reaches all members.
-pub(super) fn nat(facts: &CheckContext) -> Vec<Finding> {
-    let Some(status) = &facts.status else { return Vec::new() };
+/// Checks that UDP passes the network of the node, and that the node reaches all members.
+pub(super) fn nat(context: &CheckContext) -> Vec<Finding> {
+    let Some(status) = &context.status else { return Vec::new() };
     let is_blocked = text(status, "nat") == "udp_blocked";
     let advice = "allow outgoing UDP here, and check that the relay publishes its port for UDP too; all connections use the relay over TCP until then";
     let blocked = is_blocked
@@ -117,18 +118,18 @@ pub(super) fn nat(facts: &CheckContext) -> Vec<Finding> {
     blocked.into_iter().chain(unreachable).collect()
 }
 
-/// The clocks of the mesh agree.
-pub(super) fn clock(facts: &CheckContext) -> Vec<Finding> {
-    let clocks = facts.status.as_ref().map_or(&[][..], |status| list(status, "clocks"));
+/// Checks that the clocks of the mesh agree.
+pub(super) fn clock(context: &CheckContext) -> Vec<Finding> {
+    let clocks = context.status.as_ref().map_or(&[][..], |status| list(status, "clocks"));
     let clocks = clocks.iter().filter_map(Value::as_str);
     clocks
         .map(|warning| Finding::error("clock", warning, "run an NTP client on every node"))
         .collect()
 }
 
-/// All voters of the key-value store respond.
-pub(super) fn voters(facts: &CheckContext) -> Vec<Finding> {
-    let loss = facts.status.as_ref().and_then(voter_loss);
+/// Checks that all voters of the key-value store respond.
+pub(super) fn voters(context: &CheckContext) -> Vec<Finding> {
+    let loss = context.status.as_ref().and_then(voter_loss);
     let finding = loss.map(|VoterLoss { headline, details, advice, has_majority }| Finding {
         is_error: !has_majority,
         ..Finding::error("voters", format!("{headline}: {details}"), advice)
@@ -136,15 +137,15 @@ pub(super) fn voters(facts: &CheckContext) -> Vec<Finding> {
     finding.into_iter().collect()
 }
 
-/// A node that runs does its work.
-pub(super) fn readiness(facts: &CheckContext) -> Vec<Finding> {
-    let findings = facts.status.as_ref().map_or(&[][..], |status| list(status, "findings"));
+/// Checks that a running node is ready.
+pub(super) fn readiness(context: &CheckContext) -> Vec<Finding> {
+    let findings = context.status.as_ref().map_or(&[][..], |status| list(status, "findings"));
     findings.iter().map(|finding| reported("readiness", finding)).collect()
 }
 
-/// A node that runs has no warnings, beside those that other checks find.
-pub(super) fn limits(facts: &CheckContext) -> Vec<Finding> {
-    let Some(status) = &facts.status else { return Vec::new() };
+/// Returns the warnings of a running node that no other check reports.
+pub(super) fn limits(context: &CheckContext) -> Vec<Finding> {
+    let Some(status) = &context.status else { return Vec::new() };
     let has_loss = voter_loss(status).is_some();
     let warnings = list(status, "warnings").iter().filter(|warning| {
         let has_check =

@@ -3,13 +3,13 @@
 use super::{CheckContext, Finding};
 use crate::os;
 
-/// The least number of open files: each connection and each client of the admin endpoint needs some.
+/// Minimum limit of open files: each connection and each client of the admin endpoint needs some.
 const FILES_MIN: u64 = 1_024;
 
-/// The least size of a socket's receive buffer that the system allows, in bytes. With less, bursts lose packets.
+/// Minimum limit of a socket's receive buffer, in bytes. With less, bursts lose packets.
 const BUFFER_MIN: u64 = 1 << 20;
 
-/// The process may open enough files.
+/// Checks that the process may open enough files.
 pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
     match os::process::open_files_max() {
         Some(limit) if limit < FILES_MIN => {
@@ -25,7 +25,7 @@ pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
     }
 }
 
-/// The system allows receive buffers that hold a burst.
+/// Checks that the system allows receive buffers that hold a burst.
 pub(super) fn udp_buffers(_facts: &CheckContext) -> Vec<Finding> {
     match os::receive_buffer_len_max() {
         Ok(Some(size)) if size < BUFFER_MIN => {

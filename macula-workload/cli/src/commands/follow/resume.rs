@@ -22,7 +22,7 @@ pub(in crate::commands) enum StreamRequest {
 
 /// The request of a stream, and its position.
 pub(in crate::commands) struct Resume {
-    asked: StreamRequest,
+    request: StreamRequest,
     /// True if the command prints the revisions from which a stream can continue.
     shows_progress: bool,
     /// The last revision, of which there may be more events, or the number of the node's last event.
@@ -30,15 +30,15 @@ pub(in crate::commands) struct Resume {
     /// Number of events of that revision that were printed.
     events: usize,
     /// Number of those events that are repeated since the watch was restarted.
-    again: usize,
+    repeated: usize,
     /// Hashes of the identities of the last printed messages.
     messages: VecDeque<u64>,
 }
 
 impl Resume {
-    pub(in crate::commands) const fn new(asked: StreamRequest) -> Self {
+    pub(in crate::commands) const fn new(request: StreamRequest) -> Self {
         let messages = VecDeque::new();
-        Self { asked, shows_progress: false, revision: None, events: 0, again: 0, messages }
+        Self { request, shows_progress: false, revision: None, events: 0, repeated: 0, messages }
     }
 
     /// Begins after a revision.
@@ -53,22 +53,22 @@ impl Resume {
 
     /// Returns true if the events have values of programs.
     pub(super) const fn has_payloads(&self) -> bool {
-        matches!(self.asked, StreamRequest::Keys(_) | StreamRequest::Messages(_))
+        matches!(self.request, StreamRequest::Keys(_) | StreamRequest::Messages(_))
     }
 
     /// Returns true if the stream can continue after a restart of the node.
-    pub(super) const fn is_possible(&self) -> bool {
-        !matches!(self.asked, StreamRequest::Campaign(_))
+    pub(super) const fn can_resume(&self) -> bool {
+        !matches!(self.request, StreamRequest::Campaign(_))
     }
 
     /// Returns true if the stream can begin only while a majority of the voters answers.
     pub(super) const fn waits_for_voters(&self) -> bool {
-        matches!(self.asked, StreamRequest::Keys(_))
+        matches!(self.request, StreamRequest::Keys(_))
     }
 
     /// Returns the request that continues the stream.
     pub(super) fn request(&self) -> AdminRequest {
-        match self.asked.clone() {
+        match self.request.clone() {
             StreamRequest::Keys(watch) => {
                 // A revision may have several events, and not all of them may have been printed.
                 let after = self
@@ -88,22 +88,23 @@ impl Resume {
 
     /// Returns the id after which the stream continues, if the request itself cannot name the position.
     pub(super) fn last_id(&self) -> Option<String> {
-        let is_observed = matches!(self.asked, StreamRequest::Leader(_));
+        let is_observed = matches!(self.request, StreamRequest::Leader(_));
         self.revision.filter(|_revision| is_observed).map(|revision| revision.to_string())
     }
 
-    /// Takes the id of an event or a notice. Returns the revision to print, if the stream is complete up to a new one.
-    pub(super) fn reached(&mut self, id: &str) -> Option<u64> {
+    /// Records the id of an event or a notice. Returns the revision to print, if the stream is complete up to a new
+    /// one.
+    pub(super) fn on_id(&mut self, id: &str) -> Option<u64> {
         // An id within a revision is not a number.
         let revision = id.parse().ok()?;
         let is_new = self.revision != Some(revision) || self.events > 0;
-        (self.revision, self.events, self.again) = (Some(revision), 0, 0);
+        (self.revision, self.events, self.repeated) = (Some(revision), 0, 0);
         (is_new && self.shows_progress).then_some(revision)
     }
 
     /// Returns what may be missed after a restart. `has_id` is whether the node has named a position.
     const fn missed(&self, has_id: bool) -> &'static str {
-        match self.asked {
+        match self.request {
             StreamRequest::Leader(_) | StreamRequest::Node(_) if has_id => {
                 "the command continues after its last event"
             }
@@ -120,18 +121,18 @@ impl Resume {
 
     /// Takes the first response, which has the start revision of a watch. Returns what may have been missed, if the
     /// node `was_lost` or cannot begin at the requested position.
-    pub(super) fn begins(&mut self, answer: &Value, was_lost: bool) -> Option<&'static str> {
-        let has_id = answer.get("event_id").is_some();
+    pub(super) fn on_begin(&mut self, response: &Value, was_lost: bool) -> Option<&'static str> {
+        let has_id = response.get("event_id").is_some();
         let is_ignored = !has_id && self.last_id().is_some();
-        let after = answer.get("after").and_then(Value::as_u64);
+        let after = response.get("after").and_then(Value::as_u64);
         self.revision = self.revision.or(after);
-        self.again = self.events;
+        self.repeated = self.events;
         (was_lost || is_ignored).then(|| self.missed(has_id))
     }
 
     /// Returns true if an event was printed before the restart, and remembers it otherwise.
     pub(super) fn was_printed(&mut self, value: &Value) -> bool {
-        match self.asked {
+        match self.request {
             StreamRequest::Keys(_) => self.was_event_printed(value),
             StreamRequest::Messages(_) => self.was_message_printed(value),
             _ => false,
@@ -143,15 +144,15 @@ impl Resume {
         let revision = event.get("revision").and_then(Value::as_u64);
         if revision != self.revision {
             self.revision = revision.or(self.revision);
-            (self.events, self.again) = (0, 0);
+            (self.events, self.repeated) = (0, 0);
         }
-        let is_again = self.again > 0;
-        if is_again {
-            self.again -= 1;
+        let is_repeated = self.repeated > 0;
+        if is_repeated {
+            self.repeated -= 1;
         } else {
             self.events += 1;
         }
-        is_again
+        is_repeated
     }
 
     fn was_message_printed(&mut self, message: &Value) -> bool {
@@ -183,19 +184,19 @@ mod tests {
     fn resume_continues_watch_with_unprinted_events_of_last_revision() {
         let watch = |after| op::KvWatch { prefix: "a".to_owned(), after };
         let mut resume = Resume::new(StreamRequest::Keys(watch(None)));
-        resume.begins(&json!({ "after": 7 }), false);
+        resume.on_begin(&json!({ "after": 7 }), false);
         assert_eq!(resume.request(), watch(Some(7)).into());
         let event = |revision: u64, key: &str| json!({ "revision": revision, "key": key });
         // A transaction may change one key several times.
         assert!(!resume.was_printed(&event(9, "a/1")));
         assert!(!resume.was_printed(&event(9, "a/1")));
         assert_eq!(resume.request(), watch(Some(8)).into());
-        resume.begins(&json!({ "after": 8 }), true);
+        resume.on_begin(&json!({ "after": 8 }), true);
         assert!(resume.was_printed(&event(9, "a/1")));
         assert!(resume.was_printed(&event(9, "a/1")));
         assert!(!resume.was_printed(&event(9, "a/1")));
         assert!(!resume.was_printed(&event(10, "a/1")));
-        resume.begins(&json!({ "after": 9 }), true);
+        resume.on_begin(&json!({ "after": 9 }), true);
         // The first event may have a later revision than the last printed one.
         assert!(!resume.was_printed(&event(11, "a/1")));
     }
@@ -204,19 +205,16 @@ mod tests {
     fn resume_continues_after_complete_revision_and_after_progress() {
         let watch = |after| op::KvWatch { prefix: "a".to_owned(), after };
         let mut resume = Resume::new(StreamRequest::Keys(watch(None))).showing_progress(true);
-        resume.begins(&json!({ "after": 7 }), false);
+        resume.on_begin(&json!({ "after": 7 }), false);
         for (id, printed, after) in [("8.1", None, 8), ("9", Some(9), 9)] {
             assert!(!resume.was_printed(&json!({ "revision": 9 })));
-            assert_eq!(
-                (resume.reached(id), resume.request()),
-                (printed, watch(Some(after)).into())
-            );
+            assert_eq!((resume.on_id(id), resume.request()), (printed, watch(Some(after)).into()));
         }
-        assert_eq!((resume.reached("50"), resume.request()), (Some(50), watch(Some(50)).into()));
+        assert_eq!((resume.on_id("50"), resume.request()), (Some(50), watch(Some(50)).into()));
 
         let mut resume = Resume::new(StreamRequest::Node(op::NodeEvents { after: Some(3) }));
         assert_eq!(
-            (resume.reached("8"), resume.request()),
+            (resume.on_id("8"), resume.request()),
             (None, op::NodeEvents { after: Some(8) }.into())
         );
     }
@@ -224,8 +222,8 @@ mod tests {
     #[test]
     fn resume_skips_replayed_messages_that_were_printed() {
         let (pattern, group) = ("a".to_owned(), None);
-        let asked = op::Subscribe { pattern, group, last: None, retained: true };
-        let mut resume = Resume::new(StreamRequest::Messages(asked));
+        let request = op::Subscribe { pattern, group, last: None, retained: true };
+        let mut resume = Resume::new(StreamRequest::Messages(request));
         let message = |sequence: u64, replayed: bool| json!({ "sequence": sequence, "topic": "a", "replayed": replayed });
         assert!(!resume.was_printed(&message(1, false)));
         assert!(resume.was_printed(&message(1, true)));

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::realm::{self, issued};
 use crate::commands::passphrase::PassphraseArgs;
 use crate::commands::report::{aligned, report};
-use crate::commands::{print, print_json, say};
+use crate::commands::{print, print_json, print_stderr};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::commands) struct MoveArgs {
@@ -61,13 +61,13 @@ pub(super) fn run(args: &MoveArgs) -> anyhow::Result<()> {
         }
     }
     drop(lock);
-    tell(args, &files)
+    print_result(args, &files)
 }
 
 /// Returns the text of the new file of a key, which is encrypted if there is a passphrase.
 fn encrypt(text: Zeroizing<String>, args: &MoveArgs) -> anyhow::Result<Zeroizing<String>> {
     let key = Keypair::from_pem(&text).context("nothing changed")?;
-    let Some(passphrase) = args.secret.new_one(args.passphrase)? else { return Ok(text) };
+    let Some(passphrase) = args.secret.for_new_key(args.passphrase)? else { return Ok(text) };
     let encrypted = key.to_encrypted_pem(&passphrase).context("nothing changed")?;
     // The old file is going to be deleted.
     Keypair::from_encrypted_pem(&encrypted, &passphrase)?;
@@ -96,7 +96,7 @@ fn copy(from: &Path, to: &Path, key: &str, files: &mut Vec<PathBuf>) -> anyhow::
     Ok(())
 }
 
-fn tell(args: &MoveArgs, files: &[PathBuf]) -> anyhow::Result<()> {
+fn print_result(args: &MoveArgs, files: &[PathBuf]) -> anyhow::Result<()> {
     if args.json {
         print_json(&serde_json::json!({ "directory": args.authority, "files": files }))?;
     } else {
@@ -108,7 +108,7 @@ fn tell(args: &MoveArgs, files: &[PathBuf]) -> anyhow::Result<()> {
         print(&report(&verdict, &aligned(&lines), ""))?;
     }
     let (from, to) = (args.dir.display(), args.authority.display());
-    say(&escape::line(&format!(
+    print_stderr(&escape::line(&format!(
         "keep {to} off-line, and name it with --authority in `macula init --join` and `macula identity`. Earlier backups of {from} still have the key"
     )));
     Ok(())

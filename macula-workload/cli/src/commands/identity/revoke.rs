@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::realm::{self, issued};
 use crate::commands::passphrase::PassphraseArgs;
 use crate::commands::report::{aligned, as_u64, count, report};
-use crate::commands::{print, print_json, say};
+use crate::commands::{print, print_json, print_stderr};
 
 /// Validity of a revocation list, in days. A realm that revokes nothing issues no new one.
 const LIST_DAYS: u32 = 3_650;
@@ -49,8 +49,10 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
     let authority = realm::authority(folder, &args.passphrase)?;
     let _lock = issued::lock(folder);
     let issued = issued::read(folder, issued::ISSUED)?;
-    let (node, shown) = match (&args.certificate, &args.node) {
-        (Some(path), _) => shown(&authority, path).map(|(node, serial)| (node, Some(serial)))?,
+    let (node, serial_in_file) = match (&args.certificate, &args.node) {
+        (Some(path), _) => {
+            read_revocable(&authority, path).map(|(node, serial)| (node, Some(serial)))?
+        }
         (None, Some(node)) => {
             let names = names(&args.dir);
             let known = issued.iter().map(|entry| (entry.node, names.get(&entry.node).cloned()));
@@ -59,7 +61,8 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
         (None, None) => bail!("name the node with --certificate or --node"),
     };
     let of_node = issued.iter().filter(|entry| entry.node == node);
-    let serials: Vec<Vec<u8>> = of_node.map(|entry| entry.serial.clone()).chain(shown).collect();
+    let serials: Vec<Vec<u8>> =
+        of_node.map(|entry| entry.serial.clone()).chain(serial_in_file).collect();
     ensure!(
         !serials.is_empty(),
         "nothing changed: {} lists no certificate of {node}: name one with --certificate",
@@ -80,13 +83,14 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
     }
     let path = folder.join(REVOKED);
     let list = list(&authority, &revoked, &path)?;
-    // The list from which the other is made comes first: after a failure the next run completes it.
+    // The ledger is the source of the revocation list, so it is written first: after a failure the next run completes
+    // the list.
     issued::write(folder, issued::REVOKED, &revoked)?;
     write_public(&path, crl_to_pem(&list).as_bytes())?;
-    tell(args, node, &new, revoked.len(), &path)
+    print_result(args, node, &new, revoked.len(), &path)
 }
 
-/// The names of the nodes that the node of this folder knows, if it runs.
+/// Returns the names of the nodes that the node of this folder knows, if it runs.
 fn names(folder: &Path) -> BTreeMap<NodeId, Arc<str>> {
     let peers = AdminRequest::from(op::Peers {}).send(&folder.join(SOCKET)).unwrap_or_default();
     let peers = peers.get("peers").and_then(Value::as_array).into_iter().flatten();
@@ -99,18 +103,18 @@ fn names(folder: &Path) -> BTreeMap<NodeId, Arc<str>> {
 
 /// Returns the node and the serial number of the certificate in a file, if this realm can revoke
 /// it.
-fn shown(authority: &Authority, path: &Path) -> anyhow::Result<(NodeId, Vec<u8>)> {
-    let (certificate, facts) = realm::certificate_in(path)?;
+fn read_revocable(authority: &Authority, path: &Path) -> anyhow::Result<(NodeId, Vec<u8>)> {
+    let (certificate, fields) = realm::certificate_in(path)?;
     let issued = authority.has_issued(&certificate).with_context(|| path.display().to_string())?;
     ensure!(
         issued,
         "nothing changed: {} is not a node certificate issued by the realm {}: its subject is {}, and its issuer {}",
         path.display(),
         authority.realm(),
-        facts.subject,
-        facts.issuer
+        fields.subject,
+        fields.issuer
     );
-    Ok((facts.node_id, facts.serial))
+    Ok((fields.node_id, fields.serial))
 }
 
 /// Creates a revocation list, which nodes accept as newer than the one in the file `last`.
@@ -132,7 +136,7 @@ fn list(
     Ok(authority.revocation_list(&revoked, number, realm::days(LIST_DAYS))?)
 }
 
-fn tell(
+fn print_result(
     args: &RevokeArgs,
     node: NodeId,
     new: &[Vec<u8>],
@@ -164,6 +168,6 @@ fn tell(
         "copy {REVOKED} into the folders of the other nodes, and send SIGHUP to these nodes, which then disconnect and refuse the revoked node; keep {} in this folder",
         issued::REVOKED
     );
-    say(&advice);
+    print_stderr(&advice);
     Ok(())
 }

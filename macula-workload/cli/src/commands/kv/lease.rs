@@ -6,11 +6,12 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::admin::{self, AdminRequest, op};
 use serde_json::Value;
 
-use super::super::ask::{
-    TargetArgs, ask, is_unknown_request, len, list, millis, socket, tell, unanswered,
+use super::super::client::{
+    TargetArgs, is_unknown_request, len, list, millis, print_response, request_failure, send,
+    socket,
 };
 use super::super::report::{count, field, number, report, table};
-use super::super::{CommandFailure, duration, say};
+use super::super::{CommandFailure, duration, print_stderr};
 
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::commands) enum LeaseCommand {
@@ -57,7 +58,7 @@ pub(in crate::commands) enum LeaseCommand {
     },
 }
 
-/// A TTL; a plain number is in seconds, as with etcdctl.
+/// Parses a TTL. A plain number is in seconds, as with etcdctl.
 pub(super) fn ttl(text: &str) -> Result<Duration, String> {
     match text.parse() {
         Ok(seconds) => Ok(Duration::from_secs(seconds)),
@@ -68,27 +69,27 @@ pub(super) fn ttl(text: &str) -> Result<Duration, String> {
 pub(super) fn run(command: &LeaseCommand) -> Result<(), CommandFailure> {
     match command {
         LeaseCommand::Grant { ttl, target } => {
-            let response = ask(target, op::KvGrant { ttl_ms: millis(*ttl) })?;
+            let response = send(target, op::KvGrant { ttl_ms: millis(*ttl) })?;
             // The id alone, for `--lease $(macula kv lease grant 60)` in scripts.
-            tell(target, &response, |response| field(response, "lease"))
+            print_response(target, &response, |response| field(response, "lease"))
         }
         LeaseCommand::KeepAlive { lease, once, target } => keep_alive(*lease, *once, target),
         LeaseCommand::Revoke { lease, target } => {
-            let response = ask(target, op::KvRevoke { lease: *lease })?;
-            tell(target, &response, |response| {
+            let response = send(target, op::KvRevoke { lease: *lease })?;
+            print_response(target, &response, |response| {
                 let keys = count(number(response, "deleted"), "key", "keys");
                 format!("revoked lease {}, and deleted {keys}", field(response, "lease"))
             })
         }
         LeaseCommand::List { target } => {
             let found = all_leases(target)?;
-            tell(target, &found, |found| {
+            print_response(target, &found, |found| {
                 let columns = ["lease", "ttl_ms", "remaining_ms", "node", "keys"];
                 let verdict = count(len(found, "leases"), "lease", "leases");
                 report(&verdict, "", &table(&columns, list(found, "leases")))
             })?;
             if found.get("complete") != Some(&Value::Bool(true)) {
-                say(
+                print_stderr(
                     "macula: the node or the leader runs an earlier release, so leases without keys are missing",
                 );
             }
@@ -107,9 +108,9 @@ fn all_leases(target: &TargetArgs) -> Result<Value, CommandFailure> {
         let request = AdminRequest::from(op::KvLeases { after, max: Some(PAGE_MAX) });
         let mut page = match request.send(&socket) {
             Err(error) if is_unknown_request(&error) => {
-                return ask(target, op::KvLeases { after: None, max: None });
+                return send(target, op::KvLeases { after: None, max: None });
             }
-            response => response.map_err(|error| unanswered(target, error))?,
+            response => response.map_err(|error| request_failure(target, error))?,
         };
         leases.extend_from_slice(list(&page, "leases"));
         after = page.get("next_after").and_then(Value::as_u64);
@@ -123,7 +124,7 @@ fn all_leases(target: &TargetArgs) -> Result<Value, CommandFailure> {
 }
 
 /// Retry interval for a node that does not respond.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Renews a lease after each third of its TTL. If the node does not respond or has no majority,
 /// retries until the lease must have expired.
@@ -131,19 +132,21 @@ fn keep_alive(lease: u64, once: bool, target: &TargetArgs) -> Result<(), Command
     let socket = socket(target)?;
     let mut ends_at = None;
     loop {
-        let asked_at = TokioClock.now();
+        let sent_at = TokioClock.now();
         let response = match AdminRequest::from(op::KvKeepAlive { lease }).send(&socket) {
             Ok(response) => response,
-            Err(admin::Error::Wrong(why)) => return Err(CommandFailure::Ran(anyhow::anyhow!(why))),
-            Err(error) if once || ends_at.is_none_or(|at| TokioClock.now() >= at) => {
-                return Err(unanswered(target, error));
+            Err(admin::Error::Wrong(reason)) => {
+                return Err(CommandFailure::Runtime(anyhow::anyhow!(reason)));
             }
-            Err(_passes) => {
-                std::thread::sleep(ASK_AGAIN);
+            Err(error) if once || ends_at.is_none_or(|at| TokioClock.now() >= at) => {
+                return Err(request_failure(target, error));
+            }
+            Err(_transient) => {
+                std::thread::sleep(RETRY_DELAY);
                 continue;
             }
         };
-        tell(target, &response, |response| {
+        print_response(target, &response, |response| {
             format!("lease {} is alive for {}", field(response, "lease"), field(response, "ttl_ms"))
         })?;
         if once {
@@ -151,7 +154,7 @@ fn keep_alive(lease: u64, once: bool, target: &TargetArgs) -> Result<(), Command
         }
         let ttl =
             Duration::from_millis(response.get("ttl_ms").and_then(Value::as_u64).unwrap_or(0));
-        ends_at = Some(asked_at + ttl);
+        ends_at = Some(sent_at + ttl);
         std::thread::sleep(ttl / 3);
     }
 }

@@ -6,7 +6,7 @@ use macula_workload::admin::txn::{KeyCondition, KeyOperation, KeyPredicate, KvTx
 use macula_workload::kv::limits::TXN_LEN_MAX;
 use serde_json::Value;
 
-use super::super::ask::{ask, list, millis, tell, text};
+use super::super::client::{list, millis, print_response, send, text};
 use super::super::report::field;
 use super::super::typed::add_json;
 use super::super::{CommandFailure, input};
@@ -40,22 +40,26 @@ Exit code: 0 if the conditions held, 1 if not.";
 pub(super) fn run(
     TimedTargetArgs { within, target }: &TimedTargetArgs,
 ) -> Result<(), CommandFailure> {
-    let said = input(TXN_LEN_MAX)?;
-    let txn =
-        parse(&said).map_err(|why| CommandFailure::Usage(anyhow!("standard input, {why}")))?;
-    let mut response = ask(target, op::KvTxn { txn, within_ms: within.map(millis) })?;
+    let script = input(TXN_LEN_MAX)?;
+    let txn = parse(&script)
+        .map_err(|reason| CommandFailure::Usage(anyhow!("standard input, {reason}")))?;
+    let mut response = send(target, op::KvTxn { txn, within_ms: within.map(millis) })?;
     add_json(&mut response);
     let has_held = response.get("held").and_then(Value::as_bool) == Some(true);
-    tell(target, &response, |response| {
+    print_response(target, &response, |response| {
         let lines = list(response, "results").iter().map(line);
         let held = if has_held { "the conditions held" } else { "a condition did not hold" };
         let first = format!("{held}, revision {}", field(response, "revision"));
         std::iter::once(first).chain(lines).collect::<Vec<_>>().join("\n")
     })?;
-    if has_held { Ok(()) } else { Err(CommandFailure::Ran(anyhow!("a condition does not hold"))) }
+    if has_held {
+        Ok(())
+    } else {
+        Err(CommandFailure::Runtime(anyhow!("a condition does not hold")))
+    }
 }
 
-/// An operation and what it found.
+/// Formats an operation with its result.
 fn line(result: &Value) -> String {
     let word = |name: &str| result.get(name).and_then(Value::as_str).unwrap_or_default();
     let found = result.get("found").filter(|found| !found.is_null());
@@ -71,7 +75,7 @@ fn line(result: &Value) -> String {
 fn parse(text: &str) -> Result<KvTxnRequest, String> {
     let (mut txn, mut part) = (KvTxnRequest::default(), 0);
     for (number, line) in (1..).zip(text.lines()) {
-        let at = |why: String| format!("line {number}: {why}");
+        let at = |reason: String| format!("line {number}: {reason}");
         match (line.trim(), part) {
             ("", _) => part += 1,
             (line, 0) => txn.conditions.push(condition(line).map_err(at)?),
@@ -87,25 +91,25 @@ fn parse(text: &str) -> Result<KvTxnRequest, String> {
 }
 
 fn condition(line: &str) -> Result<KeyCondition, String> {
-    let wrong = || {
+    let invalid = || {
         format!(
             "{line:?} is not a condition: write value(KEY) = TEXT, mod(KEY) = REVISION or create(KEY) = REVISION"
         )
     };
-    let (of, rest) = line.split_once('(').ok_or_else(wrong)?;
+    let (of, rest) = line.split_once('(').ok_or_else(invalid)?;
     let (key, rest) = match rest.starts_with('"') {
         true => word(rest)?,
         false => {
-            let end = rest.find(')').ok_or_else(wrong)?;
+            let end = rest.find(')').ok_or_else(invalid)?;
             let (key, rest) = rest.split_at(end);
             (key.trim().to_owned(), rest)
         }
     };
-    let rest = rest.trim_start().strip_prefix(')').ok_or_else(wrong)?.trim_start();
-    let (sign, rest) = rest.split_at_checked(1).ok_or_else(wrong)?;
+    let rest = rest.trim_start().strip_prefix(')').ok_or_else(invalid)?.trim_start();
+    let (sign, rest) = rest.split_at_checked(1).ok_or_else(invalid)?;
     let (value, rest) = word(rest.trim_start())?;
     if !rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     let revision =
         || value.parse::<u64>().map_err(|_no_number| format!("{value:?} is not a revision"));
@@ -119,7 +123,7 @@ fn condition(line: &str) -> Result<KeyCondition, String> {
         }
         ("mod", "=") => KeyPredicate::Modified(revision()?),
         ("create", "=") => KeyPredicate::Created(revision()?),
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     Ok(KeyCondition { key, holds })
 }
@@ -171,8 +175,8 @@ mod tests {
 
     #[test]
     fn txn_parses_conditions_and_both_lists_of_operations() {
-        let said = "mod(\" a b\") = \"0\"\nvalue( c ) = open\ncreate(c) > 0\nmod(c) = 7\n\nput \"a b\" \"1\\n\"\nget c\n\ndel c\n";
-        let txn = parse(said).unwrap();
+        let script = "mod(\" a b\") = \"0\"\nvalue( c ) = open\ncreate(c) > 0\nmod(c) = 7\n\nput \"a b\" \"1\\n\"\nget c\n\ndel c\n";
+        let txn = parse(script).unwrap();
         let holds: Vec<(&str, &KeyPredicate)> = txn
             .conditions
             .iter()
@@ -200,7 +204,7 @@ mod tests {
 
     #[test]
     fn txn_error_names_invalid_line() {
-        for (said, why) in [
+        for (script, reason) in [
             ("", "no operation"),
             ("mod(a) ~ 1\n\nget a", "line 1"),
             ("mod(a) = x\n\nget a", "is not a revision"),
@@ -210,8 +214,8 @@ mod tests {
             ("\nget \"a", "no closing"),
             ("\nget a\n\nget a\n\nget a", "three parts"),
         ] {
-            let response = parse(said).unwrap_err();
-            assert!(response.contains(why), "{said:?}: {response}");
+            let response = parse(script).unwrap_err();
+            assert!(response.contains(reason), "{script:?}: {response}");
         }
     }
 }

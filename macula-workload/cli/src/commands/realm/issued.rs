@@ -10,12 +10,12 @@ use macula_core::identity::{NodeId, X509Fields};
 use macula_core::os::{PRIVATE_MODE, create_file};
 use macula_workload::identity::REALM_KEY;
 
-use crate::output::say;
+use crate::output::print_stderr;
 
-/// The file of all that the realm has issued.
+/// Ledger of the certificates that the realm has issued.
 pub(in crate::commands) const ISSUED: &str = "issued.txt";
 
-/// The file of all that the realm has taken back, from which each revocation list is made.
+/// Ledger of the revoked certificates, from which each revocation list is made.
 pub(in crate::commands) const REVOKED: &str = "revoked.txt";
 
 /// Maximum number of lines that are read.
@@ -30,7 +30,7 @@ pub(in crate::commands) struct CertificateRecord {
     pub(in crate::commands) node: NodeId,
 }
 
-/// The entries of a file; none if it is not there.
+/// Reads the entries of a ledger. A missing file has none.
 pub(in crate::commands) fn read(
     folder: &Path,
     name: &str,
@@ -85,14 +85,14 @@ pub(in crate::commands) fn lock(folder: &Path) -> Vec<File> {
     let locked: Vec<File> = locked.collect();
     if locked.is_empty() {
         let folder = folder.display();
-        say(&format!(
+        print_stderr(&format!(
             "macula: cannot lock {folder}: run only one command at a time that changes this realm"
         ));
     }
     locked
 }
 
-/// Notes a certificate that is about to be handed out.
+/// Records a certificate before it is handed out.
 pub(in crate::commands) fn issue(folder: &Path, certificate: &X509Fields) -> anyhow::Result<()> {
     let _lock = lock(folder);
     let mut entries = read(folder, ISSUED)?;
@@ -102,7 +102,7 @@ pub(in crate::commands) fn issue(folder: &Path, certificate: &X509Fields) -> any
     write(folder, ISSUED, &entries)
 }
 
-/// Bytes as hexadecimal digits.
+/// Formats bytes as hexadecimal digits.
 pub(in crate::commands) fn hex(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(bytes)
 }

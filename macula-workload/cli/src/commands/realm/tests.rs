@@ -41,10 +41,10 @@ impl Folder {
         printed
     }
 
-    fn fails(&self, words: &str, why: &str) {
+    fn fails(&self, words: &str, reason: &str) {
         let (code, printed) = self.run(words);
         assert_eq!(code, ExitCode::FAILURE, "{words}: {printed}");
-        assert!(printed.contains(why), "{words}: {printed}");
+        assert!(printed.contains(reason), "{words}: {printed}");
     }
 
     fn names(&self, folder: &str) -> Vec<String> {

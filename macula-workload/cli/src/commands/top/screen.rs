@@ -126,7 +126,7 @@ pub(super) fn panel(
 }
 
 /// Puts panels of the same height beside one another.
-pub(super) fn beside(panels: Vec<Vec<StyledRow>>) -> Vec<StyledRow> {
+pub(super) fn side_by_side(panels: Vec<Vec<StyledRow>>) -> Vec<StyledRow> {
     let mut rows: Vec<StyledRow> = Vec::new();
     for panel in panels {
         rows.resize(rows.len().max(panel.len()), StyledRow::default());
@@ -200,8 +200,8 @@ impl Terminal {
     }
 
     /// Waits for `q`, Escape or Ctrl-C, and returns true if one was pressed in time.
-    pub(super) fn is_quit(&self, within: Duration) -> std::io::Result<bool> {
-        self.0.is_quit(within)
+    pub(super) fn wait_for_quit(&self, timeout: Duration) -> std::io::Result<bool> {
+        self.0.wait_for_quit(timeout)
     }
 }
 
@@ -220,7 +220,7 @@ fn write(text: &str) -> std::io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Style, StyledRow, bars, beside, cells, panel, plain};
+    use super::{Style, StyledRow, bars, cells, panel, plain, side_by_side};
 
     #[test]
     fn panel_cuts_and_fills_rows_to_its_width() {
@@ -228,7 +228,8 @@ mod tests {
             StyledRow::new(Style::RED, "日本語"),
             StyledRow::new(Style::BOLD, "a").and(Style::DIM, "b"),
         ];
-        let panels = beside(vec![panel(" title ", rows.clone(), 7, 4), panel("", rows, 4, 4)]);
+        let panels =
+            side_by_side(vec![panel(" title ", rows.clone(), 7, 4), panel("", rows, 4, 4)]);
         let expected = "┌ titl┐ ┌──┐\n│日本 │ │日│\n│ab   │ │ab│\n└─────┘ └──┘\n";
         assert_eq!(plain(&panels), expected);
     }

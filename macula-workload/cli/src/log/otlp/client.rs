@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 /// Returns a variable of the environment. One without a value is as if unset.
 pub(super) fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|said| !said.trim().is_empty())
+    std::env::var(name).ok().filter(|value| !value.trim().is_empty())
 }
 
 /// Returns the name and the value of the variable for a setting of the exporter. The variable for traces has precedence.

@@ -36,8 +36,8 @@ impl RawMode {
     }
 
     /// Waits for `q`, Escape or Ctrl-C, and returns true if one was pressed in time.
-    pub(crate) fn is_quit(&self, within: Duration) -> io::Result<bool> {
-        let until = TokioClock.now() + within;
+    pub(crate) fn wait_for_quit(&self, timeout: Duration) -> io::Result<bool> {
+        let until = TokioClock.now() + timeout;
         loop {
             let left = until.saturating_duration_since(TokioClock.now());
             let timeout = Timespec::try_from(left).map_err(io::Error::other)?;
@@ -94,7 +94,7 @@ impl Drop for HiddenInput<'_> {
 }
 
 /// Asks for a passphrase, which the terminal does not show.
-pub(crate) fn ask_at(mut terminal: &File, prompt: &str) -> anyhow::Result<Zeroizing<String>> {
+pub(crate) fn prompt_at(mut terminal: &File, prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let _hidden = HiddenInput::new(terminal).context("cannot hide the passphrase")?;
     terminal.write_all(prompt.as_bytes())?;
     // A terminal returns one line for each read.
@@ -116,7 +116,7 @@ mod tests {
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
     use rustix::termios::{LocalModes, tcgetattr};
 
-    use super::ask_at;
+    use super::prompt_at;
 
     #[test]
     fn prompt_hides_passphrase_and_restores_terminal() {
@@ -129,7 +129,7 @@ mod tests {
         assert!(shows());
         let mut screen = BufReader::new(File::from(controller));
         let typed = std::thread::scope(|scope| {
-            let asked = scope.spawn(|| ask_at(&terminal, "passphrase: ").unwrap());
+            let asked = scope.spawn(|| prompt_at(&terminal, "passphrase: ").unwrap());
             let mut prompt = [0; 12];
             screen.read_exact(&mut prompt).unwrap();
             assert!(!shows());

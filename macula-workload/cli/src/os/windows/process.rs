@@ -33,7 +33,7 @@ pub(crate) const fn open_files_max() -> Option<u64> {
 
 /// Fails, because Ctrl-C would reach all processes of the console.
 pub(crate) fn terminate(_process: &Child) -> io::Result<()> {
-    let why =
+    let reason =
         "Windows cannot signal a single process to stop: run this benchmark on Linux or macOS";
-    Err(io::Error::new(ErrorKind::Unsupported, why))
+    Err(io::Error::new(ErrorKind::Unsupported, reason))
 }

@@ -26,12 +26,12 @@ impl RawConsole {
     }
 
     /// Waits for `q`, Escape or Ctrl-C, and returns true if one was pressed in time.
-    pub(crate) fn is_quit(&self, within: Duration) -> io::Result<bool> {
+    pub(crate) fn wait_for_quit(&self, timeout: Duration) -> io::Result<bool> {
         let quits = |key: KeyEvent| match key.code {
             KeyCode::Char('c') => key.modifiers.contains(KeyModifiers::CONTROL),
             code => matches!(code, KeyCode::Char('q') | KeyCode::Esc),
         };
-        let until = TokioClock.now() + within;
+        let until = TokioClock.now() + timeout;
         while event::poll(until.saturating_duration_since(TokioClock.now()))? {
             if event::read()?.as_key_press_event().is_some_and(quits) {
                 return Ok(true);
@@ -54,7 +54,7 @@ pub(crate) fn open() -> io::Result<File> {
 }
 
 /// Asks for a passphrase, which the console does not show.
-pub(crate) fn ask_at(_console: &File, prompt: &str) -> anyhow::Result<Zeroizing<String>> {
+pub(crate) fn prompt_at(_console: &File, prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let line = rpassword::prompt_password(prompt).context("cannot read the passphrase")?;
     ensure!(!line.is_empty(), "no passphrase was entered");
     Ok(Zeroizing::new(line))

@@ -1,4 +1,4 @@
-//! The demo's nodes: a realm made on the fly, and who runs what.
+//! Nodes of the demo, in a temporary realm, and their roles.
 
 use std::time::Duration;
 
@@ -20,19 +20,19 @@ use tokio::sync::broadcast;
 const SCORERS_MAX: usize = 3;
 
 /// Maximum time to wait for an expected state before the demo fails.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Delay before a refused request is repeated.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Purpose of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DemoRole {
-    /// The players, and who brings them together.
+    /// Runs the players and the tournament.
     Players,
-    /// The rooms where they play.
+    /// Runs the game rooms.
     Rooms,
-    /// The scores.
+    /// Runs a scoreboard.
     Scores,
 }
 
@@ -48,7 +48,7 @@ impl DemoRole {
     }
 }
 
-/// A node with its name, and how to start it again as itself.
+/// Node with its name, and the credentials and configuration for its restart.
 pub(super) struct DemoNode {
     pub(super) name: String,
     credentials: Credentials,
@@ -91,7 +91,7 @@ const fn voters(count: usize) -> usize {
 }
 
 /// Returns the role of a node in the Raft cluster that elects the matchmaker.
-const fn part(number: usize, count: usize) -> consensus::ClusterRole {
+const fn cluster_role(number: usize, count: usize) -> consensus::ClusterRole {
     match number {
         0 => consensus::ClusterRole::Founder,
         _ if number < voters(count) => consensus::ClusterRole::Voter,
@@ -111,7 +111,7 @@ impl DemoCluster {
             };
             let mut config = Config::default();
             config.node.name.clone_from(&name);
-            config.consensus.group.role = part(number, count);
+            config.consensus.group.role = cluster_role(number, count);
             let first = members.first().and_then(|first: &DemoNode| first.node.as_ref());
             let seeds = first.into_iter().flat_map(|first| first.mesh().listening());
             config.mesh.bootstrap.seeds = seeds.map(Seed::Address).collect();
@@ -120,22 +120,23 @@ impl DemoCluster {
             member.start().await.with_context(|| format!("node {}", member.name))?;
             members.push(member);
         }
-        let world = Self(members);
-        world.introduce()?;
-        for (_, node) in world.nodes().take(voters(count)).skip(1) {
-            world.vote(node).await?;
+        let cluster = Self(members);
+        cluster.exchange_addresses()?;
+        for (_, node) in cluster.nodes().take(voters(count)).skip(1) {
+            cluster.add_as_voter(node).await?;
         }
-        Ok(world)
+        Ok(cluster)
     }
 
-    /// Takes a node in that can vote; one that has come back without what it had is another one.
-    async fn vote(&self, node: &Node) -> anyhow::Result<()> {
+    /// Makes a node a voter. A restarted node has lost its state, and replaces its earlier member.
+    async fn add_as_voter(&self, node: &Node) -> anyhow::Result<()> {
         let operator = self.node(DemoRole::Players)?.kv().operator();
-        let taken_in = async {
+        let added = async {
             loop {
                 let members = operator.status(None).await.map(|status| status.members);
-                let votes =
-                    |of: &ClusterMembers| of.voters.iter().any(|it| it.node() == Ok(node.id()));
+                let votes = |members: &ClusterMembers| {
+                    members.voters.iter().any(|it| it.node() == Ok(node.id()))
+                };
                 let done = match members {
                     Ok(members) if votes(&members) => operator.replace(node.id(), node.id()).await,
                     Ok(_) => operator.add_voter(node.id()).await,
@@ -145,30 +146,28 @@ impl DemoCluster {
                     return;
                 }
                 // The nodes have not found one another yet.
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         };
-        tokio::time::timeout(PATIENCE, taken_in)
-            .await
-            .context("a node did not become a voter in time")
+        tokio::time::timeout(TIMEOUT, added).await.context("a node did not become a voter in time")
     }
 
-    /// All nodes that run, with their names.
+    /// Returns the running nodes, with their names.
     pub(super) fn nodes(&self) -> impl Iterator<Item = (&str, &Node)> {
         self.0.iter().filter_map(|member| Some((member.name.as_str(), member.node.as_ref()?)))
     }
 
-    /// The nodes that count scores, of those that run.
+    /// Returns the running nodes that count scores.
     pub(super) fn scorers(&self) -> impl Iterator<Item = &Node> + Clone {
         self.0.iter().take(SCORERS_MAX).filter_map(|member| member.node.as_ref())
     }
 
-    /// The name of the node that has a role.
+    /// Returns the name of the node with a role.
     pub(super) fn name(&self, role: DemoRole) -> anyhow::Result<&str> {
-        Ok(&self.0.get(self.place(role)).context("no such node")?.name)
+        Ok(&self.0.get(self.index_of(role)).context("no such node")?.name)
     }
 
-    fn introduce(&self) -> anyhow::Result<()> {
+    fn exchange_addresses(&self) -> anyhow::Result<()> {
         for one in self.0.iter().filter_map(|member| member.node.as_ref()) {
             for other in self.0.iter().filter_map(|member| member.node.as_ref()) {
                 one.mesh().add_address(other.id(), other.mesh().listening());
@@ -182,23 +181,25 @@ impl DemoCluster {
     }
 
     /// Returns the index of the node with a role. With few nodes, some have several roles.
-    fn place(&self, role: DemoRole) -> usize {
+    fn index_of(&self, role: DemoRole) -> usize {
         let number = DemoRole::ALL.iter().position(|other| *other == role).unwrap_or_default();
         number % self.0.len().max(1)
     }
 
     /// Returns true if the node with this role has no other.
-    pub(super) fn is_alone(&self, role: DemoRole) -> bool {
-        DemoRole::ALL.iter().all(|other| *other == role || self.place(*other) != self.place(role))
+    pub(super) fn has_dedicated_node(&self, role: DemoRole) -> bool {
+        DemoRole::ALL
+            .iter()
+            .all(|other| *other == role || self.index_of(*other) != self.index_of(role))
     }
 
     pub(super) fn member(&mut self, role: DemoRole) -> anyhow::Result<&mut DemoNode> {
-        let place = self.place(role);
-        self.0.get_mut(place).context("no such node")
+        let index_of = self.index_of(role);
+        self.0.get_mut(index_of).context("no such node")
     }
 
     pub(super) fn node(&self, role: DemoRole) -> anyhow::Result<&Node> {
-        self.0.get(self.place(role)).context("no such node")?.node()
+        self.0.get(self.index_of(role)).context("no such node")?.node()
     }
 
     /// Stops a node in good order.
@@ -208,12 +209,12 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// Brings it back as itself, and at its old address.
-    pub(super) async fn come_back(&mut self, role: DemoRole) -> anyhow::Result<()> {
+    /// Restarts a node with its identity, at its old address.
+    pub(super) async fn restart(&mut self, role: DemoRole) -> anyhow::Result<()> {
         self.member(role)?.start().await?;
-        self.introduce()?;
-        if self.place(role) < voters(self.0.len()) {
-            self.vote(self.node(role)?).await?;
+        self.exchange_addresses()?;
+        if self.index_of(role) < voters(self.0.len()) {
+            self.add_as_voter(self.node(role)?).await?;
         }
         Ok(())
     }
@@ -235,50 +236,50 @@ impl DemoCluster {
 
 /// Repeats a call to an actor on another node until there is a response: all requests of the game
 /// may be repeated.
-pub(super) async fn ask_remote<Q: Serialize, R: DeserializeOwned>(
+pub(super) async fn call_remote<Q: Serialize, R: DeserializeOwned>(
     handle: &RemoteHandle<Q, R>,
     request: &Q,
 ) -> anyhow::Result<R> {
-    let answer = async {
+    let response = async {
         loop {
             match handle.call(request).await {
                 Err(CallError::Unavailable(Unavailability::NoAddress)) => {
                     anyhow::bail!("no address of the node is known")
                 }
-                answer => match again(answer)? {
-                    Some(answer) => return Ok(answer),
-                    None => tokio::time::sleep(PAUSE).await,
+                response => match unless_retryable(response)? {
+                    Some(response) => return Ok(response),
+                    None => tokio::time::sleep(RETRY_DELAY).await,
                 },
             }
         }
     };
-    tokio::time::timeout(PATIENCE, answer).await.context("no response in time")?
+    tokio::time::timeout(TIMEOUT, response).await.context("no response in time")?
 }
 
 /// Repeats a call to a named actor until there is a response, from any node that serves it by then.
-pub(super) async fn ask_named<Q: Serialize, R: DeserializeOwned>(
+pub(super) async fn call_named<Q: Serialize, R: DeserializeOwned>(
     handle: &NamedHandle<Q, R>,
     request: &Q,
 ) -> anyhow::Result<R> {
-    let answer = async {
+    let response = async {
         loop {
             match handle.call(request).await {
                 // The matchmaker is no longer the leader.
-                Err(CallError::Failed(_)) => tokio::time::sleep(PAUSE).await,
-                answer => match again(answer)? {
-                    Some(answer) => return Ok(answer),
-                    None => tokio::time::sleep(PAUSE).await,
+                Err(CallError::Failed(_)) => tokio::time::sleep(RETRY_DELAY).await,
+                response => match unless_retryable(response)? {
+                    Some(response) => return Ok(response),
+                    None => tokio::time::sleep(RETRY_DELAY).await,
                 },
             }
         }
     };
-    tokio::time::timeout(PATIENCE, answer).await.context("no response in time")?
+    tokio::time::timeout(TIMEOUT, response).await.context("no response in time")?
 }
 
 /// Returns the response, or `None` if the call must be repeated.
-fn again<R>(answer: Result<R, CallError>) -> anyhow::Result<Option<R>> {
-    match answer {
-        Ok(answer) => Ok(Some(answer)),
+fn unless_retryable<R>(response: Result<R, CallError>) -> anyhow::Result<Option<R>> {
+    match response {
+        Ok(response) => Ok(Some(response)),
         Err(
             CallError::Unavailable(_)
             | CallError::Interrupted(_)

@@ -27,7 +27,7 @@ impl ScoreLine {
 pub(super) struct DemoResult {
     pub(super) healed: bool,
     pub(super) scores_right: bool,
-    /// Under which tokens there were matchmakers.
+    /// Fencing tokens of all matchmakers.
     pub(super) tokens: Vec<FencingToken>,
     pub(super) failures: usize,
     pub(super) kinds: Vec<String>,
@@ -44,12 +44,12 @@ impl DemoResult {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Narrator {
     json: bool,
-    paint: AnsiStyle,
+    style: AnsiStyle,
 }
 
 impl Narrator {
-    pub(super) const fn new(json: bool, paint: AnsiStyle) -> Self {
-        Self { json, paint }
+    pub(super) const fn new(json: bool, style: AnsiStyle) -> Self {
+        Self { json, style }
     }
 
     fn emit(
@@ -65,32 +65,32 @@ impl Narrator {
             }
             print_json(&object)
         } else {
-            print_styled(&text(self.paint))
+            print_styled(&text(self.style))
         }
     }
 
     pub(super) fn chapter(self, title: &str) -> anyhow::Result<()> {
-        self.emit("chapter", json!({ "title": title }), |paint| format!("\n{}", paint.bold(title)))
+        self.emit("chapter", json!({ "title": title }), |style| format!("\n{}", style.bold(title)))
     }
 
     pub(super) fn tree(self, node: &str, tree: &TreeNode) -> anyhow::Result<()> {
-        self.emit("tree", json!({ "node": node, "tree": tree }), |paint| {
-            format!("{}\n{}", paint.yellow(&format!("node {node}")), paint.tree(tree, false))
+        self.emit("tree", json!({ "node": node, "tree": tree }), |style| {
+            format!("{}\n{}", style.yellow(&format!("node {node}")), style.tree(tree, false))
         })
     }
 
-    /// A failure that the demo is about to make.
+    /// Prints a fault that the demo is about to inject.
     pub(super) fn fault(self, round: u32, what: &str) -> anyhow::Result<()> {
-        self.emit("fault", json!({ "round": round, "what": what }), |paint| {
-            format!("\n{} {what}", paint.yellow(&format!("round {round:2}:")))
+        self.emit("fault", json!({ "round": round, "what": what }), |style| {
+            format!("\n{} {what}", style.yellow(&format!("round {round:2}:")))
         })
     }
 
     /// Prints the node and the fencing token of the matchmaker.
     pub(super) fn matchmaker(self, node: &str, token: FencingToken) -> anyhow::Result<()> {
-        self.emit("matchmaker", json!({ "node": node, "token": token }), |paint| {
+        self.emit("matchmaker", json!({ "node": node, "token": token }), |style| {
             let line = format!("the matchmaker runs on this node, with fencing token {token}");
-            format!("{}  {}", paint.dim(&format!("{node:>10}")), paint.green(&line))
+            format!("{}  {}", style.dim(&format!("{node:>10}")), style.green(&line))
         })
     }
 
@@ -101,33 +101,36 @@ impl Narrator {
             return self.emit("event", json!({ "node": node, "event": event }), |_| String::new());
         }
         let path = &event.path;
-        let paint = self.paint;
+        let style = self.style;
         let line = match &event.what {
-            TreeEventKind::Life(LifecycleChange::Hung { bound_ms }) => {
-                paint.red(&format!("hung       {path}: busy for {bound_ms} ms, and killed"))
-            }
-            TreeEventKind::Life(LifecycleChange::Restarting { delay_ms: 0 }) => {
-                format!("restarting {path}")
-            }
-            TreeEventKind::Life(LifecycleChange::Restarting { delay_ms }) => {
-                format!("restarting {path} after a back-off of {delay_ms} ms")
-            }
-            TreeEventKind::Life(LifecycleChange::Started) => {
-                paint.green(&format!("started    {path} (incarnation {})", event.incarnation))
-            }
-            TreeEventKind::Life(LifecycleChange::Stopped { reason }) => {
-                paint.dim(&format!("stopped    {path}: {reason}"))
-            }
+            TreeEventKind::Life(change) => match change {
+                LifecycleChange::Hung { bound_ms } => {
+                    style.red(&format!("hung       {path}: busy for {bound_ms} ms, and killed"))
+                }
+                LifecycleChange::Restarting { delay_ms: 0 } => {
+                    format!("restarting {path}")
+                }
+                LifecycleChange::Restarting { delay_ms } => {
+                    format!("restarting {path} after a back-off of {delay_ms} ms")
+                }
+                LifecycleChange::Started => {
+                    style.green(&format!("started    {path} (incarnation {})", event.incarnation))
+                }
+                LifecycleChange::Stopped { reason } => {
+                    style.dim(&format!("stopped    {path}: {reason}"))
+                }
+                _ => return Ok(()),
+            },
             TreeEventKind::Report(report) if report.context == ReportContext::Meltdown => {
                 let (supervisor, reason) = (&report.supervisor, &report.reason);
-                paint.red(&format!("meltdown   {supervisor}: {reason}"))
+                style.red(&format!("meltdown   {supervisor}: {reason}"))
             }
             TreeEventKind::Report(report) if report.context == ReportContext::ChildTerminated => {
-                paint.red(&format!("failed     {path}: {}", report.reason))
+                style.red(&format!("failed     {path}: {}", report.reason))
             }
             _ => return Ok(()),
         };
-        print_styled(&format!("{}  {line}", paint.dim(&format!("{node:>10}"))))
+        print_styled(&format!("{}  {line}", style.dim(&format!("{node:>10}"))))
     }
 
     pub(super) fn lost(self, count: u64) -> anyhow::Result<()> {
@@ -137,8 +140,8 @@ impl Narrator {
     }
 
     pub(super) fn kill(self, node: &str) -> anyhow::Result<()> {
-        self.emit("kill", json!({ "node": node }), |paint| {
-            format!("{}  {}", paint.dim(&format!("{node:>10}")), paint.red("this node is killed"))
+        self.emit("kill", json!({ "node": node }), |style| {
+            format!("{}  {}", style.dim(&format!("{node:>10}")), style.red("this node is killed"))
         })
     }
 
@@ -149,13 +152,13 @@ impl Narrator {
         moves: &[String],
         took: std::time::Duration,
     ) -> anyhow::Result<()> {
-        self.emit("match", json!({ "node": node, "moves": moves }), |paint| {
+        self.emit("match", json!({ "node": node, "moves": moves }), |style| {
             let line = format!(
                 "the match has the moves {} (after {} ms)",
                 moves.join(" "),
                 took.as_millis()
             );
-            format!("{}  {}", paint.dim(&format!("{node:>10}")), paint.green(&line))
+            format!("{}  {}", style.dim(&format!("{node:>10}")), style.green(&line))
         })
     }
 
@@ -166,11 +169,11 @@ impl Narrator {
                 json!({ "player": line.player, "expected": line.expected, "found": line.found })
             })
             .collect();
-        self.emit("scores", json!({ "scores": rows }), |paint| {
+        self.emit("scores", json!({ "scores": rows }), |style| {
             let mut text = format!("{:<8} {:>8}  {}", "player", "won", "on each node");
             for line in lines {
                 let ScoreLine { player, expected, found } = line;
-                let mark = if line.is_right() { paint.green("ok") } else { paint.red("WRONG") };
+                let mark = if line.is_right() { style.green("ok") } else { style.red("WRONG") };
                 let found: Vec<String> = found.iter().map(ToString::to_string).collect();
                 let found = found.join(" ");
                 text.push_str(&format!("\n{player:<8} {expected:>8}  {found:<12}  {mark}"));
@@ -185,18 +188,18 @@ impl Narrator {
             "healed": healed, "scores_right": scores_right, "failures": failures, "kinds": kinds,
             "restarts": restarts, "tokens": tokens, "ok": verdict.is_good(),
         });
-        self.emit("verdict", value, |paint| {
+        self.emit("verdict", value, |style| {
             let kinds = kinds.join(", ");
             let summary = format!(
                 "\n{failures} failures of {} kinds ({kinds}), {restarts} restarts: ",
                 verdict.kinds.len()
             );
-            let judgement = match (healed, scores_right) {
-                (true, true) => paint.green("everything recovered and no score was lost"),
-                (false, _) => paint.red("NOT everything recovered"),
-                (true, false) => paint.red("a score is WRONG"),
+            let outcome = match (healed, scores_right) {
+                (true, true) => style.green("everything recovered and no score was lost"),
+                (false, _) => style.red("NOT everything recovered"),
+                (true, false) => style.red("a score is WRONG"),
             };
-            summary + &judgement
+            summary + &outcome
         })
     }
 }
@@ -214,8 +217,7 @@ mod tests {
             output_of(false, || narrator.lost(3).unwrap()).trim(),
             "(3 events were dropped)"
         );
-        for (healed, judgement) in [(false, "NOT everything recovered"), (true, "a score is WRONG")]
-        {
+        for (healed, outcome) in [(false, "NOT everything recovered"), (true, "a score is WRONG")] {
             let (tokens, kinds) = (Vec::new(), Vec::new());
             let result = DemoResult {
                 healed,
@@ -226,7 +228,7 @@ mod tests {
                 restarts: 0,
             };
             let printed = output_of(false, || narrator.verdict(&result).unwrap());
-            assert!(!result.is_good() && printed.contains(judgement), "{printed}");
+            assert!(!result.is_good() && printed.contains(outcome), "{printed}");
         }
     }
 }

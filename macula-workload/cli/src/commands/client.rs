@@ -1,0 +1,148 @@
+//! Requests to a running node through its admin socket, and access to the fields of responses.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use macula_workload::ErrorCode;
+use macula_workload::admin::{self, AdminRequest, WITHIN_MAX};
+use serde_json::{Value, json};
+
+use super::report::as_u64;
+use super::{
+    CommandFailure, escaped, home, load, positive_duration, print, print_json, realm, typed,
+};
+
+/// Target node of a request, and the output format.
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct TargetArgs {
+    /// Configuration of the node to ask, or its folder [default: the default node, which `macula run` starts].
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Admin socket of the node [default: that of the configuration].
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// Print one JSON object.
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+impl TargetArgs {
+    /// Returns the path of the node's configuration.
+    pub(super) fn configuration(&self) -> Result<Option<PathBuf>, CommandFailure> {
+        match &self.config {
+            Some(path) => Ok(Some(realm::configuration_in(path))),
+            None => home::configuration().map(Some),
+        }
+    }
+}
+
+/// Parses the value of `--within`: the time for which the node waits for others.
+pub(super) fn within(text: &str) -> Result<Duration, String> {
+    let span = positive_duration(text)?;
+    let max = || humantime::format_duration(WITHIN_MAX);
+    if span <= WITHIN_MAX {
+        Ok(span)
+    } else {
+        Err(format!("the duration must be at most {}", max()))
+    }
+}
+
+/// Converts a duration to milliseconds.
+pub(super) fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the length of a list in a response.
+pub(super) fn len(response: &Value, name: &str) -> u64 {
+    as_u64(list(response, name).len())
+}
+
+/// Sends a request to the node, and returns its response.
+pub(super) fn send(
+    target: &TargetArgs,
+    request: impl Into<AdminRequest>,
+) -> Result<Value, CommandFailure> {
+    request.into().send(&socket(target)?).map_err(|error| request_failure(target, error))
+}
+
+/// Sends a request that nodes of release 0.1.0 do not know, and the bytes that follow it. Returns the response and the
+/// bytes that follow that.
+pub(super) fn exchange(
+    target: &TargetArgs,
+    request: impl Into<AdminRequest>,
+    upload: &[u8],
+) -> Result<(Value, Vec<u8>), CommandFailure> {
+    request.into().exchange(&socket(target)?, upload).map_err(|error| {
+        let message = "the node runs an earlier release, which does not know this command: upgrade the node, or ask another one";
+        let unsupported = || admin::Error::Failed { code: ErrorCode::Unsupported, message: message.to_owned() };
+        request_failure(target, if is_unknown_request(&error) { unsupported() } else { error })
+    })
+}
+
+/// Returns true if the node runs an earlier release, which does not know a request or one of its fields.
+pub(super) fn is_unknown_request(error: &admin::Error) -> bool {
+    matches!(error, admin::Error::Wrong(reason) if reason.starts_with("invalid request: unknown "))
+}
+
+/// Failure of a request of a command with `--json`.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(super) struct JsonFailure(admin::Error);
+
+impl JsonFailure {
+    /// Returns the object that the admin endpoint has for the same failure.
+    pub(super) fn to_json(&self) -> Value {
+        json!({ "error": self.0.to_string(), "code": self.0.code(), "may_have_run": self.0.may_have_run() })
+    }
+}
+
+/// Returns the failure of a command whose response lacks the thing that it names.
+pub(super) fn not_found(target: &TargetArgs, message: String) -> CommandFailure {
+    request_failure(target, admin::Error::Failed { code: ErrorCode::NotFound, message })
+}
+
+/// Converts the error of a request. Invalid requests are wrong usage.
+pub(super) fn request_failure(target: &TargetArgs, error: admin::Error) -> CommandFailure {
+    let failure = if error.code() == ErrorCode::Invalid {
+        CommandFailure::Usage
+    } else {
+        CommandFailure::Runtime
+    };
+    failure(if target.json { JsonFailure(error).into() } else { error.into() })
+}
+
+/// Returns the path of the node's admin socket.
+pub(super) fn socket(target: &TargetArgs) -> Result<PathBuf, CommandFailure> {
+    if let Some(socket) = &target.socket {
+        return Ok(socket.clone());
+    }
+    let config = load(target.configuration()?.as_deref(), &[])?;
+    let none = "the configuration has no admin socket: set admin.socket";
+    config.admin_socket().context(none).map_err(CommandFailure::Usage)
+}
+
+/// Prints a response: as JSON, or as the text that `text` makes of it. `text` gets the response with all
+/// hidden characters escaped, so that no string in it begins a line of its own.
+pub(super) fn print_response(
+    target: &TargetArgs,
+    response: &Value,
+    text: impl FnOnce(&Value) -> String,
+) -> Result<(), CommandFailure> {
+    if target.json {
+        return Ok(print_json(response)?);
+    }
+    Ok(print(text(&escaped(response)).trim_end())?)
+}
+
+pub(super) fn list<'a>(response: &'a Value, name: &str) -> &'a [Value] {
+    response.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+/// Returns a field with user data: text, the JSON of a typed value, or else hexadecimal digits.
+pub(super) fn text(item: &Value, name: &str) -> String {
+    let of = |name: &str| item.get(name).and_then(Value::as_str);
+    let typed = || item.get(typed::JSON).filter(|_json| name == "value").map(Value::to_string);
+    let hex = || of(&format!("{name}_hex")).map(str::to_owned);
+    of(name).map(str::to_owned).or_else(typed).or_else(hex).unwrap_or_default()
+}

@@ -173,6 +173,37 @@ fn init_and_run_refuse_path_that_is_not_utf8() {
     assert_refused(&["run"]);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn json_output_does_not_panic_at_path_that_is_not_utf8() {
+    let folders = Folders::new("environment-utf8-json");
+    let node = folders.init("a", None);
+    let folder = folders
+        .path
+        .join(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(b"caf\xe9"));
+    for (arguments, code) in [
+        (
+            &["identity", "move-authority", "--json", "--dir", &folders.at("a"), "--authority"][..],
+            0,
+        ),
+        (&["identity", "revoke", "--json", "--node", &node, "--dir"], 0),
+        (&["config", "check", "--json"], 2),
+    ] {
+        let output = macula(arguments).arg(&folder).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert!(text(&output.stdout).contains("caf\u{fffd}"), "{output:?}");
+    }
+}
+
+#[test]
+fn rotate_hint_quotes_path() {
+    let folders = Folders::new("environment-rotate");
+    folders.init("my node", None);
+    let mut rotate = macula(&["identity", "rotate", "--new-key", "--dir", "my node"]);
+    let output = rotate.current_dir(&folders.path).output().unwrap();
+    assert!(text(&output.stderr).contains("revoke --dir 'my node' --node"), "{output:?}");
+}
+
 #[needs(namespaces)]
 #[test]
 fn long_socket_path_doctor_and_metrics_work_without_proc() {

@@ -100,7 +100,7 @@ fn check(args: &CheckArgs) -> Result<(), CommandFailure> {
     if args.json {
         let errors = checked.as_ref().err().map(problems).unwrap_or_default();
         print_json(&json!({
-            "file": file, "valid": errors.is_empty(), "errors": errors, "warnings": warnings,
+            "file": file.to_string_lossy(), "valid": errors.is_empty(), "errors": errors, "warnings": warnings,
         }))?;
     } else if checked.is_ok() {
         print(&format!("{} is valid", escape::line(&file.to_string_lossy())))?;

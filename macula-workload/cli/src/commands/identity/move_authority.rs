@@ -97,13 +97,13 @@ fn copy(from: &Path, to: &Path, key: &str, files: &mut Vec<PathBuf>) -> anyhow::
 }
 
 fn print_result(args: &MoveArgs, files: &[PathBuf]) -> anyhow::Result<()> {
+    let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
+    let to = args.authority.to_string_lossy();
     if args.json {
-        print_json(&serde_json::json!({ "directory": args.authority, "files": files }))?;
+        print_json(&serde_json::json!({ "directory": to, "files": files }))?;
     } else {
-        let files = files.iter().map(|file| file.to_string_lossy());
         let line = |file: Cow<'_, str>| ("file".to_owned(), escape::line(&file).into_owned());
-        let lines: Vec<(String, String)> = files.map(line).collect();
-        let to = args.authority.to_string_lossy();
+        let lines: Vec<(String, String)> = files.into_iter().map(line).collect();
         let verdict = format!("moved the realm's key to {}", escape::line(&to));
         print(&report(&verdict, &aligned(&lines), ""))?;
     }

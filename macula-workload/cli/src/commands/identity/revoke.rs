@@ -145,10 +145,11 @@ fn print_result(
 ) -> anyhow::Result<()> {
     let serials: Vec<String> = new.iter().map(|serial| issued::hex(serial)).collect();
     let ledger = path.with_file_name(issued::REVOKED);
+    let files = [path, ledger.as_path()].map(|path| path.to_string_lossy().into_owned());
     if args.json {
         let summary = serde_json::json!({
             "node": node.to_string(), "serials": serials, "revoked": revoked,
-            "files": [path, ledger],
+            "files": files,
         });
         print_json(&summary)?;
     } else {
@@ -157,7 +158,6 @@ fn print_result(
             let value = |value: &String| (name.to_owned(), escape::line(value).into_owned());
             values.iter().map(value).collect::<Vec<_>>()
         };
-        let files = [path, ledger.as_path()].map(|path| path.to_string_lossy().into_owned());
         let total = ("revoked in total".to_owned(), revoked.to_string());
         let details = [lines("serial", &serials), vec![total], lines("file", &files)].concat();
         let verdict = format!("revoked {certificates} of node {node}");

@@ -1,19 +1,23 @@
 //! Standard input of the process, its runtime, and failures by exit code.
 
 use std::io::Read as _;
+use std::num::NonZero;
+
+use anyhow::Context as _;
+use macula_workload::health::check_thread_limit;
 
 /// Failure of a command, by its exit code.
 #[derive(Debug)]
 pub(crate) enum CommandFailure {
     /// The command failed while running: exit code 1.
-    Ran(anyhow::Error),
+    Runtime(anyhow::Error),
     /// Wrong usage or configuration: exit code 2.
     Usage(anyhow::Error),
 }
 
 impl From<anyhow::Error> for CommandFailure {
     fn from(error: anyhow::Error) -> Self {
-        Self::Ran(error)
+        Self::Runtime(error)
     }
 }
 
@@ -26,7 +30,7 @@ pub(crate) fn input_bytes(max: usize) -> Result<Vec<u8>, CommandFailure> {
     let mut bytes = Vec::new();
     let enough = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
     std::io::stdin().take(enough).read_to_end(&mut bytes).map_err(|error| {
-        CommandFailure::Ran(anyhow::Error::new(error).context("cannot read standard input"))
+        CommandFailure::Runtime(anyhow::Error::new(error).context("cannot read standard input"))
     })?;
     if bytes.len() > max {
         let text = format!("standard input is longer than {max} bytes");
@@ -45,7 +49,11 @@ pub(crate) fn input(max: usize) -> Result<String, CommandFailure> {
     })
 }
 
-/// The runtime that a command runs its node on.
+/// Starts the runtime for the nodes of a command.
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    let configured =
+        std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|count| count.parse().ok());
+    let workers = configured.or_else(|| std::thread::available_parallelism().ok());
+    check_thread_limit(workers.map_or(1, NonZero::get)).context("cannot start the runtime")?;
     Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
 }

@@ -7,6 +7,8 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use macula_core::os::{PRIVATE_MODE, create_file};
+
 use crate::health::DiskSpace;
 use crate::os::disk::allocate;
 
@@ -14,7 +16,7 @@ use crate::os::disk::allocate;
 const FILE: &str = "ballast";
 
 /// Interval at which a missing file is created again.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Free space that the creation needs, as a multiple of the file. So the file does not return right after its removal.
 const FREE_FACTOR: u64 = 4;
@@ -23,8 +25,8 @@ const FREE_FACTOR: u64 = 4;
 pub(super) async fn maintain(folder: PathBuf, len: u64) {
     let mut was_missing = false;
     loop {
-        let within = folder.clone();
-        let reserved = tokio::task::spawn_blocking(move || reserve(&within, len)).await;
+        let target = folder.clone();
+        let reserved = tokio::task::spawn_blocking(move || reserve(&target, len)).await;
         // The voter may not have created its folder yet.
         let error =
             reserved.ok().and_then(Result::err).filter(|error| error.kind() != ErrorKind::NotFound);
@@ -35,7 +37,7 @@ pub(super) async fn maintain(folder: PathBuf, len: u64) {
             );
         }
         was_missing = error.is_some();
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -47,5 +49,8 @@ fn reserve(folder: &Path, len: u64) -> io::Result<()> {
     if DiskSpace::of(folder).is_some_and(|space| space.free_bytes < FREE_FACTOR * len) {
         return Err(ErrorKind::StorageFull.into());
     }
-    allocate(File::create(path)?, len)
+    allocate(
+        create_file(File::options().write(true).create(true).truncate(true), &path, PRIVATE_MODE)?,
+        len,
+    )
 }

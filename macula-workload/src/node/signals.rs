@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use macula_core::clock::{Clock as _, TokioClock};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -17,10 +18,13 @@ use crate::os::ProcessSignal;
 use crate::os::process::Signals;
 
 /// Time before the thread ends the process, in which the program can report why and the log is written.
-const EXIT_AFTER: Duration = Duration::from_millis(300);
+const EXIT_DELAY: Duration = Duration::from_millis(300);
 
 /// Minimum time for a program to handle a stop signal.
 const GRACE_MIN: Duration = Duration::from_secs(2);
+
+/// Time in which the same stop signal counts as one request. `timeout` signals both a process and its group.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 static STATE: LazyLock<watch::Sender<SignalState>> = LazyLock::new(watch::Sender::default);
 
@@ -70,7 +74,7 @@ struct SignalState {
 }
 
 /// Waits until `get` returns a value for the state.
-async fn until<T>(get: impl Fn(&SignalState) -> Option<T>) -> T {
+async fn wait_for<T>(get: impl Fn(&SignalState) -> Option<T>) -> T {
     let mut state = STATE.subscribe();
     loop {
         let found = get(&state.borrow_and_update());
@@ -91,7 +95,7 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
         return Ok(());
     }
     let (started, result) = sync_channel(1);
-    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
+    let receive = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let Err(error) = runtime.and_then(|runtime| {
             runtime.block_on(async {
@@ -101,7 +105,10 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
             })
         });
         drop(started.send(Err(error)));
-    })?;
+    };
+    let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(receive);
+    thread
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
     result.recv().map_err(io::Error::other)??;
     *is_listening = true;
     Ok(())
@@ -109,7 +116,7 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
 
 /// Waits for a stop signal, and leaves it pending.
 pub(super) async fn stop_requested() -> StopSignal {
-    until(|state| state.first).await
+    wait_for(|state| state.first).await
 }
 
 /// Receiver of the SIGHUPs since its creation.
@@ -123,7 +130,7 @@ impl Hangups {
 
     pub(super) async fn next(&mut self) {
         let seen = self.0;
-        self.0 = until(|state| (state.hangups > seen).then_some(state.hangups)).await;
+        self.0 = wait_for(|state| (state.hangups > seen).then_some(state.hangups)).await;
     }
 }
 
@@ -146,7 +153,7 @@ impl SignalHandler {
     }
 
     pub(super) async fn second(&self) -> StopSignal {
-        until(|state| state.second).await
+        wait_for(|state| state.second).await
     }
 }
 
@@ -173,7 +180,7 @@ impl UnattendedStop {
 
     /// Waits for a stop signal that the program has not handled in time.
     pub(super) async fn due(&self) -> StopSignal {
-        until(|state| state.first.filter(|_signal| state.is_overdue)).await
+        wait_for(|state| state.first.filter(|_signal| state.is_overdue)).await
     }
 }
 
@@ -197,29 +204,40 @@ impl SignalReceivers {
         }
     }
 
+    /// Waits for a stop signal that is no immediate repetition of `first`.
+    async fn next_stop_after(&mut self, first: StopSignal) -> StopSignal {
+        let repeats_until = TokioClock.now() + REPEAT_INTERVAL;
+        loop {
+            let signal = self.next_stop().await;
+            if signal != first || TokioClock.now() >= repeats_until {
+                return signal;
+            }
+        }
+    }
+
     async fn run(mut self) -> std::convert::Infallible {
         let code = loop {
             let first = self.next_stop().await;
             STATE.send_modify(|state| state.first = Some(first));
             tokio::select! {
                 biased;
-                () = until(|state| state.first.is_none().then_some(())) => {}
-                second = self.next_stop() => {
+                () = wait_for(|state| state.first.is_none().then_some(())) => {}
+                second = self.next_stop_after(first) => {
                     STATE.send_modify(|state| state.second = Some(second));
                     break 1;
                 }
                 () = stop_unattended_nodes(first) => break first.exit_code(),
             }
         };
-        sleep(EXIT_AFTER).await;
+        sleep(EXIT_DELAY).await;
         std::process::exit(code)
     }
 }
 
 /// Returns after the nodes have stopped, if the program creates no handler in time. Otherwise never returns.
 async fn stop_unattended_nodes(signal: StopSignal) {
-    let grace = until(|state| state.grace).await;
-    if timeout(grace, until(|state| (state.handlers > 0).then_some(()))).await.is_ok() {
+    let grace = wait_for(|state| state.grace).await;
+    if timeout(grace, wait_for(|state| (state.handlers > 0).then_some(()))).await.is_ok() {
         return pending().await;
     }
     tracing::warn!(
@@ -227,7 +245,7 @@ async fn stop_unattended_nodes(signal: StopSignal) {
         "the program has neither ended nor called Node::run_until_signal within node.drain: stopping its nodes and the process"
     );
     STATE.send_modify(|state| state.is_overdue = true);
-    until(|state| (state.unattended == 0).then_some(())).await;
+    wait_for(|state| (state.unattended == 0).then_some(())).await;
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use macula_workload::health::check_thread_limit;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_otlp::{SpanExporter, WithHttpConfig as _};
@@ -19,7 +20,7 @@ use tracing_subscriber::registry::LookupSpan;
 use client::{exporter_variable, variable};
 
 /// Time limit for the spans that are left at the end of the process.
-const SENT_WITHIN: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The name of the node of this process.
 static NODE: OnceLock<String> = OnceLock::new();
@@ -35,7 +36,7 @@ pub(super) struct TraceFlushGuard(SdkTracerProvider);
 impl Drop for TraceFlushGuard {
     fn drop(&mut self) {
         // The process ends, and the log is closed already.
-        drop(self.0.shutdown_with_timeout(SENT_WITHIN));
+        drop(self.0.shutdown_with_timeout(FLUSH_TIMEOUT));
     }
 }
 
@@ -49,6 +50,8 @@ where
     let Some((_name, endpoint)) = exporter_variable("ENDPOINT").filter(|_| !is_disabled) else {
         return Ok(None);
     };
+    // The exporter panics without its thread.
+    check_thread_limit(0).context("cannot export traces")?;
     let client = client::http_client(&endpoint).context("cannot export traces")?;
     let exporter = SpanExporter::builder().with_http().with_http_client(client).build();
     let exporter =

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use macula_core::os::{PRIVATE_MODE, create_file};
 use rustix::io::Errno;
 
 /// True if a locked file can still be read.
@@ -34,7 +35,8 @@ pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
         }
     }
     let path = folder.join(name);
-    let file = File::create(&path)?;
+    let file =
+        create_file(File::options().write(true).create(true).truncate(true), &path, PRIVATE_MODE)?;
     // A file that stays is used again.
     drop(std::fs::remove_file(path));
     Ok(file)
@@ -43,8 +45,10 @@ pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
 /// Gives an empty file its blocks. A sparse file would reserve nothing.
 pub(crate) fn allocate(mut file: File, len: u64) -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    if rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len).is_ok() {
-        return Ok(());
+    if let result @ (Ok(()) | Err(Errno::FBIG)) =
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len)
+    {
+        return Ok(result?);
     }
     io::copy(&mut io::Read::take(io::repeat(1), len), &mut file).map(drop)
 }

@@ -3,13 +3,13 @@
 use super::{CheckContext, Finding};
 use crate::os;
 
-/// The least number of open files: each connection and each client of the admin endpoint needs some.
+/// Minimum limit of open files: each connection and each client of the admin endpoint needs some.
 const FILES_MIN: u64 = 1_024;
 
-/// The least size of a socket's receive buffer that the system allows, in bytes. With less, bursts lose packets.
+/// Minimum limit of a socket's receive buffer, in bytes. With less, bursts lose packets.
 const BUFFER_MIN: u64 = 1 << 20;
 
-/// The process may open enough files.
+/// Checks that the process may open enough files.
 pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
     match os::process::open_files_max() {
         Some(limit) if limit < FILES_MIN => {
@@ -25,14 +25,19 @@ pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
     }
 }
 
-/// The system allows receive buffers that hold a burst.
+/// Checks that the system allows receive buffers that hold a burst.
 pub(super) fn udp_buffers(_facts: &CheckContext) -> Vec<Finding> {
     match os::receive_buffer_len_max() {
-        Some(size) if size < BUFFER_MIN => {
+        Ok(Some(size)) if size < BUFFER_MIN => {
             let found = format!("the receive buffer of a socket is limited to {} KiB", size >> 10);
             let advice = "raise the limit, or fast links lose packets: `sysctl -w net.core.rmem_max=7500000`";
             vec![Finding::warning("UDP buffers", found, advice)]
         }
-        _ => Vec::new(),
+        Err(error) => {
+            let found = format!("cannot read the limit of receive buffers: {error}");
+            let advice = "mount /proc. Without it, a node also cannot report its memory, CPU time and open files";
+            vec![Finding::warning("UDP buffers", found, advice)]
+        }
+        Ok(_) => Vec::new(),
     }
 }

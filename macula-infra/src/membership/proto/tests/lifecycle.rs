@@ -69,6 +69,14 @@ fn resumed_suspect_departs_after_new_timeout() {
 }
 
 #[test]
+fn node_with_resumed_suspects_as_neighbours_uses_all_members() {
+    let mut local = LocalNode::idle(Config::default());
+    let suspect = |number| (id(number), (seen(Address(number), 1, 0), MemberStatus::Suspect));
+    local.swim.resume(local.now, (1..=20).map(suspect).collect());
+    assert_eq!(local.swim.probe_list.pick(20, None, &mut local.swim.entropy).len(), 20);
+}
+
+#[test]
 fn connected_node_is_contacted_only_if_unknown_or_down() {
     let mut local = LocalNode::new(2);
     local.declare_down(2);

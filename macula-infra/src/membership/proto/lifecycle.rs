@@ -76,13 +76,16 @@ impl Swim {
         now: Instant,
         held: BTreeMap<NodeId, (Arc<SignedNodeRecord>, MemberStatus)>,
     ) {
+        let mut suspects = Vec::new();
         for (node, (record, status)) in held {
             if self.seen(node).is_none() {
                 self.add_member(now, record, false);
-                if status == MemberStatus::Suspect {
-                    self.resume_suspicion(now, node);
-                }
+                suspects.extend((status == MemberStatus::Suspect).then_some(node));
             }
+        }
+        // The neighbours are known only once all members are.
+        for node in suspects {
+            self.resume_suspicion(now, node);
         }
     }
 

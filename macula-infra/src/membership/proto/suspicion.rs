@@ -40,6 +40,7 @@ impl Swim {
         let Some(member) = self.members.get_mut(&node) else { return };
         member.suspicion = Some(Box::new(Suspicion::new(now, self.local.node(), false)));
         member.state.status = MemberStatus::Suspect;
+        self.probe_list.set_suspected(node, true);
         self.set_suspicion_timer(now, node);
         self.watch_traffic(now, node);
     }

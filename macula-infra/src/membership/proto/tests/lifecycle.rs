@@ -106,6 +106,16 @@ fn delayed_refutation_answers_first_eight_accusers() {
 }
 
 #[test]
+fn delayed_refutation_exceeds_own_record_of_later_version() {
+    let mut local = LocalNode::new(1);
+    accuse(&mut local, 1, 0);
+    local.gossip(1, vec![alive(0, 5, 7)]);
+    accuse(&mut local, 1, 1);
+    local.advance(ms(100));
+    assert_eq!(local.swim.me().stamp().version, 8);
+}
+
+#[test]
 fn own_record_of_later_version_is_requested_and_exceeded() {
     let mut local = LocalNode::new(1);
     assert_eq!(bodies(&accuse(&mut local, 1, 7), 1), [ask_for(0)]);

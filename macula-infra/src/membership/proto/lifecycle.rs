@@ -187,6 +187,7 @@ impl Swim {
         if self.is_leaving() {
             return;
         }
+        self.refuted = self.refuted.max(stamp);
         if let Some(soonest) = self.refuted_at.map(|at| at + REFUTE_EVERY).filter(|at| *at > now) {
             return self.timers.set(Timer::Refute, soonest);
         }
@@ -195,7 +196,7 @@ impl Swim {
         // Other nodes had a reason to suspect this one.
         self.health.worse(1);
         let current = self.local.stamp().version;
-        let next = stamp.version.max(current).saturating_add(1);
+        let next = self.refuted.max(self.local.stamp()).version.saturating_add(1);
         let is_same =
             planted!(self.config.bug, super::bug::MembershipDefect::RefutesWithTheSameVersion);
         let version = if is_same { current } else { next };

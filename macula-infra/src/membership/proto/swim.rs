@@ -183,6 +183,8 @@ pub struct Swim {
     pub(super) round_trip: RttEstimator,
     pub(super) pushed_at: Option<Instant>,
     pub(super) refuted_at: Option<Instant>,
+    /// Greatest version that a refutation has to exceed, also if it is delayed.
+    pub(super) refuted: RecordVersion,
     /// Accusers that wait for the next refutation.
     pub(super) accusers: Vec<NodeId>,
     /// Latest reported incarnation of another process with this node's key.
@@ -241,6 +243,7 @@ impl Swim {
             round_trip: RttEstimator::default(),
             pushed_at: None,
             refuted_at: None,
+            refuted: stamp,
             accusers: Vec::new(),
             superseded: stamp.life,
             exceeded_at: None,

@@ -5,8 +5,8 @@ use macula_core::random::SeededRng;
 use macula_core::settings::{DAY, HOUR, MINUTE, secs};
 
 use super::super::{
-    AcquireError, AcquireId, AttemptId, CloseReason, ConnId, DialFailure, Input, Output, Policy,
-    ProtectReason, Stats,
+    ADOPTED, AcquireError, AcquireId, AttemptId, CloseReason, ConnId, DialFailure, Input, Output,
+    Policy, ProtectReason, Stats,
 };
 use super::directed::{
     accepted, close, closed, dial, dialed, drain_as, over_others, retire, use_it, want,
@@ -51,6 +51,25 @@ fn stats_count_each_event_once() {
             policy.handle(now, input.clone());
         }
         assert_eq!(policy.stats(), expected, "{inputs:?}");
+    }
+}
+
+#[test]
+fn stats_count_upgrade_by_dialler_of_relayed_connection() {
+    let (now, peer) = (begin(), nodes(8)[1]);
+    let own = |conn| Input::Dialed {
+        attempt: ADOPTED,
+        conn: ConnId(conn),
+        peer,
+        incarnation: 1,
+        relayed: false,
+    };
+    for [first, second] in [[own(1), own(2)], [accepted(1, peer, 1), accepted(2, peer, 1)]] {
+        let mut policy = policy(Config::default());
+        tell(&mut policy, now, over_others(first));
+        tell(&mut policy, now, second.clone());
+        let stats = policy.stats();
+        assert_eq!((stats.upgraded, stats.duplicates), (1, 0), "{second:?}");
     }
 }
 

@@ -95,13 +95,16 @@ impl Policy {
         };
         let others = self.others(id);
         let obsolete = others.filter(|(_, other)| is_stale(other) || !is_retained(other));
-        let obsolete: Vec<_> = obsolete.map(|(id, other)| (id, is_stale(other))).collect();
-        for (other, is_stale) in obsolete {
+        let is_upgrade = |other: &Conn| other.relayed && !conn.relayed;
+        let obsolete: Vec<_> =
+            obsolete.map(|(id, other)| (id, is_stale(other), is_upgrade(other))).collect();
+        for (other, is_stale, is_upgrade) in obsolete {
             if is_stale {
                 self.stats.stale += 1;
                 self.close(other, CloseReason::Stale);
             } else {
-                self.stats.duplicates += 1;
+                self.stats.upgraded += u64::from(is_upgrade);
+                self.stats.duplicates += u64::from(!is_upgrade);
                 self.peer_drains(now, other);
                 self.out.push_back(Output::Drain { conn: other, why: CloseReason::Duplicate });
             }
@@ -143,8 +146,9 @@ impl Policy {
         let older = self.others(id).filter(|(_, other)| {
             other.dialled && other.is_up() && (other.relayed || !conn.relayed)
         });
-        let older: Vec<ConnId> = older.map(|(other, _)| other).collect();
-        for other in older {
+        let older: Vec<_> = older.map(|(id, other)| (id, other.relayed && !conn.relayed)).collect();
+        for (other, is_upgrade) in older {
+            self.stats.upgraded += u64::from(is_upgrade);
             self.drain(now, other, CloseReason::Lifetime);
         }
     }

@@ -4,6 +4,7 @@ use super::super::{AttemptId, DialFailure, Input, Output, ProtectReason};
 use super::directed::{dial, want};
 use super::{address, begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
+use crate::transport::overlay::Overlay;
 
 #[test]
 fn running_dial_takes_further_addresses() {
@@ -50,4 +51,18 @@ fn protected_peer_is_dialled_at_its_latest_addresses() {
     tell(&mut policy, now, Input::DialFailed { attempt: AttemptId(1), fault });
     assert_eq!(tell(&mut policy, now, learned(2)), [], "the backoff has ended early");
     assert_eq!(wake(&mut policy, now + ms(50)), [dial(2, peer, 2)]);
+}
+
+#[test]
+fn running_dial_gives_relayed_address_more_time_only_before_later_address() {
+    let (now, peer) = (begin(), nodes(8)[1]);
+    let (relayed, direct) = (Overlay::address_of(peer), address(1));
+    for (addresses, delay_ms) in [(vec![relayed, direct], 2_000), (vec![direct, relayed], 250)] {
+        let mut policy = policy(Config::default());
+        let class = ProtectReason::Pinned;
+        tell(&mut policy, now, Input::Protect { peer, class, addresses: vec![relayed] });
+        tell(&mut policy, now, Input::Learned { peer, addresses });
+        assert_eq!(wake(&mut policy, now + ms(delay_ms - 1)), []);
+        assert_eq!(wake(&mut policy, now + ms(delay_ms)), [dial(2, peer, 1)]);
+    }
 }

@@ -69,8 +69,10 @@ impl Policy {
                 dial.todo.push_back(*address);
             }
         }
-        if was_exhausted && !dial.todo.is_empty() {
-            self.timers.set(Timer::Race(id), now + self.config.race_delay);
+        if was_exhausted && let Some(next) = dial.todo.front() {
+            let mut before = addresses.iter().copied().take_while(|address| address != next);
+            let factor = if before.any(is_overlay) { RELAYED_RACE_FACTOR } else { 1 };
+            self.timers.set(Timer::Race(id), now + self.config.race_delay * factor);
         }
     }
 

@@ -214,5 +214,9 @@ async fn seed_has_one_lookup_at_a_time_and_another_after_failed_task() {
 #[test]
 fn stub_resolver_needs_name_server() {
     let error = StubResolver::with_config(None, &resolv_conf::Config::new()).unwrap_err();
-    assert!(error.to_string().ends_with(": it names none"), "{error}");
+    let source = crate::os::RESOLVER_SOURCE;
+    let expected = format!(
+        "cannot look up a service (SRV) without a name server: {source} names none. Set `mesh.nameserver`, or add a name server to {source}"
+    );
+    assert_eq!(error.to_string(), expected);
 }

@@ -33,7 +33,9 @@ const NDOTS_MAX: u32 = 15;
 /// Reason why a query has no result.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DnsError {
-    #[error("cannot read the name servers of {RESOLVER_SOURCE}: {0}")]
+    #[error(
+        "cannot look up a service (SRV) without a name server: {0}. Set `mesh.nameserver`, or add a name server to {RESOLVER_SOURCE}"
+    )]
     Configuration(String),
     #[error("cannot reach the name server: {0}")]
     Io(#[from] std::io::Error),
@@ -67,8 +69,9 @@ impl StubResolver {
     pub(super) fn new(nameserver: Option<SocketAddr>) -> Result<Self, DnsError> {
         let mut config = resolv_conf::Config::new();
         if nameserver.is_none() {
-            config = os::resolver_config()
-                .map_err(|error| DnsError::Configuration(error.to_string()))?;
+            config = os::resolver_config().map_err(|error| {
+                DnsError::Configuration(format!("cannot read {RESOLVER_SOURCE}: {error}"))
+            })?;
         }
         Self::with_config(nameserver, &config)
     }
@@ -86,7 +89,7 @@ impl StubResolver {
         let servers: Vec<SocketAddr> =
             nameserver.into_iter().chain(system).take(NAME_SERVERS_MAX).collect();
         if servers.is_empty() {
-            return Err(DnsError::Configuration("it names none".to_owned()));
+            return Err(DnsError::Configuration(format!("{RESOLVER_SOURCE} names none")));
         }
         let seconds = config.timeout.max(1).saturating_mul(config.attempts.max(1));
         let domains = config.get_last_search_or_domain().map(|domain| domain.trim_matches('.'));

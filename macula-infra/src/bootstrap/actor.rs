@@ -53,7 +53,7 @@ impl Actor for Bootstrap {
         (parts, entropy): Self::Arguments,
     ) -> Result<State, ActorProcessingErr> {
         if parts.config.seeds.is_empty() {
-            parts.membership.found();
+            parts.membership.set_founder();
         } else {
             myself.cast(RoundEnded(Some(0)))?;
         }

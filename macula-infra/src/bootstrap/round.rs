@@ -136,7 +136,7 @@ impl BootstrapParts {
         }
         let is_only_seed = !round.targets.is_empty() && !round.has_others();
         if lookups.pending().next().is_none() && is_only_seed {
-            self.membership.found();
+            self.membership.set_founder();
         }
         seeds.lock().lookups = lookups;
         if has_members { 0 } else { failures.saturating_add(1) }

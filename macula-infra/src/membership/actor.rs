@@ -32,7 +32,7 @@ use crate::transport::lane::Lane;
 const INBOX_LEN_MAX: usize = 16_384;
 
 /// Interval at which all services forget the nodes that the membership no longer remembers.
-const FORGET_EVERY: Duration = Duration::from_secs(300);
+const FORGET_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Actor that runs the state machine of the membership.
 pub(crate) type MembershipActor = MachineActor<Swim, MembershipEffects, TokioClock>;
@@ -44,7 +44,7 @@ pub(crate) struct MembershipParts {
     pub(crate) contact: Contact,
     pub(crate) incarnation: u64,
     /// Called with the new incarnation of this node if the mesh knew a later one than its own.
-    pub(crate) exceeded: Exceeded,
+    pub(crate) on_exceeded: IncarnationListener,
     pub(crate) role: MemberRole,
     /// Name of the node.
     pub(crate) name: Option<Arc<str>>,
@@ -57,7 +57,7 @@ pub(crate) struct MembershipParts {
 pub(crate) type Listener = Arc<dyn Fn(&Event, Option<&Contact>) + Send + Sync>;
 
 /// Callback for a new incarnation of this node. The actor calls it, so it must not block.
-pub(crate) type Exceeded = Arc<dyn Fn(u64) + Send + Sync>;
+pub(crate) type IncarnationListener = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// Creates the worker of the membership. `entropy` creates the RNG of each incarnation of the
 /// actor.
@@ -77,8 +77,8 @@ pub(crate) fn worker(
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         // The node itself did not restart, so the actor continues after the last version of its
         // predecessor.
-        let RecordVersion { life, version } = *shared.version.lock();
-        let stamp = RecordVersion { life: parts.incarnation.max(life), version };
+        let last = *shared.version.lock();
+        let stamp = RecordVersion::new(parts.incarnation.max(last.incarnation()), last.version);
         // The lock keeps a change of the addresses waiting until the inbox is attached.
         let own = shared.own.lock();
         let addresses = own.iter().flat_map(|(addresses, _)| addresses).copied();
@@ -103,15 +103,15 @@ pub(crate) fn worker(
         let seeds = shared.seeds.lock().iter().cloned().chain(members).collect();
         inbox.push_unbounded(Input::Join { seeds });
         if shared.is_founder.load(Ordering::Relaxed) {
-            inbox.push_unbounded(Input::Found);
+            inbox.push_unbounded(Input::SetFounder);
         }
         let effects = MembershipEffects {
             membership: membership.clone(),
             frames: parts.frames.clone(),
             events: Vec::new(),
             departed: 0,
-            forget_at: TokioClock.now() + FORGET_EVERY,
-            exceeded: Arc::clone(&parts.exceeded),
+            forget_at: TokioClock.now() + FORGET_INTERVAL,
+            on_exceeded: Arc::clone(&parts.on_exceeded),
             listener: Arc::clone(&parts.listener),
             _attached: shared.actor.attach(&inbox),
         };
@@ -131,7 +131,7 @@ pub(crate) struct MembershipEffects {
     departed: usize,
     /// Time at which unknown nodes are forgotten next.
     forget_at: Instant,
-    exceeded: Exceeded,
+    on_exceeded: IncarnationListener,
     listener: Listener,
     _attached: AttachGuard<Input>,
 }
@@ -162,24 +162,24 @@ impl Effects<Swim> for MembershipEffects {
                 self.events.push(event);
                 ::metrics::counter!(metrics::EVENTS, "event" => label(&event)).increment(1);
             }
-            Output::Misbehaved { peer, why } => {
+            Output::Misbehaved { peer, reason } => {
                 ::metrics::counter!(metrics::REFUSED, "reason" => "offence").increment(1);
                 tracing::warn!(
                     peer = peer.short(),
-                    ?why,
+                    why = ?reason,
                     "member violated the membership protocol"
                 );
             }
-            Output::Exceeded { life } => {
-                (self.exceeded)(life);
+            Output::Exceeded { incarnation } => {
+                (self.on_exceeded)(incarnation);
                 tracing::warn!(
-                    life,
+                    life = incarnation,
                     "raised the incarnation of this node above the one that the mesh knew: the clock was set back, or another process uses this node's identity"
                 );
             }
-            Output::Superseded { life } => {
+            Output::Superseded { incarnation } => {
                 tracing::error!(
-                    life,
+                    life = incarnation,
                     "another process uses this node's identity, and was started later: {TWIN_HINT}"
                 );
             }
@@ -196,15 +196,15 @@ impl Effects<Swim> for MembershipEffects {
             let gone = swim.departed().map(|(record, _)| record.node()).collect();
             self.frames.pool().are_gone(gone);
         }
-        *self.membership.0.version.lock() = swim.me().stamp();
+        *self.membership.0.version.lock() = swim.local_record().stamp();
         for event in std::mem::take(&mut self.events) {
             self.publish(swim, event);
         }
         let now = TokioClock.now();
         if now >= self.forget_at {
-            self.forget_at = now + FORGET_EVERY;
+            self.forget_at = now + FORGET_INTERVAL;
             remembered("departed", departed);
-            self.frames.pool().retain_nodes(|node| swim.seen(node).is_some());
+            self.frames.pool().retain_nodes(|node| swim.record(node).is_some());
         }
         let shared = &self.membership.0;
         let is_known = swim.knows_members();
@@ -245,7 +245,7 @@ impl MembershipEffects {
             Some((record, status)) => {
                 shared.members.insert(node, (Arc::clone(record), status));
                 self.membership.set_name(node, record.name());
-                let own = shared.names.get(&swim.me().node());
+                let own = shared.names.get(&swim.local_record().node());
                 let shares_name = own.is_some_and(|own| record.name() == Some(&*own));
                 if shares_name && matches!(event, Event::Joined { .. }) {
                     tracing::warn!(%node, "another node has the same name as this node: change `node.name` of one of the two");
@@ -259,10 +259,10 @@ impl MembershipEffects {
             true => peers.insert(node),
             false => peers.remove(&node),
         });
-        let contact = swim.seen(node).map(|record| &record.presence().contact);
+        let contact = swim.record(node).map(|record| &record.presence().contact);
         (self.listener)(&event, contact);
-        if let Event::Gone { life, .. } = event {
-            shared.departures.departed(node, life);
+        if let Event::Gone { life: incarnation, .. } = event {
+            shared.departures.cancel(node, incarnation);
         }
         // Subscribers that receive the event find the new state. There may be no subscriber.
         drop(shared.events.send(event));

@@ -1,4 +1,4 @@
-//! Handle to the membership, for code that asks for the members or waits for their changes.
+//! Handle to the membership, which lists the members and reports their changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -33,7 +33,7 @@ use crate::transport::tls::Credentials;
 const EVENTS_MAX: usize = 1_024;
 
 /// Maximum duration of the departure announcement.
-const LEAVE_MAX: Duration = Duration::from_secs(2);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member, as its node sees itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl Membership {
         let member = |(record, status): (Arc<SignedNodeRecord>, MemberStatus)| Member {
             contact: record.presence().contact.clone(),
             name: record.name().cloned(),
-            life: record.stamp().life,
+            life: record.stamp().incarnation(),
             role: record.presence().role,
             status,
         };
@@ -225,9 +225,9 @@ impl Membership {
     }
 
     /// Reports that no other node is configured as a seed.
-    pub(crate) fn found(&self) {
+    pub(crate) fn set_founder(&self) {
         if !self.0.is_founder.swap(true, Ordering::Relaxed) {
-            self.0.actor.send_unbounded(Input::Found);
+            self.0.actor.send_unbounded(Input::SetFounder);
         }
     }
 
@@ -246,7 +246,7 @@ impl Membership {
     pub(crate) fn set_addresses(&self, addresses: Vec<SocketAddr>) {
         if let Some((own, role)) = self.0.own.lock().as_mut().filter(|(own, _)| *own != addresses) {
             own.clone_from(&addresses);
-            self.0.actor.send_unbounded(Input::Present { addresses, role: *role });
+            self.0.actor.send_unbounded(Input::ChangeRecord { addresses, role: *role });
         }
     }
 
@@ -275,7 +275,7 @@ impl Membership {
         self.0.actor.send_unbounded(Input::Leave);
         // The sender exists as long as this handle.
         let announced = departed.wait_for(|departed| *departed);
-        drop(tokio::time::timeout(LEAVE_MAX, announced).await);
+        drop(tokio::time::timeout(LEAVE_TIMEOUT, announced).await);
     }
 
     /// Returns a token that is cancelled once this incarnation of a node, or a later one, has

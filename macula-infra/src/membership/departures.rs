@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 /// Minimum number of tokens at which unused ones are removed.
 const TOKENS_MIN: usize = 64;
 
-/// Tokens of all incarnations that code tokens for. Waiters for one incarnation share a token.
+/// Tokens of all incarnations whose departure is awaited. Waiters for one incarnation share a token.
 #[derive(Default)]
 pub(super) struct DepartureWaiters(Mutex<DepartureTokens>);
 
@@ -41,7 +41,7 @@ impl DepartureWaiters {
     }
 
     /// Cancels the tokens of an incarnation of a node, and of all earlier ones.
-    pub(super) fn departed(&self, node: NodeId, incarnation: u64) {
+    pub(super) fn cancel(&self, node: NodeId, incarnation: u64) {
         let mut tokens = self.0.lock();
         let gone =
             tokens.by_incarnation.range((node, 0)..=(node, incarnation)).map(|(key, _)| *key);
@@ -70,12 +70,12 @@ mod tests {
         let departures = DepartureWaiters::default();
         let of = |number, incarnation| departures.of(node(number), incarnation);
         let (one, same, later, other) = (of(1, 7), of(1, 7), of(1, 8), of(2, 1));
-        departures.departed(node(1), 6);
+        departures.cancel(node(1), 6);
         assert!(!one.is_cancelled(), "an earlier incarnation");
-        departures.departed(node(1), 7);
+        departures.cancel(node(1), 7);
         assert!(one.is_cancelled() && same.is_cancelled());
         assert!(!later.is_cancelled() && !other.is_cancelled(), "it lives anew");
-        departures.departed(node(1), 9);
+        departures.cancel(node(1), 9);
         assert!(later.is_cancelled() && !of(1, 7).is_cancelled() && !other.is_cancelled());
     }
 

@@ -65,6 +65,14 @@ pub enum Event {
     },
 }
 
+/// Creates an event from its kind, the node, its incarnation, and for a departure the kind of that.
+macro_rules! event {
+    ($kind:ident, $node:expr, $incarnation:expr $(, $how:expr)?) => {
+        $crate::membership::Event::$kind { node: $node, life: $incarnation $(, how: $how)? }
+    };
+}
+pub(super) use event;
+
 impl Event {
     /// Returns the node that the event is about.
     #[must_use]

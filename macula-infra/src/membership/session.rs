@@ -27,7 +27,7 @@ impl ProtocolHandler for MembershipService {
     }
 
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
-        self.0.0.actor.send(Input::Met { node: link.node() });
+        self.0.0.actor.send(Input::Connected { node: link.node() });
         let is_trusted = link.peer().trusted;
         Arc::new(MembershipConnection { membership: self.0.clone(), is_trusted })
     }
@@ -78,7 +78,7 @@ impl ConnectionHandler for MembershipConnection {
     fn closed(&self, link: &Arc<PeerConnection>, closed: &Closed) {
         // A probe would dial the node again, so that no idle connection would ever end.
         if !closed.is_orderly() {
-            self.membership.0.actor.send(Input::Lost { node: link.node() });
+            self.membership.0.actor.send(Input::Disconnected { node: link.node() });
         }
     }
 

@@ -38,6 +38,16 @@ pub struct RecordVersion {
     pub version: u64,
 }
 
+impl RecordVersion {
+    pub(super) const fn new(incarnation: u64, version: u64) -> Self {
+        Self { life: incarnation, version }
+    }
+
+    pub(super) const fn incarnation(self) -> u64 {
+        self.life
+    }
+}
+
 /// Record that a node gossips about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct NodeRecord {
@@ -58,8 +68,7 @@ impl NodeRecord {
         self.contact.node
     }
 
-    /// Returns what decides between two records with the same version, which an honest node never
-    /// signs.
+    /// Returns the tie-breaker between two records with the same version. An honest node never signs two.
     fn content(&self) -> impl Ord {
         (self.leaving, self.role, &self.contact.addresses)
     }
@@ -85,9 +94,9 @@ pub struct SignedNodeRecord {
 /// Result of the check whether a node belongs to the mesh.
 #[derive(Debug, Clone)]
 pub(super) struct Proof {
-    /// Standing of the node, as far as a report shows it.
+    /// Trust status of the node, as far as a report shows it.
     pub(super) trust_status: TrustStatus,
-    /// Certificates that prove the standing to other nodes too.
+    /// Certificates that prove the status to other nodes too.
     pub(super) certificate: Option<CertificateChain>,
 }
 
@@ -134,7 +143,7 @@ impl SignedNodeRecord {
         Self { proof, ..self }
     }
 
-    /// Returns the standing of the node.
+    /// Returns the trust status of the node.
     pub(super) const fn trust_status(&self) -> TrustStatus {
         self.proof.trust_status
     }
@@ -338,9 +347,9 @@ mod tests {
             Just(MemberStatus::Down)
         ];
         (0..3_u64, 0..3_u64, 0..3_u16, any::<bool>(), status).prop_map(
-            move |(life, version, port, leaving, status)| {
+            move |(incarnation, version, port, leaving, status)| {
                 let contact = Contact::new(node, [SocketAddr::from(([127, 0, 0, 1], port))]);
-                let stamp = RecordVersion { life, version };
+                let stamp = RecordVersion::new(incarnation, version);
                 let presence = NodeRecord { contact, stamp, role: MemberRole::Server, leaving };
                 let of = MemberState::of(Arc::new(unsigned(presence)));
                 MemberState { status: of.status.max(status), ..of }

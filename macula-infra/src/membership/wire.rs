@@ -91,7 +91,8 @@ pub enum InvalidMessage {
 /// Signed part of a node record. The author is the node.
 #[derive(Serialize, Deserialize)]
 struct NodeRecordPayload {
-    life: u64,
+    #[serde(rename = "life")]
+    incarnation: u64,
     version: u64,
     role: MemberRole,
     leaving: bool,
@@ -116,7 +117,7 @@ fn seal(
 ) -> Envelope {
     let NodeRecord { contact, stamp, role, leaving } = record;
     let mut signed = NodeRecordPayload {
-        life: stamp.life,
+        incarnation: stamp.incarnation(),
         version: stamp.version,
         role: *role,
         leaving: *leaving,
@@ -155,13 +156,22 @@ fn is_release(release: &str) -> bool {
 pub fn open(envelope: Envelope) -> Result<SignedNodeRecord, InvalidPresence> {
     let limits = Limits { frame_len_max: PRESENCE_LEN_MAX, ..Limits::default() };
     let signed: NodeRecordPayload = from_body(envelope.verify(CONTEXT)?, &limits)?;
-    let NodeRecordPayload { life, version, role, leaving, addresses, name, release, features } =
-        signed;
+    let NodeRecordPayload {
+        incarnation,
+        version,
+        role,
+        leaving,
+        addresses,
+        name,
+        release,
+        features,
+    } = signed;
     if addresses.len() > ADDRESSES_MAX {
         return Err(InvalidPresence::Addresses { found: addresses.len() });
     }
     let contact = Contact::new(envelope.author(), addresses);
-    let record = NodeRecord { contact, stamp: RecordVersion { life, version }, role, leaving };
+    let record =
+        NodeRecord { contact, stamp: RecordVersion::new(incarnation, version), role, leaving };
     let name = name.filter(|name| is_name(name)).map(Arc::from);
     let release = release.as_deref().unwrap_or(FIRST_RELEASE);
     let release = is_release(release).then(|| Arc::from(release));
@@ -264,9 +274,9 @@ pub(super) trait KnownNodes {
 }
 
 /// Receiver that verifies signatures only.
-struct Unproving<F>(F);
+struct SignatureVerifier<F>(F);
 
-impl<F: Fn(NodeId) -> Option<Arc<SignedNodeRecord>>> KnownNodes for Unproving<F> {
+impl<F: Fn(NodeId) -> Option<Arc<SignedNodeRecord>>> KnownNodes for SignatureVerifier<F> {
     fn record(&self, node: NodeId) -> Option<Arc<SignedNodeRecord>> {
         self.0(node)
     }
@@ -287,7 +297,7 @@ pub fn decode(
     limits: &Limits,
     known: impl Fn(NodeId) -> Option<Arc<SignedNodeRecord>>,
 ) -> Result<Message, InvalidMessage> {
-    decode_for(&Unproving(known), bytes, limits)
+    decode_for(&SignatureVerifier(known), bytes, limits)
 }
 
 /// Decodes a message, and checks whether the nodes whose records it has belong to the mesh.

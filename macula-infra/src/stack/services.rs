@@ -46,17 +46,18 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
                 pubsub.returned(contact.node);
             }
         }
-        (Event::Gone { node, life, how }, _) => {
+        (Event::Gone { node, life: incarnation, how }, _) => {
             if *how == DepartureKind::Crashed {
                 // Pending calls fail now, and not when the connections time out.
-                pool.lost(*node, *life);
+                pool.lost(*node, *incarnation);
             } else {
                 pubsub.left(*node);
             }
             // After a quick restart, a later incarnation can be connected already.
             let links = pool.links();
-            let has_restarted =
-                links.iter().any(|link| link.node() == *node && link.peer().incarnation > *life);
+            let has_restarted = links
+                .iter()
+                .any(|link| link.node() == *node && link.peer().incarnation > *incarnation);
             if !has_restarted {
                 dht.gone(*node);
             }
@@ -97,7 +98,7 @@ pub(super) fn build(
         frames: frames.clone(),
         contact: own.clone(),
         incarnation,
-        exceeded: Arc::new(exceeded),
+        on_exceeded: Arc::new(exceeded),
         role: discovery.role,
         name: discovery.name,
         config: discovery.membership,

@@ -81,8 +81,8 @@ fn membership_rejects_and_counts_forged_records() {
     let liar = liar.node_id();
     let at = bytes.windows(32).position(|window| window == liar.as_bytes()).unwrap();
     bytes[at..at + 32].copy_from_slice(victim.as_bytes());
-    let told = receive(&membership, now, liar, &bytes).unwrap_err().to_string();
-    assert_eq!(told, "the signature does not match the node and the message");
+    let error = receive(&membership, now, liar, &bytes).unwrap_err().to_string();
+    assert_eq!(error, "the signature does not match the node and the message");
     let nonsense = receive(&membership, now, liar, b"nonsense").unwrap_err();
     assert!(matches!(nonsense, GossipRejection::Invalid(_)), "{nonsense}");
     assert_eq!(membership.refused(), RejectedMessages { forged: 1, malformed: 1, flood: 0 });

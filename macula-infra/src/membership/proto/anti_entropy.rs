@@ -41,7 +41,7 @@ const CERTIFICATES_LEN_MAX: usize = 32 * 1_024;
 const REPORTED_DOWN_MAX: usize = 64;
 
 /// Delay of the next comparison after one that brought updates to either side.
-const SYNC_SOON: Duration = Duration::from_secs(1);
+const SYNC_SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of such comparisons in a row that bring nothing new to this node. Two views may
 /// differ for long, if one node counts members that the other does not.
@@ -60,7 +60,7 @@ impl Swim {
         let is_incomplete =
             !self.first_view.is_complete && self.fruitless_syncs < FRUITLESS_SYNCS_MAX;
         let is_soon = views_differed || self.is_newcomer || is_incomplete;
-        let wait = if is_soon { SYNC_SOON } else { self.config.sync_interval };
+        let wait = if is_soon { SYNC_SHORT_INTERVAL } else { self.config.sync_interval };
         self.set_jittered(Timer::Sync, now, wait);
         let Some(node) = self.probe_list.pick(1, None, &mut self.entropy).pop() else { return };
         if is_soon || !self.first_view.is_complete {
@@ -78,7 +78,7 @@ impl Swim {
         self.send_with_record(node, GossipBody::Digest { sums });
         if !self.first_view.is_complete {
             let nonce = self.entropy.next_u64();
-            self.first_view.requested(node, nonce);
+            self.first_view.on_request(node, nonce);
             self.send_with_record(node, GossipBody::Ping { nonce });
         }
     }
@@ -86,7 +86,7 @@ impl Swim {
     /// Compares views with a node that was considered down: it may come from the other side of a
     /// partition.
     pub(super) fn sync_with_returned(&mut self, now: Instant, node: NodeId) {
-        if self.synced_at.is_none_or(|at| now >= at + SYNC_SOON) {
+        if self.synced_at.is_none_or(|at| now >= at + SYNC_SHORT_INTERVAL) {
             self.send_digest(now, node);
         }
     }
@@ -140,7 +140,7 @@ impl Swim {
             return self.report(from, MembershipViolation::Page);
         }
         let mut view = std::mem::take(&mut self.first_view);
-        view.add_page(from, page, self.config.members_max, |node| self.seen(node).is_some());
+        view.add_page(from, page, self.config.members_max, |node| self.record(node).is_some());
         self.first_view = view;
         let entries = page.entries.iter();
         let older = entries.filter(|entry| self.is_newer_here(now, from, **entry));
@@ -198,14 +198,14 @@ impl Swim {
     /// Sends all that is known of some nodes.
     pub(super) fn send_records(&mut self, to: NodeId, nodes: &[NodeId]) {
         let known = nodes.iter().take(RECORDS_MAX).flat_map(|node| {
-            let record = self.seen(*node).map(|record| Update::Presence(Arc::clone(record)));
+            let record = self.record(*node).map(|record| Update::Presence(Arc::clone(record)));
             record.into_iter().chain(self.accusation(*node).map(Update::Claim))
         });
         let updates: Vec<Update> = known.collect();
         let mut rest = updates.as_slice();
         while !rest.is_empty() {
             // An accusation stays together with its record.
-            let mut len = fitting(rest);
+            let mut len = fitting_len(rest);
             if matches!(rest.get(len), Some(Update::Claim(_))) {
                 len -= 1;
             }
@@ -245,7 +245,7 @@ impl Swim {
         record: Arc<SignedNodeRecord>,
         accusation: Option<Update>,
     ) {
-        let is_unknown = self.seen(record.node()).is_none();
+        let is_unknown = self.record(record.node()).is_none();
         if let (true, Some(Update::Claim(accusation))) = (is_unknown, &accusation) {
             // The node was down before this one could know it, so no event is needed.
             if self.takes_down_members() && self.is_proven(from, &record) {
@@ -272,14 +272,14 @@ impl Swim {
 
     pub(super) fn begin_sync(&mut self, now: Instant) {
         if self.stage == Stage::Active {
-            self.set_within(Timer::Sync, now, SYNC_SOON);
+            self.set_randomized(Timer::Sync, now, SYNC_SHORT_INTERVAL);
         }
     }
 }
 
 /// Returns the number of updates at the beginning of a list that fit into a message, together with
 /// the certificates of their nodes. At least two, if there are as many.
-fn fitting(updates: &[Update]) -> usize {
+fn fitting_len(updates: &[Update]) -> usize {
     let mut len = 0;
     let fits = |update: &&Update| {
         len += update.certificate_len();

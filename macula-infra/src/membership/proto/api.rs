@@ -46,20 +46,21 @@ pub struct DigestEntry {
 #[derive(Serialize, Deserialize)]
 struct EncodedEntry {
     node: NodeId,
-    life: u64,
+    #[serde(rename = "life")]
+    incarnation: u64,
     version: u64,
     gone: bool,
 }
 
 impl From<DigestEntry> for EncodedEntry {
     fn from(DigestEntry { node, stamp, gone }: DigestEntry) -> Self {
-        Self { node, life: stamp.life, version: stamp.version, gone }
+        Self { node, incarnation: stamp.incarnation(), version: stamp.version, gone }
     }
 }
 
 impl From<EncodedEntry> for DigestEntry {
-    fn from(EncodedEntry { node, life, version, gone }: EncodedEntry) -> Self {
-        Self { node, stamp: RecordVersion { life, version }, gone }
+    fn from(EncodedEntry { node, incarnation, version, gone }: EncodedEntry) -> Self {
+        Self { node, stamp: RecordVersion::new(incarnation, version), gone }
     }
 }
 
@@ -110,7 +111,7 @@ pub enum GossipBody<U = Update> {
     Gossip,
     /// Checksums of the sender's view, bucket by bucket.
     Digest {
-        /// The checksums.
+        /// Checksum of each bucket.
         sums: Vec<u64>,
     },
     /// Part of the sender's view that differs from the receiver's.
@@ -162,7 +163,7 @@ pub enum Input {
         seeds: Vec<Contact>,
     },
     /// No other node is configured as a seed: unless others join, this node is the first of its mesh.
-    Found,
+    SetFounder,
     /// Message from another node. All records in it are verified.
     Message {
         /// Sender, authenticated by the connection.
@@ -176,12 +177,12 @@ pub enum Input {
         to: NodeId,
     },
     /// New connection to a node: a hint.
-    Met {
+    Connected {
         /// Connected node.
         node: NodeId,
     },
     /// A connection to a node was lost: a hint, and no proof.
-    Lost {
+    Disconnected {
         /// Disconnected node.
         node: NodeId,
     },
@@ -197,7 +198,7 @@ pub enum Input {
         round_trip: Duration,
     },
     /// New addresses or new role of this node.
-    Present {
+    ChangeRecord {
         /// Addresses of this node, the best first.
         addresses: Vec<SocketAddr>,
         /// Role of this node.
@@ -215,7 +216,7 @@ pub enum MembershipViolation {
     /// List above its limit.
     TooMany,
     /// Response to a ping that the peer did not get.
-    Answer,
+    UnexpectedResponse,
     /// Checksums of another number of buckets.
     Digest,
     /// Page with entries out of order or out of its range.
@@ -251,18 +252,18 @@ pub enum Output {
         /// Peer that violated the protocol.
         peer: NodeId,
         /// Kind of the violation.
-        why: MembershipViolation,
+        reason: MembershipViolation,
     },
     /// New incarnation of this node, because other nodes knew a later one than its own. The next
     /// process must begin with a greater one.
     Exceeded {
         /// New incarnation.
-        life: u64,
+        incarnation: u64,
     },
     /// Other process with this node's key, in a later incarnation. One of the two should stop.
     Superseded {
         /// Incarnation of the other process.
-        life: u64,
+        incarnation: u64,
     },
     /// End of the departure announcement. This node sends nothing more.
     Departed,

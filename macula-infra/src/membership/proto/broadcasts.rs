@@ -73,7 +73,7 @@ mod tests {
 
     fn claim(seed: u8, version: u64) -> Update {
         let node = Keypair::from_seed([seed; 32]).node_id();
-        let stamp = RecordVersion { life: 1, version };
+        let stamp = RecordVersion::new(1, version);
         Update::Claim(Accusation { node, stamp, verdict: AccusedStatus::Suspect, by: node })
     }
 

@@ -28,15 +28,15 @@ pub(super) struct FirstView {
     source: Option<NodeId>,
     /// Number of the ping that follows the digest.
     nonce: Option<u64>,
-    is_answered: bool,
+    is_acked: bool,
     /// Nodes on the pages of that member that are not known yet.
     listed: BTreeSet<NodeId>,
 }
 
 impl FirstView {
     /// Records the ping that was sent to a member after a digest. The response follows the pages.
-    pub(super) fn requested(&mut self, source: NodeId, nonce: u64) {
-        (self.source, self.nonce, self.is_answered) = (Some(source), Some(nonce), false);
+    pub(super) fn on_request(&mut self, source: NodeId, nonce: u64) {
+        (self.source, self.nonce, self.is_acked) = (Some(source), Some(nonce), false);
         self.listed.clear();
     }
 
@@ -56,19 +56,19 @@ impl FirstView {
     }
 
     /// Returns true if this is the response to the ping that followed a digest, and records it.
-    pub(super) fn acked(&mut self, nonce: u64) -> bool {
-        let is_answer = self.nonce.take_if(|sent| *sent == nonce).is_some();
-        self.is_answered |= is_answer;
-        is_answer
+    pub(super) fn on_ack(&mut self, nonce: u64) -> bool {
+        let is_ack = self.nonce.take_if(|sent| *sent == nonce).is_some();
+        self.is_acked |= is_ack;
+        is_ack
     }
 
     /// Completes the view once all nodes on its pages are known. Returns true if no view was
     /// requested yet.
     pub(super) fn update(&mut self, is_known: impl Fn(NodeId) -> bool) -> bool {
-        if self.is_answered {
+        if self.is_acked {
             self.listed.retain(|node| !is_known(*node));
             self.is_complete = self.listed.is_empty();
         }
-        !self.is_answered && self.nonce.is_none()
+        !self.is_acked && self.nonce.is_none()
     }
 }

@@ -11,10 +11,10 @@ use super::swim::{Stage, Swim, Timer};
 use crate::contact::Contact;
 
 /// Minimum interval between pushes. Updates in between are sent together.
-const PUSH_EVERY: Duration = Duration::from_millis(50);
+const PUSH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Minimum interval between notices to a departed sender that it is considered down.
-const NOTIFY_EVERY: Duration = Duration::from_secs(1);
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Swim {
     /// Sends a message to a node that knows this one, or will request its record.
@@ -28,7 +28,7 @@ impl Swim {
     }
 
     fn contact(&self, node: NodeId) -> Contact {
-        let known = self.seen(node).map(|record| record.presence().contact.clone());
+        let known = self.record(node).map(|record| record.presence().contact.clone());
         known.unwrap_or_else(|| Contact::new(node, []))
     }
 
@@ -56,7 +56,7 @@ impl Swim {
     /// Notifies a sender that it is considered down, so that it can refute.
     pub(super) fn notify_departed(&mut self, now: Instant, sender: NodeId) {
         let Some(gone) = self.departed.get_mut(&sender) else { return };
-        let is_notified = gone.notified_at.is_some_and(|at| now < at + NOTIFY_EVERY);
+        let is_notified = gone.notified_at.is_some_and(|at| now < at + NOTIFY_INTERVAL);
         if gone.accusation().is_some() && !is_notified {
             gone.notified_at = Some(now);
             self.send(sender, GossipBody::Gossip);
@@ -71,7 +71,7 @@ impl Swim {
 
     fn schedule_push(&mut self, now: Instant) {
         if self.stage != Stage::Idle && self.timers.get(Timer::Push).is_none() {
-            let soonest = self.pushed_at.map_or(now, |at| (at + PUSH_EVERY).max(now));
+            let soonest = self.pushed_at.map_or(now, |at| (at + PUSH_INTERVAL).max(now));
             self.timers.set(Timer::Push, soonest);
         }
     }

@@ -25,11 +25,11 @@ const OVERLOAD_MAX: Duration = Duration::from_secs(90);
 pub(super) struct Awareness(u32);
 
 impl Awareness {
-    pub(super) fn better(&mut self) {
+    pub(super) fn improve(&mut self) {
         self.0 = self.0.saturating_sub(1);
     }
 
-    pub(super) fn worse(&mut self, by: usize) {
+    pub(super) fn degrade(&mut self, by: usize) {
         let by = u32::try_from(by).unwrap_or(HEALTH_MAX);
         self.0 = self.0.saturating_add(by).min(HEALTH_MAX);
     }
@@ -80,11 +80,11 @@ mod tests {
     #[test]
     fn awareness_score_stays_within_limits() {
         let mut health = Awareness::default();
-        health.better();
+        health.improve();
         assert_eq!(health.scale_timeout(Duration::from_secs(1)), Duration::from_secs(1));
-        health.worse(1_000);
+        health.degrade(1_000);
         assert_eq!(health.scale_timeout(Duration::from_secs(1)), Duration::from_secs(9));
-        health.better();
+        health.improve();
         assert_eq!(health.score(), 7);
     }
 }

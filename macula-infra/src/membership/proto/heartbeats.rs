@@ -33,7 +33,8 @@ pub(super) struct Heartbeat {
 impl Swim {
     /// Returns true if the traffic of a member makes its probe unnecessary.
     pub(super) fn has_heartbeat(&self, node: NodeId) -> bool {
-        let is_reported = |beat: &Heartbeat| beat.received_at.is_some() && !beat.is_requested;
+        let is_reported =
+            |heartbeat: &Heartbeat| heartbeat.received_at.is_some() && !heartbeat.is_requested;
         self.broadcasts.len() == 0
             && self.health.score() == 0
             && self.heartbeats.get(&node).is_some_and(is_reported)
@@ -52,7 +53,7 @@ impl Swim {
     }
 
     /// Handles the traffic of a member, if that is a neighbour.
-    pub(super) fn heartbeat(
+    pub(super) fn on_neighbour_traffic(
         &mut self,
         now: Instant,
         node: NodeId,
@@ -60,29 +61,29 @@ impl Swim {
         round_trip: Duration,
     ) {
         let (silence_max, timeout) = (self.silence_max(), self.response_timeout(node));
-        let Some(beat) = self.heartbeats.get_mut(&node) else { return };
-        let is_tick = std::mem::take(&mut beat.is_requested);
-        let is_new = beat.received_at < Some(received_at);
-        beat.received_at = beat.received_at.max(Some(received_at));
-        if let Some(deadline) = beat.ping_deadline {
+        let Some(heartbeat) = self.heartbeats.get_mut(&node) else { return };
+        let is_tick = std::mem::take(&mut heartbeat.is_requested);
+        let is_new = heartbeat.received_at < Some(received_at);
+        heartbeat.received_at = heartbeat.received_at.max(Some(received_at));
+        if let Some(deadline) = heartbeat.ping_deadline {
             if is_new || now >= deadline {
-                beat.ping_deadline = None;
+                heartbeat.ping_deadline = None;
                 self.timers.clear(Timer::Heartbeat(node));
             }
             if is_new {
                 self.round_trip.sample(round_trip);
             } else if now >= deadline {
-                // The ping takes the place of the direct probe.
+                // The ping replaces the direct probe.
                 self.probe(now, node);
-                self.disconnected(now, node);
+                self.on_disconnected(now, node);
             }
         } else if is_new {
-            beat.steady = beat.steady.saturating_add(is_tick.into());
+            heartbeat.steady = heartbeat.steady.saturating_add(is_tick.into());
         } else if is_tick
-            && (std::mem::take(&mut beat.steady) >= STEADY_TICKS
+            && (std::mem::take(&mut heartbeat.steady) >= STEADY_TICKS
                 || now.saturating_duration_since(received_at) >= silence_max)
         {
-            beat.ping_deadline = Some(now + timeout);
+            heartbeat.ping_deadline = Some(now + timeout);
             self.timers.set(Timer::Heartbeat(node), now + timeout);
             self.out.push_back(Output::PingTransport { node });
         }

@@ -25,11 +25,11 @@ const JOIN_FANOUT: usize = 3;
 const FOUNDER_ATTEMPTS: u32 = 3;
 
 /// Minimum interval between refutations.
-const REFUTE_EVERY: Duration = Duration::from_millis(100);
+const REFUTE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Minimum interval between changes of the incarnation. Without it, two processes with one key
 /// would replace each other endlessly.
-const EXCEED_EVERY: Duration = Duration::from_secs(3_600);
+const EXCEED_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Maximum number of accusers that are answered together.
 const ACCUSERS_MAX: usize = 8;
@@ -37,7 +37,7 @@ const ACCUSERS_MAX: usize = 8;
 /// Number of departure announcements, receivers of each, and the interval between them.
 const DEPARTURES: u32 = 3;
 const DEPARTURE_FANOUT: usize = 8;
-const DEPARTURE_EVERY: Duration = Duration::from_millis(100);
+const DEPARTURE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Swim {
     pub(super) fn join(&mut self, now: Instant, seeds: Vec<Contact>) {
@@ -56,9 +56,9 @@ impl Swim {
     }
 
     fn start_timers(&mut self, now: Instant) {
-        self.set_within(Timer::Tick, now, self.config.probe_interval);
+        self.set_randomized(Timer::Tick, now, self.config.probe_interval);
         self.begin_sync(now);
-        self.set_within(Timer::Reconnect, now, self.config.reconnect_interval);
+        self.set_randomized(Timer::Reconnect, now, self.config.reconnect_interval);
     }
 
     pub(super) fn reconfigure(&mut self, now: Instant, config: Config) {
@@ -74,11 +74,11 @@ impl Swim {
     pub fn resume(
         &mut self,
         now: Instant,
-        held: BTreeMap<NodeId, (Arc<SignedNodeRecord>, MemberStatus)>,
+        members: BTreeMap<NodeId, (Arc<SignedNodeRecord>, MemberStatus)>,
     ) {
         let mut suspects = Vec::new();
-        for (node, (record, status)) in held {
-            if self.seen(node).is_none() {
+        for (node, (record, status)) in members {
+            if self.record(node).is_none() {
                 self.add_member(now, record, false);
                 suspects.extend((status == MemberStatus::Suspect).then_some(node));
             }
@@ -101,7 +101,7 @@ impl Swim {
     }
 
     /// Records that no other node is configured as a seed.
-    pub(super) fn found(&mut self) {
+    pub(super) fn set_founder(&mut self) {
         self.first_view.is_founder = true;
         self.found_if_alone();
     }
@@ -120,7 +120,7 @@ impl Swim {
             return;
         }
         let mut view = std::mem::take(&mut self.first_view);
-        let is_missing = view.update(|node| self.seen(node).is_some());
+        let is_missing = view.update(|node| self.record(node).is_some());
         self.first_view = view;
         if is_missing {
             self.send_digest(now, first);
@@ -147,7 +147,7 @@ impl Swim {
     }
 
     /// Contacts a newly connected node if it is unknown or considered down.
-    pub(super) fn connected(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn on_connected(&mut self, now: Instant, node: NodeId) {
         if node == self.local.node() || self.members.contains_key(&node) || self.is_leaving() {
             return;
         }
@@ -181,27 +181,27 @@ impl Swim {
         self.refute_above(now, self.local.stamp());
     }
 
-    /// Signs a record with a later version than one of this incarnation, now or once the minimum
-    /// interval has passed.
+    /// Signs a record whose version exceeds `stamp`, now or once the minimum interval has passed.
     pub(super) fn refute_above(&mut self, now: Instant, stamp: RecordVersion) {
         if self.is_leaving() {
             return;
         }
         self.refuted = self.refuted.max(stamp);
-        if let Some(soonest) = self.refuted_at.map(|at| at + REFUTE_EVERY).filter(|at| *at > now) {
+        if let Some(soonest) = self.refuted_at.map(|at| at + REFUTE_INTERVAL).filter(|at| *at > now)
+        {
             return self.timers.set(Timer::Refute, soonest);
         }
         self.refuted_at = Some(now);
         self.stats.refutations += 1;
         // Other nodes had a reason to suspect this one.
-        self.health.worse(1);
+        self.health.degrade(1);
         let current = self.local.stamp().version;
         let next = self.refuted.max(self.local.stamp()).version.saturating_add(1);
         let is_same =
             planted!(self.config.bug, super::bug::MembershipDefect::RefutesWithTheSameVersion);
         let version = if is_same { current } else { next };
         self.sign_record(now, |record| record.stamp.version = version);
-        self.answer_accusers();
+        self.respond_to_accusers();
     }
 
     /// Handles a later incarnation of this node that other nodes know.
@@ -213,22 +213,22 @@ impl Swim {
         if self.is_leaving() {
             return;
         }
-        let is_repeated = self.exceeded_at.is_some_and(|at| now < at + EXCEED_EVERY)
+        let is_repeated = self.exceeded_at.is_some_and(|at| now < at + EXCEED_INTERVAL)
             || planted!(self.config.bug, super::bug::MembershipDefect::KeepsIncarnation);
-        if let Some(life) = later.checked_add(1).filter(|_| !is_repeated) {
+        if let Some(incarnation) = later.checked_add(1).filter(|_| !is_repeated) {
             self.exceeded_at = Some(now);
-            self.out.push_back(Output::Exceeded { life });
-            self.sign_record(now, |record| record.stamp = RecordVersion { life, version: 0 });
-            self.answer_accusers();
+            self.out.push_back(Output::Exceeded { incarnation });
+            self.sign_record(now, |record| record.stamp = RecordVersion::new(incarnation, 0));
+            self.respond_to_accusers();
         } else if later > self.superseded {
             self.superseded = later;
-            self.out.push_back(Output::Superseded { life: later });
+            self.out.push_back(Output::Superseded { incarnation: later });
         }
     }
 
     /// Contacts the nodes that consider this one suspect or down, unless a refutation is due
     /// anyway.
-    pub(super) fn answer_accusers(&mut self) {
+    pub(super) fn respond_to_accusers(&mut self) {
         if self.timers.get(Timer::Refute).is_none() {
             for accuser in std::mem::take(&mut self.accusers) {
                 self.send_with_record(accuser, GossipBody::Gossip);
@@ -289,7 +289,8 @@ impl Swim {
         let position = below(&mut self.entropy, down + seeds.len());
         let nonce = self.entropy.next_u64();
         if let Some(node) = self.departed.nth_down(position) {
-            if !self.seen(node).is_some_and(|record| self.is_replaced(&record.presence().contact)) {
+            if !self.record(node).is_some_and(|record| self.is_replaced(&record.presence().contact))
+            {
                 self.send_with_record(node, GossipBody::Ping { nonce });
             }
         } else if let Some(seed) = seeds.into_iter().nth(position - down)
@@ -353,6 +354,6 @@ impl Swim {
         for node in self.probe_list.pick(DEPARTURE_FANOUT, None, &mut self.entropy) {
             self.send_with_record(node, GossipBody::Gossip);
         }
-        self.timers.set(Timer::Leave, now + DEPARTURE_EVERY);
+        self.timers.set(Timer::Leave, now + DEPARTURE_INTERVAL);
     }
 }

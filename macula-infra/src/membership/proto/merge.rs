@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use macula_core::identity::NodeId;
 
-use super::super::event::{DepartureKind, Event};
+use super::super::event::{DepartureKind, event};
 use super::super::update::{
     Accusation, AccusedStatus, MemberState, MemberStatus, SignedNodeRecord, Update,
 };
@@ -45,15 +45,15 @@ impl Swim {
         } else if self.members.len() >= self.config.members_max {
             self.stats.refused += 1;
         } else {
-            self.emit(Event::Joined { node, life: record.stamp().life });
+            self.emit(event!(Joined, node, record.stamp().incarnation()));
             self.add_member(now, record, spread);
         }
     }
 
     fn merge_own_record(&mut self, now: Instant, record: &SignedNodeRecord) {
         let (known, received) = (self.local.stamp(), record.stamp());
-        if received.life > known.life {
-            self.exceed_incarnation(now, received.life);
+        if received.incarnation() > known.incarnation() {
+            self.exceed_incarnation(now, received.incarnation());
         } else if received >= known && record != self.local.as_ref() {
             // An earlier process of this incarnation has signed a later record than this one.
             self.refute_above(now, received);
@@ -75,20 +75,20 @@ impl Swim {
             // The node announced its departure itself, so no other node is recorded as the source.
             return self.remove_member(now, node, node, DepartureKind::Left);
         }
-        let (before, life) = (old.stamp().life, record.stamp().life);
+        let (before, incarnation) = (old.stamp().incarnation(), record.stamp().incarnation());
         let is_refuted = record.stamp() > old.stamp() && self.end_suspicion(node);
-        if life > before {
-            self.emit(Event::Gone { node, life: before, how: DepartureKind::Crashed });
-            self.emit(Event::Returned { node, life });
+        if incarnation > before {
+            self.emit(event!(Gone, node, before, DepartureKind::Crashed));
+            self.emit(event!(Returned, node, incarnation));
         } else {
             if is_refuted {
                 self.stats.cleared += 1;
-                self.emit(Event::Cleared { node, life });
+                self.emit(event!(Cleared, node, incarnation));
             }
             let (was, is) = (old.presence(), record.presence());
             let is_renewed = old.certificate() != record.certificate();
             if was.role != is.role || was.contact != is.contact || is_renewed {
-                self.emit(Event::Updated { node, life });
+                self.emit(event!(Updated, node, incarnation));
             }
         }
         self.broadcast(now, Update::Presence(record));
@@ -117,11 +117,11 @@ impl Swim {
         let record = Arc::clone(&gone.state.seen);
         match gone.state.status {
             MemberStatus::Alive | MemberStatus::Suspect => {
-                let life = record.stamp().life;
+                let incarnation = record.stamp().incarnation();
                 self.emit(if gone.was_member {
-                    Event::Returned { node, life }
+                    event!(Returned, node, incarnation)
                 } else {
-                    Event::Joined { node, life }
+                    event!(Joined, node, incarnation)
                 });
                 self.add_member(now, record, true);
                 self.sync_with_returned(now, node);

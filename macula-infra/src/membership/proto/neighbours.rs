@@ -1,6 +1,6 @@
 //! The few members that a node probes and gossips with, so that its connections do not grow with the mesh.
 //!
-//! All nodes stand on three rings, in the order of three hashes of their ids. The neighbours of a node are the one
+//! All nodes are on three rings, in the order of three hashes of their ids. The neighbours of a node are the one
 //! before it and the one after it on each ring. So the relation is mutual, every node is watched by up to six others,
 //! and gossip passes a number of nodes that grows with the logarithm of their count. Rapid builds its monitoring
 //! overlay in the same way.
@@ -31,7 +31,7 @@ impl Neighbours {
         Self { own: positions(own), closest: Default::default() }
     }
 
-    /// Takes a member for a neighbour where it is closer than the present one.
+    /// Makes a member a neighbour in each direction in which it is the closest so far.
     pub(super) fn offer(&mut self, node: NodeId) {
         for ((closest, own), theirs) in self.closest.iter_mut().zip(self.own).zip(positions(node)) {
             let distances = [theirs.wrapping_sub(own), own.wrapping_sub(theirs)];
@@ -43,7 +43,7 @@ impl Neighbours {
         }
     }
 
-    /// Finds the neighbours among these members anew.
+    /// Selects the neighbours from these members again.
     pub(super) fn reset(&mut self, members: &[NodeId]) {
         self.closest = Default::default();
         members.iter().for_each(|node| self.offer(*node));

@@ -70,7 +70,7 @@ impl Swim {
         if probe.relays.is_none() {
             self.probe_indirectly(now, nonce, probe.target);
         } else {
-            self.probe_failed(now, nonce);
+            self.on_probe_failed(now, nonce);
         }
     }
 
@@ -90,14 +90,14 @@ impl Swim {
         self.send(target, GossipBody::Ping { nonce });
     }
 
-    fn probe_failed(&mut self, now: Instant, nonce: u64) {
+    fn on_probe_failed(&mut self, now: Instant, nonce: u64) {
         let Some(probe) = self.end_probe(nonce) else { return };
         let MemberProbe { target, version, relays, nacks, .. } = probe;
         self.stats.failed += 1;
         // If the others report no response either, this node is not at fault. A missing report
         // means that this node and the other cannot reach each other.
         let requested = relays.map_or(0, |relays| relays.len());
-        self.health.worse(if requested == 0 { 1 } else { requested.saturating_sub(nacks.len()) });
+        self.health.degrade(if requested == 0 { 1 } else { requested.saturating_sub(nacks.len()) });
         let known = self.members.get(&target).map(|member| member.state.seen.stamp());
         if known == Some(version) {
             self.stats.suspicions += 1;
@@ -124,7 +124,7 @@ impl Swim {
 
     /// Ends an indirect probe whose target has sent a packet since the first ping. Otherwise the probe lasts
     /// at least as long as the round trip of the target requires.
-    pub(super) fn probe_traffic(&mut self, target: NodeId, received_at: Instant) {
+    pub(super) fn on_probe_traffic(&mut self, target: NodeId, received_at: Instant) {
         let Some((nonce, true)) = self.probe_of(target) else { return };
         let Some(sent_at) = self.probes.get(&nonce).map(|probe| probe.sent_at) else { return };
         let (timer, wait) = (Timer::Probe(nonce), self.response_timeout(target));
@@ -143,20 +143,20 @@ impl Swim {
         Some(probe)
     }
 
-    pub(super) fn acked(&mut self, now: Instant, from: NodeId, nonce: u64) {
+    pub(super) fn on_ack(&mut self, now: Instant, from: NodeId, nonce: u64) {
         if let Some(ping) = self.indirect_pings.get(&nonce) {
             if ping.target != from {
-                return self.report(from, MembershipViolation::Answer);
+                return self.report(from, MembershipViolation::UnexpectedResponse);
             }
             let (requester, requested) = (ping.requester, ping.nonce);
             self.indirect_pings.remove(&nonce);
-            self.timers.clear(Timer::Relay(nonce));
+            self.timers.clear(Timer::IndirectPing(nonce));
             return self.send(requester, GossipBody::Ack { nonce: requested });
         }
         // Ignore late responses.
         let Some(probe) = self.probes.get(&nonce) else { return };
         if probe.target != from && !probe.is_relay(from) {
-            return self.report(from, MembershipViolation::Answer);
+            return self.report(from, MembershipViolation::UnexpectedResponse);
         }
         // The second ping has the same number, so the round-trip time is unknown (Karn's algorithm).
         if probe.relays.is_none() {
@@ -167,13 +167,13 @@ impl Swim {
             }
         }
         self.end_probe(nonce);
-        self.health.better();
+        self.health.improve();
     }
 
-    pub(super) fn nacked(&mut self, from: NodeId, nonce: u64) {
+    pub(super) fn on_nack(&mut self, from: NodeId, nonce: u64) {
         let Some(probe) = self.probes.get_mut(&nonce) else { return };
         if !probe.is_relay(from) {
-            self.report(from, MembershipViolation::Answer);
+            self.report(from, MembershipViolation::UnexpectedResponse);
         } else if !probe.nacks.contains(&from) {
             probe.nacks.push(from);
         }
@@ -185,12 +185,14 @@ impl Swim {
         &mut self,
         now: Instant,
         requester: NodeId,
-        (nonce, target, wait): (u64, NodeId, Duration),
+        nonce: u64,
+        target: NodeId,
+        wait: Duration,
     ) {
         if target == self.local.node() || target == requester {
             return self.report(requester, MembershipViolation::PingReq);
         }
-        if self.seen(target).is_none() {
+        if self.record(target).is_none() {
             return self.send(requester, GossipBody::Nack { nonce });
         }
         if self.indirect_pings.len() >= INDIRECT_PINGS_MAX {
@@ -198,7 +200,7 @@ impl Swim {
         }
         let own = self.entropy.next_u64();
         self.indirect_pings.insert(own, IndirectPing { requester, nonce, target });
-        self.timers.set(Timer::Relay(own), now + wait.min(NACK_WAIT_MAX));
+        self.timers.set(Timer::IndirectPing(own), now + wait.min(NACK_WAIT_MAX));
         self.send(target, GossipBody::Ping { nonce: own });
     }
 
@@ -210,7 +212,7 @@ impl Swim {
 
     /// Handles a lost connection or message: probes the member now, or through others if a probe is
     /// in progress.
-    pub(super) fn disconnected(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn on_disconnected(&mut self, now: Instant, node: NodeId) {
         match self.probe_of(node) {
             None => self.probe(now, node),
             Some((nonce, false)) => self.probe_indirectly(now, nonce, node),

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use macula_core::identity::NodeId;
 
-use super::super::event::{DepartureKind, Event};
+use super::super::event::{DepartureKind, event};
 use super::super::update::{Accusation, MemberStatus, Update};
 use super::suspicion_timeout::{RefutationTimeouts, Suspicion};
 use super::swim::{Swim, Timer};
@@ -26,9 +26,9 @@ impl Swim {
         } else {
             member.suspicion = Some(Box::new(Suspicion::new(now, accuser, is_down)));
             member.state.status = MemberStatus::Suspect;
-            let life = member.state.seen.stamp().life;
+            let incarnation = member.state.seen.stamp().incarnation();
             self.probe_list.set_suspected(node, true);
-            self.emit(Event::Suspected { node, life });
+            self.emit(event!(Suspected, node, incarnation));
         }
         self.set_suspicion_timer(now, node);
         self.watch_traffic(now, node);
@@ -101,7 +101,7 @@ impl Swim {
         let record = || Update::Presence(Arc::clone(&gone.state.seen));
         let update = gone.accusation().map_or_else(record, Update::Claim);
         self.store_departed(gone);
-        self.emit(Event::Gone { node, life: stamp.life, how });
+        self.emit(event!(Gone, node, stamp.incarnation(), how));
         self.broadcast(now, update);
     }
 }

@@ -56,7 +56,7 @@ pub(super) enum Timer {
     /// Response to a probe.
     Probe(u64),
     /// Response to a ping for another node.
-    Relay(u64),
+    IndirectPing(u64),
     /// End of the time in which a suspect can refute.
     Suspicion(NodeId),
     /// The next check of the traffic of members that do not respond.
@@ -82,7 +82,7 @@ impl Timer {
         match self {
             Self::Tick => "probe",
             Self::Probe(_) => "answer",
-            Self::Relay(_) => "indirect answer",
+            Self::IndirectPing(_) => "indirect answer",
             Self::Suspicion(_) => "suspicion",
             Self::Traffic => "traffic",
             Self::Heartbeat(_) => "heartbeat",
@@ -151,7 +151,7 @@ pub struct Stats {
     /// Current number of departed members that are remembered.
     pub departed: usize,
     /// Current number of updates that are still piggybacked.
-    pub rumours: usize,
+    pub broadcasts: usize,
     /// Local health of the node: 0 is good, 8 is the worst.
     pub health: u32,
 }
@@ -245,7 +245,7 @@ impl Swim {
             refuted_at: None,
             refuted: stamp,
             accusers: Vec::new(),
-            superseded: stamp.life,
+            superseded: stamp.incarnation(),
             exceeded_at: None,
             seeds: Vec::new(),
             join_attempts: 0,
@@ -263,13 +263,13 @@ impl Swim {
 
     /// Returns the record of this node.
     #[must_use]
-    pub const fn me(&self) -> &Arc<SignedNodeRecord> {
+    pub const fn local_record(&self) -> &Arc<SignedNodeRecord> {
         &self.local
     }
 
     /// Returns the record of a node, also of this one and of departed ones.
     #[must_use]
-    pub fn seen(&self, node: NodeId) -> Option<&Arc<SignedNodeRecord>> {
+    pub fn record(&self, node: NodeId) -> Option<&Arc<SignedNodeRecord>> {
         if node == self.local.node() {
             return Some(&self.local);
         }
@@ -314,7 +314,7 @@ impl Swim {
             unverified: self.unverified.len(),
             suspects: self.members.values().filter(|member| member.suspicion.is_some()).count(),
             departed: self.departed.len(),
-            rumours: self.broadcasts.len(),
+            broadcasts: self.broadcasts.len(),
             health: self.health.score(),
             ..self.stats
         }
@@ -341,12 +341,12 @@ impl Swim {
         );
         match body {
             GossipBody::Ping { nonce } => self.send(from, GossipBody::Ack { nonce }),
-            GossipBody::Ack { nonce } if self.first_view.acked(nonce) => {}
-            GossipBody::Ack { nonce } => self.acked(now, from, nonce),
+            GossipBody::Ack { nonce } if self.first_view.on_ack(nonce) => {}
+            GossipBody::Ack { nonce } => self.on_ack(now, from, nonce),
             GossipBody::PingReq { nonce, target, wait } => {
-                self.ping_for(now, from, (nonce, target, wait));
+                self.ping_for(now, from, nonce, target, wait);
             }
-            GossipBody::Nack { nonce } => self.nacked(from, nonce),
+            GossipBody::Nack { nonce } => self.on_nack(from, nonce),
             GossipBody::Gossip => {}
             GossipBody::Digest { sums } => self.compare_views(from, &sums),
             GossipBody::Page(page) => self.read_page(now, from, &page),
@@ -357,9 +357,9 @@ impl Swim {
         if !is_ping {
             self.notify_departed(now, from);
         }
-        self.answer_accusers();
+        self.respond_to_accusers();
         let mut wanted = std::mem::take(&mut self.wanted);
-        if needs_sender && self.seen(from).is_none() && !wanted.contains(&from) {
+        if needs_sender && self.record(from).is_none() && !wanted.contains(&from) {
             wanted.push(from);
         }
         self.request_records(from, wanted);
@@ -368,8 +368,8 @@ impl Swim {
     }
 
     /// Reports a protocol violation.
-    pub(super) fn report(&mut self, peer: NodeId, why: MembershipViolation) {
-        self.out.push_back(Output::Misbehaved { peer, why });
+    pub(super) fn report(&mut self, peer: NodeId, reason: MembershipViolation) {
+        self.out.push_back(Output::Misbehaved { peer, reason });
     }
 
     pub(super) fn emit(&mut self, event: Event) {
@@ -383,7 +383,7 @@ impl Swim {
     }
 
     /// Sets a timer after a random part of an interval, so that nodes that start together spread.
-    pub(super) fn set_within(&mut self, timer: Timer, now: Instant, interval: Duration) {
+    pub(super) fn set_randomized(&mut self, timer: Timer, now: Instant, interval: Duration) {
         self.timers.set(timer, now + interval.mul_f64(self.entropy.gen_f64()));
     }
 }
@@ -398,15 +398,15 @@ impl Machine for Swim {
         }
         match input {
             Input::Join { seeds } => self.join(now, seeds),
-            Input::Found => self.found(),
+            Input::SetFounder => self.set_founder(),
             Input::Message { from, message } => self.receive(now, from, message),
-            Input::Undelivered { to } => self.undelivered(now, to),
-            Input::Lost { node } => self.disconnected(now, node),
-            Input::Met { node } => self.connected(now, node),
+            Input::Undelivered { to } => self.on_undelivered(now, to),
+            Input::Disconnected { node } => self.on_disconnected(now, node),
+            Input::Connected { node } => self.on_connected(now, node),
             Input::Traffic { node, incarnation, received_at, round_trip } => {
-                self.traffic(now, node, incarnation, received_at, round_trip);
+                self.on_traffic(now, node, incarnation, received_at, round_trip);
             }
-            Input::Present { addresses, role } => self.change_record(now, addresses, role),
+            Input::ChangeRecord { addresses, role } => self.change_record(now, addresses, role),
             Input::Reconfigure(config) => self.reconfigure(now, config),
             Input::Leave => self.leave(now),
         }
@@ -425,7 +425,7 @@ impl Machine for Swim {
             match timer {
                 Timer::Tick => self.probe_next(now),
                 Timer::Probe(nonce) => self.probe_due(now, nonce),
-                Timer::Relay(nonce) => self.indirect_ping_due(nonce),
+                Timer::IndirectPing(nonce) => self.indirect_ping_due(nonce),
                 Timer::Suspicion(node) => {
                     self.remove_member(now, node, self.local.node(), DepartureKind::Crashed);
                 }

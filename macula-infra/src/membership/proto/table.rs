@@ -12,11 +12,11 @@ use super::probe_list::below;
 use super::suspicion_timeout::Suspicion;
 
 /// Time for which all departed members are remembered.
-const DEPARTED_FOR: Duration = Duration::from_secs(3_600);
+const DEPARTED_TTL: Duration = Duration::from_secs(3_600);
 
 /// Number of the latest down members that are remembered beyond that, and of those that have left. The down ones heal
 /// a partition of any length, also without seeds.
-const LASTING_MAX: usize = 8;
+const RETAINED_MAX: usize = 8;
 
 /// A member.
 #[derive(Debug)]
@@ -130,16 +130,16 @@ impl Departed {
 
     /// Removes the members that departed long ago, except the latest ones. Returns them.
     ///
-    /// Nodes of which only other views have told come last: their true age is unknown.
+    /// Nodes that are known only from other views come last: their true age is unknown.
     pub(super) fn remove_old(&mut self, now: Instant) -> Vec<NodeId> {
         let mut removed = Vec::new();
         for nodes in [&mut self.down, &mut self.left] {
             let ranks = nodes.iter().map(|(node, gone)| {
                 (!gone.was_member, now.saturating_duration_since(gone.since), *node)
             });
-            let mut old: Vec<_> = ranks.filter(|(_, age, _)| *age >= DEPARTED_FOR).collect();
+            let mut old: Vec<_> = ranks.filter(|(_, age, _)| *age >= DEPARTED_TTL).collect();
             old.sort_unstable();
-            for (_, _, node) in old.into_iter().skip(LASTING_MAX) {
+            for (_, _, node) in old.into_iter().skip(RETAINED_MAX) {
                 nodes.remove(&node);
                 removed.push(node);
             }
@@ -188,7 +188,7 @@ pub(super) fn bucket(node: NodeId) -> u8 {
 }
 
 fn checksum(node: NodeId, stamp: RecordVersion) -> u64 {
-    hash(node, &[stamp.life, stamp.version])
+    hash(node, &[stamp.incarnation(), stamp.version])
 }
 
 /// Returns a hash of a node id and further numbers. All nodes compute the same.

@@ -149,9 +149,11 @@ impl sim::MachineAdapter for Mesh {
             Output::Send { to, message } => OutputEffect::Send(place(to.node), message),
             Output::CheckTraffic { .. } | Output::PingTransport { .. } => OutputEffect::Nothing,
             Output::Event(event) => OutputEffect::Seen(Saw::Event(event)),
-            Output::Misbehaved { peer, why } => OutputEffect::Seen(Saw::Misbehaved(peer, why)),
-            Output::Exceeded { life } => OutputEffect::Seen(Saw::Exceeded(life)),
-            Output::Superseded { life } => OutputEffect::Seen(Saw::Superseded(life)),
+            Output::Misbehaved { peer, reason } => {
+                OutputEffect::Seen(Saw::Misbehaved(peer, reason))
+            }
+            Output::Exceeded { incarnation } => OutputEffect::Seen(Saw::Exceeded(incarnation)),
+            Output::Superseded { incarnation } => OutputEffect::Seen(Saw::Superseded(incarnation)),
             Output::Departed => OutputEffect::Seen(Saw::Departed),
         }
     }

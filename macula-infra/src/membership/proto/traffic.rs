@@ -10,7 +10,7 @@ use super::api::Output;
 use super::swim::{Swim, Timer};
 
 /// Interval of the checks, unless `timeout_min` is shorter. The second half of a probe has at least one.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Swim {
     /// Checks the traffic of a member as long as it is probed or suspected.
@@ -22,7 +22,7 @@ impl Swim {
     }
 
     fn schedule_traffic_check(&mut self, now: Instant) {
-        self.timers.set(Timer::Traffic, now + CHECK_EVERY.min(self.config.timeout_min));
+        self.timers.set(Timer::Traffic, now + CHECK_INTERVAL.min(self.config.timeout_min));
     }
 
     pub(super) fn check_traffic(&mut self, now: Instant) {
@@ -38,7 +38,7 @@ impl Swim {
 
     /// Handles the traffic on a connection to a member. Only the member itself can end a suspicion, so its packets
     /// give it more time.
-    pub(super) fn traffic(
+    pub(super) fn on_traffic(
         &mut self,
         now: Instant,
         node: NodeId,
@@ -48,7 +48,8 @@ impl Swim {
     ) {
         let member = self.members.get_mut(&node);
         // A later process of the node does not keep the known incarnation alive.
-        let Some(member) = member.filter(|member| incarnation <= member.state.seen.stamp().life)
+        let Some(member) =
+            member.filter(|member| incarnation <= member.state.seen.stamp().incarnation())
         else {
             return;
         };
@@ -57,7 +58,7 @@ impl Swim {
             suspicion.extend(received_at);
             self.set_suspicion_timer(now, node);
         }
-        self.probe_traffic(node, received_at);
-        self.heartbeat(now, node, received_at, round_trip);
+        self.on_probe_traffic(node, received_at);
+        self.on_neighbour_traffic(now, node, received_at, round_trip);
     }
 }

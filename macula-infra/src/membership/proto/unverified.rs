@@ -1,6 +1,6 @@
 //! Reported nodes that do not count as members, because nothing proves yet that they are.
 //!
-//! This node asks a few of them at a time for their own records, and so dials them. The number grows
+//! This node requests the records of a few of them at a time, and so dials them. The number grows
 //! with each response and halves with each failure, down to one. Further failures lead to pauses. So
 //! a node learns many members of an earlier release within seconds, and contacts hardly any node that
 //! does not exist. Nodes from members whose reports were true come first.
@@ -20,12 +20,12 @@ use crate::transport::tls::TrustStatus;
 /// Part of the list that one member can take.
 const REPORTER_SHARE: usize = 8;
 
-/// Number of nodes that are asked at once, at the beginning and at most.
-const ASKED_INITIAL: usize = 4;
-const ASKED_MAX: usize = 16;
+/// Number of concurrent requests, at the beginning and at most.
+const REQUESTS_INITIAL: usize = 4;
+const REQUESTS_MAX: usize = 16;
 
 /// Time in which a node has to respond, with the time to connect to it.
-const RESPONSE_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Minimum and maximum pause after a failure.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -34,7 +34,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Member that has reported nodes.
 #[derive(Debug, Default)]
 struct Reporter {
-    /// Nodes that were not asked yet, in the order of the reports.
+    /// Nodes without a request so far, in the order of the reports.
     nodes: BTreeMap<u64, Contact>,
     /// Number of its nodes that did not respond, halved for each one that did.
     failures: u32,
@@ -43,12 +43,12 @@ struct Reporter {
 /// Reported nodes, up to a bound.
 #[derive(Debug)]
 pub(super) struct Unverified {
-    /// Reporter and number of each node that was not asked yet.
+    /// Reporter and number of each node without a request so far.
     waiting: BTreeMap<NodeId, (NodeId, u64)>,
     reporters: BTreeMap<NodeId, Reporter>,
-    /// Nodes that were asked, with their reporters and the ends of their time.
-    asked: BTreeMap<NodeId, (NodeId, Instant)>,
-    asked_max: usize,
+    /// Nodes with a pending request, with their reporters and deadlines.
+    requested: BTreeMap<NodeId, (NodeId, Instant)>,
+    requests_max: usize,
     /// Number of consecutive failures, and end of the pause after the last one.
     failures: u32,
     paused_until: Option<Instant>,
@@ -60,8 +60,8 @@ impl Default for Unverified {
         Self {
             waiting: BTreeMap::new(),
             reporters: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            asked_max: ASKED_INITIAL,
+            requested: BTreeMap::new(),
+            requests_max: REQUESTS_INITIAL,
             failures: 0,
             paused_until: None,
             next_number: 0,
@@ -71,19 +71,18 @@ impl Default for Unverified {
 
 impl Unverified {
     pub(super) fn len(&self) -> usize {
-        self.waiting.len() + self.asked.len()
+        self.waiting.len() + self.requested.len()
     }
 
     /// Adds a reported node. Returns false if there are too many. Once the list is full, the member
     /// with the most nodes on it loses its latest one.
     fn add(&mut self, reporter: NodeId, contact: &Contact, max: usize) -> bool {
         let node = contact.node;
-        if self.waiting.contains_key(&node) || self.asked.contains_key(&node) {
+        if self.waiting.contains_key(&node) || self.requested.contains_key(&node) {
             return true;
         }
         let reported = self.reporters.get(&reporter).map_or(0, |reporter| reporter.nodes.len());
-        if reported >= max / REPORTER_SHARE
-            || (self.waiting.len() >= max && !self.make_room(reported))
+        if reported >= max / REPORTER_SHARE || (self.waiting.len() >= max && !self.evict(reported))
         {
             return false;
         }
@@ -98,7 +97,7 @@ impl Unverified {
     }
 
     /// Removes a node of the member with the most nodes, if these are more than `reported`.
-    fn make_room(&mut self, reported: usize) -> bool {
+    fn evict(&mut self, reported: usize) -> bool {
         let greatest = self.reporters.values_mut().max_by_key(|reporter| reporter.nodes.len());
         let removed = greatest.filter(|reporter| reporter.nodes.len() > reported + 1);
         let removed = removed.and_then(|reporter| reporter.nodes.pop_last());
@@ -110,10 +109,10 @@ impl Unverified {
         self.reporters.retain(|node, reporter| is_member(*node) || !reporter.nodes.is_empty());
     }
 
-    /// Returns the next node to ask.
+    /// Returns the node of the next request.
     fn next(&mut self, now: Instant) -> Option<Contact> {
         let is_paused = self.paused_until.is_some_and(|until| now < until);
-        if is_paused || self.waiting.is_empty() || self.asked.len() >= self.asked_max {
+        if is_paused || self.waiting.is_empty() || self.requested.len() >= self.requests_max {
             return None;
         }
         let reporters =
@@ -121,7 +120,7 @@ impl Unverified {
         let (id, reporter) = reporters.min_by_key(|(_, reporter)| reporter.failures)?;
         let (_, contact) = reporter.nodes.pop_first()?;
         self.waiting.remove(&contact.node);
-        self.asked.insert(contact.node, (*id, now + RESPONSE_MAX));
+        self.requested.insert(contact.node, (*id, now + RESPONSE_TIMEOUT));
         Some(contact)
     }
 
@@ -130,8 +129,8 @@ impl Unverified {
         if let Some((reporter, number)) = self.waiting.remove(&node) {
             self.reporters.get_mut(&reporter).and_then(|reporter| reporter.nodes.remove(&number));
         }
-        if let Some((reporter, _)) = self.asked.remove(&node) {
-            self.asked_max = (self.asked_max + 1).min(ASKED_MAX);
+        if let Some((reporter, _)) = self.requested.remove(&node) {
+            self.requests_max = (self.requests_max + 1).min(REQUESTS_MAX);
             (self.failures, self.paused_until) = (0, None);
             if let Some(reporter) = self.reporters.get_mut(&reporter) {
                 reporter.failures /= 2;
@@ -139,10 +138,10 @@ impl Unverified {
         }
     }
 
-    /// Removes a node that was asked and cannot be reached. Returns false if it was not asked.
-    pub(super) fn failed(&mut self, now: Instant, node: NodeId) -> bool {
-        let Some((reporter, _)) = self.asked.remove(&node) else { return false };
-        self.asked_max = (self.asked_max / 2).max(1);
+    /// Removes a node that a request has not reached. Returns false without a pending request.
+    pub(super) fn on_failure(&mut self, now: Instant, node: NodeId) -> bool {
+        let Some((reporter, _)) = self.requested.remove(&node) else { return false };
+        self.requests_max = (self.requests_max / 2).max(1);
         self.failures = self.failures.saturating_add(1);
         self.paused_until = Some(now + exponential_delay(PAUSE_MIN, PAUSE_MAX, self.failures));
         if let Some(reporter) = self.reporters.get_mut(&reporter) {
@@ -153,10 +152,10 @@ impl Unverified {
 
     /// Removes the nodes that have not responded in time.
     fn expire(&mut self, now: Instant) {
-        let overdue = self.asked.iter().filter(|(_, (_, until))| *until <= now);
+        let overdue = self.requested.iter().filter(|(_, (_, until))| *until <= now);
         let overdue: Vec<NodeId> = overdue.map(|(node, _)| *node).collect();
         for node in overdue {
-            self.failed(now, node);
+            self.on_failure(now, node);
         }
     }
 }
@@ -189,13 +188,13 @@ impl Swim {
     }
 
     /// Handles a message that could not be sent: its receiver may not exist.
-    pub(super) fn undelivered(&mut self, now: Instant, to: NodeId) {
-        if !self.unverified.failed(now, to) {
-            self.disconnected(now, to);
+    pub(super) fn on_undelivered(&mut self, now: Instant, to: NodeId) {
+        if !self.unverified.on_failure(now, to) {
+            self.on_disconnected(now, to);
         }
     }
 
-    /// Asks some of the reported nodes for their own records.
+    /// Requests the records of some reported nodes from these nodes themselves.
     pub(super) fn check_unverified(&mut self, now: Instant) {
         if self.stage != Stage::Active {
             return;

@@ -81,7 +81,7 @@ pub(in crate::membership) fn estimate(message: &Message) -> usize {
         GossipBody::Digest { sums } => 23 + 9 * sums.len(),
         GossipBody::Page(page) => 85 + 68 * page.entries.len(),
         GossipBody::Ask { nodes } => 19 + 34 * nodes.len(),
-        GossipBody::Tell { updates: told } => 13 + updates(told),
+        GossipBody::Tell { updates: records } => 13 + updates(records),
     };
     body + updates(&message.updates)
 }
@@ -199,11 +199,11 @@ impl KnownNodes for Credulous {
 
 /// Returns the lengths of the certificates that a message has, in the order of its records.
 fn certificate_lens(message: &Message) -> Vec<usize> {
-    let told = match &message.body {
+    let records = match &message.body {
         GossipBody::Tell { updates } => updates.as_slice(),
         _ => &[],
     };
-    message.updates.iter().chain(told).map(Update::certificate_len).collect()
+    message.updates.iter().chain(records).map(Update::certificate_len).collect()
 }
 
 #[test]
@@ -215,8 +215,11 @@ fn certificates_of_records_round_trip() {
         assert_eq!(read, message);
         assert_eq!(certificate_lens(&read), certificate_lens(&message));
         assert_eq!(certificate_lens(&read)[0], 450);
-        let told = estimate(&message);
-        assert!(told * 20 > bytes.len() * 19 && told * 20 < bytes.len() * 21, "{told}");
+        let estimated = estimate(&message);
+        assert!(
+            estimated * 20 > bytes.len() * 19 && estimated * 20 < bytes.len() * 21,
+            "{estimated}"
+        );
     }
 }
 
@@ -226,9 +229,9 @@ fn certificates_that_do_not_fit_are_left_out() {
     let proof = Proof { trust_status: TrustStatus::Proven, certificate: Some(long) };
     let record =
         |seed| Update::Presence(Arc::new(key(seed).seal(presence(seed)).proved_by(proof.clone())));
-    let told: Vec<Update> = (1..=10).map(record).collect();
+    let records: Vec<Update> = (1..=10).map(record).collect();
     let updates: Vec<Update> = (11..=20).map(record).collect();
-    let message = Message { updates, body: GossipBody::Tell { updates: told } };
+    let message = Message { updates, body: GossipBody::Tell { updates: records } };
     let bytes = encode(&message, MESSAGE_LEN_MAX).unwrap();
     assert!(bytes.len() <= MESSAGE_LEN_MAX);
     let lens = certificate_lens(&decode_for(&Credulous, &bytes, &Limits::default()).unwrap());
@@ -285,8 +288,11 @@ fn message_with_forged_node_record_is_rejected() {
 #[test]
 fn estimated_length_is_within_five_percent() {
     for message in messages() {
-        let (told, len) = (estimate(&message), encode(&message, LEN_MAX).unwrap().len());
-        assert!(told * 20 > len * 19 && told * 20 < len * 21, "{told} for {len} of {message:?}");
+        let (estimated, len) = (estimate(&message), encode(&message, LEN_MAX).unwrap().len());
+        assert!(
+            estimated * 20 > len * 19 && estimated * 20 < len * 21,
+            "{estimated} for {len} of {message:?}"
+        );
     }
 }
 
@@ -303,7 +309,7 @@ fn node_record_with_invalid_signature_is_rejected() {
     let nonsense = Envelope::sign(&key(1), super::CONTEXT, "nonsense");
     assert!(matches!(open(nonsense), Err(InvalidPresence::Body(_))));
     let many = super::NodeRecordPayload {
-        life: 1,
+        incarnation: 1,
         version: 1,
         role: MemberRole::Client,
         leaving: false,

@@ -150,7 +150,7 @@ fn records_are_split_after_32_kib_of_certificates() {
 fn records_are_accepted_up_to_64_in_one_message() {
     let mut local = LocalNode::new(1);
     assert_eq!(local.receive(1, records(vec![alive(1, 1, 0); 64])), []);
-    let violation = Output::Misbehaved { peer: id(1), why: MembershipViolation::TooMany };
+    let violation = Output::Misbehaved { peer: id(1), reason: MembershipViolation::TooMany };
     assert_eq!(local.receive(1, records(vec![alive(1, 1, 0); 65])), [violation]);
 }
 
@@ -180,7 +180,7 @@ fn down_nodes_of_other_views_are_taken_up_to_limit() {
             assert_eq!(bodies(&outputs, 1).contains(&ask_for(number)), stored < limit);
             let down = vec![alive(number, 1, 0), claim(number, 0, AccusedStatus::Down, 1)];
             assert_eq!(local.receive(1, records(down)), []);
-            assert_eq!(local.swim.seen(id(number)).is_some(), stored < limit);
+            assert_eq!(local.swim.record(id(number)).is_some(), stored < limit);
         }
         let outputs = local.receive(1, GossipBody::Page(page(70, 1, false)));
         assert!(bodies(&outputs, 1).contains(&ask_for(70)), "the limit applied to a live node");
@@ -221,11 +221,11 @@ fn newcomer_gossips_no_learned_records_until_views_agree() {
     local.settle();
     assert!(syncs_soon(&mut local));
     local.receive(1, records(vec![alive(1, 1, 0)]));
-    assert_eq!(local.swim.stats().rumours, 0);
+    assert_eq!(local.swim.stats().broadcasts, 0);
     assert!(syncs_soon(&mut local));
     assert!(!syncs_soon(&mut local));
     local.receive(1, records(vec![alive(2, 1, 0)]));
-    assert_eq!(local.swim.stats().rumours, 1);
+    assert_eq!(local.swim.stats().broadcasts, 1);
 }
 
 #[test]

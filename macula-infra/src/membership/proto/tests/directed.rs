@@ -49,7 +49,7 @@ fn run_until(swim: &mut Swim, end: Instant) {
     }
 }
 
-pub(super) fn says(from: u32, updates: Vec<Update>, body: GossipBody) -> Input {
+pub(super) fn message_from(from: u32, updates: Vec<Update>, body: GossipBody) -> Input {
     Input::Message { from: node(Address(from)), message: Message { updates, body } }
 }
 
@@ -76,7 +76,7 @@ pub(super) fn sent<'a>(outputs: &'a [Output], to: u32) -> Vec<&'a Message> {
 
 fn offences(outputs: &[Output]) -> Vec<MembershipViolation> {
     let offence = |output: &Output| match output {
-        Output::Misbehaved { why, .. } => Some(*why),
+        Output::Misbehaved { reason, .. } => Some(*reason),
         _ => None,
     };
     outputs.iter().filter_map(offence).collect()
@@ -85,50 +85,50 @@ fn offences(outputs: &[Output]) -> Vec<MembershipViolation> {
 #[test]
 fn ping_is_acknowledged() {
     let (mut swim, now) = swim(3, Config::default());
-    let told = tell(&mut swim, now, says(1, Vec::new(), GossipBody::Ping { nonce: 9 }));
-    assert_eq!(sent(&told, 1)[0].body, GossipBody::Ack { nonce: 9 });
+    let outputs = tell(&mut swim, now, message_from(1, Vec::new(), GossipBody::Ping { nonce: 9 }));
+    assert_eq!(sent(&outputs, 1)[0].body, GossipBody::Ack { nonce: 9 });
 }
 
 #[test]
-fn unknown_sender_is_asked_for_node_record() {
+fn record_of_unknown_sender_is_requested() {
     let (mut swim, now) = swim(3, Config::default());
-    let told = tell(&mut swim, now, says(8, Vec::new(), GossipBody::Ping { nonce: 9 }));
-    let bodies: Vec<&GossipBody> = sent(&told, 8).iter().map(|message| &message.body).collect();
+    let outputs = tell(&mut swim, now, message_from(8, Vec::new(), GossipBody::Ping { nonce: 9 }));
+    let bodies: Vec<&GossipBody> = sent(&outputs, 8).iter().map(|message| &message.body).collect();
     let ask = GossipBody::Ask { nodes: vec![node(Address(8))] };
     assert_eq!(bodies, [&GossipBody::Ack { nonce: 9 }, &ask]);
     let updates = vec![Update::Presence(seen(Address(8), 1, 0))];
-    let told = tell(&mut swim, now, says(8, Vec::new(), GossipBody::Tell { updates }));
-    assert_eq!(events(&told), [Event::Joined { node: node(Address(8)), life: 1 }]);
+    let outputs = tell(&mut swim, now, message_from(8, Vec::new(), GossipBody::Tell { updates }));
+    assert_eq!(events(&outputs), [Event::Joined { node: node(Address(8)), life: 1 }]);
 }
 
 #[test]
 fn silent_member_is_probed_indirectly_and_then_suspected() {
     let (mut swim, mut now) = swim(4, Config::default());
     let begin = now;
-    let mut told = Vec::new();
+    let mut outputs = Vec::new();
     let mut target = None;
-    while events(&told).is_empty() {
+    while events(&outputs).is_empty() {
         now = swim.poll_timeout().unwrap().0;
         assert!(now < begin + ms(2_000), "nobody is suspected");
-        told = wake(&mut swim, now);
+        outputs = wake(&mut swim, now);
         for number in 1..=4 {
-            for message in sent(&told, number) {
+            for message in sent(&outputs, number) {
                 match message.body {
                     GossipBody::Ping { .. } if target.is_none() => target = Some(number),
                     GossipBody::Ping { nonce } if target != Some(number) => {
-                        told.extend(tell(
+                        outputs.extend(tell(
                             &mut swim,
                             now,
-                            says(number, vec![], GossipBody::Ack { nonce }),
+                            message_from(number, vec![], GossipBody::Ack { nonce }),
                         ));
                         break;
                     }
                     GossipBody::PingReq { nonce, target: asked, .. } => {
                         assert_eq!(asked, node(Address(target.unwrap())));
-                        told.extend(tell(
+                        outputs.extend(tell(
                             &mut swim,
                             now,
-                            says(number, vec![], GossipBody::Nack { nonce }),
+                            message_from(number, vec![], GossipBody::Nack { nonce }),
                         ));
                         break;
                     }
@@ -138,7 +138,7 @@ fn silent_member_is_probed_indirectly_and_then_suspected() {
         }
     }
     let suspect = node(Address(target.unwrap()));
-    assert_eq!(events(&told), [Event::Suspected { node: suspect, life: 1 }]);
+    assert_eq!(events(&outputs), [Event::Suspected { node: suspect, life: 1 }]);
     assert_eq!(swim.stats().health, 0, "all nacks came, so the fault is not here");
     assert_eq!(swim.stats().indirect, 1);
 }
@@ -154,7 +154,7 @@ fn member_that_sends_messages_is_not_suspected() {
             now = swim.poll_timeout().unwrap().0;
             suspected += events(&wake(&mut swim, now)).len();
             for number in (1..=4).filter(|_| they_speak) {
-                drop(tell(&mut swim, now, says(number, vec![], GossipBody::Gossip)));
+                drop(tell(&mut swim, now, message_from(number, vec![], GossipBody::Gossip)));
             }
         }
         assert!(swim.stats().indirect > 0);
@@ -167,8 +167,8 @@ fn suspect_is_declared_dead_sooner_with_more_accusers() {
     for (accusers, wait) in [(vec![1], 4_000), (vec![1, 2], 2_600), (vec![1, 2, 3, 4], 1_200)] {
         let (mut swim, now) = swim(9, Config::default());
         let updates = accusers.iter().map(|by| claim(9, 0, AccusedStatus::Suspect, *by)).collect();
-        let told = tell(&mut swim, now, says(1, updates, GossipBody::Gossip));
-        assert_eq!(events(&told), [Event::Suspected { node: node(Address(9)), life: 1 }]);
+        let outputs = tell(&mut swim, now, message_from(1, updates, GossipBody::Gossip));
+        assert_eq!(events(&outputs), [Event::Suspected { node: node(Address(9)), life: 1 }]);
         // Four times what an answer is thought to take before one was measured is 1.2 s.
         let at = swim.timers_at(node(Address(9)));
         assert_eq!(at - now, ms(wait));
@@ -178,36 +178,36 @@ fn suspect_is_declared_dead_sooner_with_more_accusers() {
 #[test]
 fn member_reported_dead_is_suspected_and_notified() {
     let (mut swim, now) = swim(9, Config::default());
-    let told = tell(
+    let outputs = tell(
         &mut swim,
         now,
-        says(1, vec![claim(9, 0, AccusedStatus::Down, 2)], GossipBody::Gossip),
+        message_from(1, vec![claim(9, 0, AccusedStatus::Down, 2)], GossipBody::Gossip),
     );
-    assert_eq!(events(&told), [Event::Suspected { node: node(Address(9)), life: 1 }]);
-    let Update::Claim(accusation) = &sent(&told, 9)[0].updates[0] else { panic!() };
+    assert_eq!(events(&outputs), [Event::Suspected { node: node(Address(9)), life: 1 }]);
+    let Update::Claim(accusation) = &sent(&outputs, 9)[0].updates[0] else { panic!() };
     assert_eq!((accusation.node, accusation.verdict), (node(Address(9)), AccusedStatus::Suspect));
     // The member refutes, and is no longer suspected.
     let refuted = vec![Update::Presence(seen(Address(9), 1, 1))];
-    let told = tell(&mut swim, now + ms(100), says(9, refuted, GossipBody::Gossip));
-    assert_eq!(events(&told), [Event::Cleared { node: node(Address(9)), life: 1 }]);
+    let outputs = tell(&mut swim, now + ms(100), message_from(9, refuted, GossipBody::Gossip));
+    assert_eq!(events(&outputs), [Event::Cleared { node: node(Address(9)), life: 1 }]);
     // The same lie counts no more.
-    let told = tell(
+    let outputs = tell(
         &mut swim,
         now + ms(200),
-        says(1, vec![claim(9, 0, AccusedStatus::Down, 2)], GossipBody::Gossip),
+        message_from(1, vec![claim(9, 0, AccusedStatus::Down, 2)], GossipBody::Gossip),
     );
-    assert_eq!(events(&told), []);
+    assert_eq!(events(&outputs), []);
 }
 
 #[test]
 fn accusation_of_unsigned_version_is_ignored() {
     let (mut swim, now) = swim(9, Config::default());
     let lie = claim(9, u64::MAX, AccusedStatus::Down, 2);
-    let told = tell(&mut swim, now, says(1, vec![lie], GossipBody::Gossip));
-    assert_eq!(events(&told), []);
-    assert_eq!(sent(&told, 1)[0].body, GossipBody::Ask { nodes: vec![node(Address(9))] });
+    let outputs = tell(&mut swim, now, message_from(1, vec![lie], GossipBody::Gossip));
+    assert_eq!(events(&outputs), []);
+    assert_eq!(sent(&outputs, 1)[0].body, GossipBody::Ask { nodes: vec![node(Address(9))] });
     let stranger = claim(33, 0, AccusedStatus::Down, 2);
-    assert_eq!(tell(&mut swim, now, says(1, vec![stranger], GossipBody::Gossip)), []);
+    assert_eq!(tell(&mut swim, now, message_from(1, vec![stranger], GossipBody::Gossip)), []);
 }
 
 #[test]
@@ -218,60 +218,67 @@ fn node_refutes_accusations_at_most_ten_times_per_second() {
         let (node, by) = (node(ME), node(Address(2)));
         Update::Claim(Accusation { node, stamp, verdict: AccusedStatus::Suspect, by })
     };
-    let told = tell(&mut swim, now, says(1, vec![about_me(0)], GossipBody::Gossip));
-    assert_eq!(swim.me().stamp(), RecordVersion { life: 5, version: 1 });
-    let me = Update::Presence(Arc::clone(swim.me()));
-    assert!(sent(&told, 1)[0].updates.contains(&me), "the accuser is told first");
+    let outputs = tell(&mut swim, now, message_from(1, vec![about_me(0)], GossipBody::Gossip));
+    assert_eq!(swim.local_record().stamp(), RecordVersion { life: 5, version: 1 });
+    let me = Update::Presence(Arc::clone(swim.local_record()));
+    assert!(sent(&outputs, 1)[0].updates.contains(&me), "the accuser is told first");
     for _ in 0..100 {
-        tell(&mut swim, now, says(1, vec![about_me(1)], GossipBody::Gossip));
+        tell(&mut swim, now, message_from(1, vec![about_me(1)], GossipBody::Gossip));
     }
-    assert_eq!(swim.me().stamp().version, 1);
+    assert_eq!(swim.local_record().stamp().version, 1);
     wake(&mut swim, now + ms(100));
-    assert_eq!(swim.me().stamp().version, 2);
+    assert_eq!(swim.local_record().stamp().version, 2);
     // Accusations of an earlier version are answered, and not refuted again.
-    let told = tell(&mut swim, now + ms(300), says(1, vec![about_me(0); 32], GossipBody::Gossip));
-    assert_eq!((swim.me().stamp().version, sent(&told, 1).len()), (2, 1));
+    let outputs =
+        tell(&mut swim, now + ms(300), message_from(1, vec![about_me(0); 32], GossipBody::Gossip));
+    assert_eq!((swim.local_record().stamp().version, sent(&outputs, 1).len()), (2, 1));
     // A version that was never signed cannot be used up.
-    tell(&mut swim, now + ms(300), says(1, vec![about_me(u64::MAX)], GossipBody::Gossip));
-    assert_eq!(swim.me().stamp().version, 2);
+    tell(&mut swim, now + ms(300), message_from(1, vec![about_me(u64::MAX)], GossipBody::Gossip));
+    assert_eq!(swim.local_record().stamp().version, 2);
 }
 
 #[test]
 fn later_incarnation_replaces_earlier_incarnation() {
     let (mut swim, now) = swim(9, Config::default());
     let updates = vec![Update::Presence(seen(Address(9), 2, 0))];
-    let told = tell(&mut swim, now, says(9, updates, GossipBody::Gossip));
+    let outputs = tell(&mut swim, now, message_from(9, updates, GossipBody::Gossip));
     let node_9 = node(Address(9));
     let gone = Event::Gone { node: node_9, life: 1, how: DepartureKind::Crashed };
-    assert_eq!(events(&told), [gone, Event::Returned { node: node_9, life: 2 }]);
+    assert_eq!(events(&outputs), [gone, Event::Returned { node: node_9, life: 2 }]);
     let updates = vec![Update::Presence(seen(Address(9), 1, 7))];
-    assert_eq!(events(&tell(&mut swim, now, says(1, updates, GossipBody::Gossip))), []);
+    assert_eq!(events(&tell(&mut swim, now, message_from(1, updates, GossipBody::Gossip))), []);
 }
 
 #[test]
 fn node_raises_incarnation_above_later_one_known_to_mesh() {
     let (mut swim, now) = swim(9, Config::default());
     let hear = |swim: &mut Swim, at, life| {
-        tell(swim, at, says(1, vec![Update::Presence(seen(ME, life, 3))], GossipBody::Gossip))
+        tell(
+            swim,
+            at,
+            message_from(1, vec![Update::Presence(seen(ME, life, 3))], GossipBody::Gossip),
+        )
     };
-    let told = hear(&mut swim, now, 600);
-    assert!(told.contains(&Output::Exceeded { life: 601 }), "{told:?}");
-    assert_eq!(swim.me().stamp(), RecordVersion { life: 601, version: 0 });
+    let outputs = hear(&mut swim, now, 600);
+    assert!(outputs.contains(&Output::Exceeded { incarnation: 601 }), "{outputs:?}");
+    assert_eq!(swim.local_record().stamp(), RecordVersion { life: 601, version: 0 });
     assert_eq!(hear(&mut swim, now, 600), []);
     // Another process with this key does the same. Only one of the two goes on with it.
-    let told = hear(&mut swim, now + secs(60), 602);
-    assert!(told.contains(&Output::Superseded { life: 602 }), "{told:?}");
-    assert_eq!(swim.me().stamp().life, 601);
-    assert!(hear(&mut swim, now + secs(4_000), 602).contains(&Output::Exceeded { life: 603 }));
+    let outputs = hear(&mut swim, now + secs(60), 602);
+    assert!(outputs.contains(&Output::Superseded { incarnation: 602 }), "{outputs:?}");
+    assert_eq!(swim.local_record().stamp().life, 601);
+    assert!(
+        hear(&mut swim, now + secs(4_000), 602).contains(&Output::Exceeded { incarnation: 603 })
+    );
     // No incarnation is greater than the maximum.
-    let told = hear(&mut swim, now + secs(9_000), u64::MAX);
-    assert!(told.contains(&Output::Superseded { life: u64::MAX }), "{told:?}");
+    let outputs = hear(&mut swim, now + secs(9_000), u64::MAX);
+    assert!(outputs.contains(&Output::Superseded { incarnation: u64::MAX }), "{outputs:?}");
 }
 
 #[test]
 fn malformed_messages_are_reported_as_violations() {
     let (mut swim, now) = swim(9, Config::default());
-    let mut offends = |body| offences(&tell(&mut swim, now, says(1, Vec::new(), body)));
+    let mut offends = |body| offences(&tell(&mut swim, now, message_from(1, Vec::new(), body)));
     assert_eq!(
         offends(GossipBody::Digest { sums: vec![0; BUCKETS + 1] }),
         [MembershipViolation::Digest]
@@ -301,15 +308,19 @@ fn departed_members_are_limited_and_orderly_leavers_evicted_first() {
             presence.leaving = number % 2 == 0;
             Arc::new(super::unsigned(presence))
         };
-        tell(&mut swim, now, says(number, vec![Update::Presence(farewell)], GossipBody::Gossip));
+        tell(
+            &mut swim,
+            now,
+            message_from(number, vec![Update::Presence(farewell)], GossipBody::Gossip),
+        );
         let down = claim(number, 1, AccusedStatus::Down, 12);
-        tell(&mut swim, now, says(12, vec![down], GossipBody::Gossip));
+        tell(&mut swim, now, message_from(12, vec![down], GossipBody::Gossip));
     }
     run_until(&mut swim, now + ms(10_000));
     let down = swim.departed().filter(|(_, status)| *status == MemberStatus::Down).count();
     assert_eq!((swim.departed().count(), down), (8, 6));
     assert_eq!(swim.stats().members, 0);
-    assert!(swim.stats().rumours <= 9, "of who is forgotten nothing is said");
+    assert!(swim.stats().broadcasts <= 9, "of who is forgotten nothing is said");
 }
 
 #[test]
@@ -324,7 +335,7 @@ fn memory_stays_constant_under_churn() {
         let (node, by) = (node(Address(address)), node(Address(1)));
         let stamp = RecordVersion { life, version: 0 };
         let claim = Update::Claim(Accusation { node, stamp, verdict: AccusedStatus::Down, by });
-        tell(&mut swim, now, says(1, vec![presence, claim], GossipBody::Gossip));
+        tell(&mut swim, now, message_from(1, vec![presence, claim], GossipBody::Gossip));
         now += ms(10);
         wake(&mut swim, now);
         assert!(swim.members.len() <= 200 && swim.departed.len() <= 256);
@@ -332,7 +343,7 @@ fn memory_stays_constant_under_churn() {
     run_until(&mut swim, now + ms(10_000));
     let stats = swim.stats();
     assert!(stats.departed <= 256 && stats.members <= 4, "{stats:?}");
-    assert!(stats.rumours <= 262, "{stats:?}");
+    assert!(stats.broadcasts <= 262, "{stats:?}");
     assert!(swim.probes.len() <= 64 && swim.indirect_pings.is_empty());
 }
 
@@ -341,12 +352,14 @@ fn changed_addresses_and_role_are_gossiped() {
     let (mut swim, now) = swim(3, Config::default());
     let addresses = contact(Address(77)).addresses;
     let role = super::MemberRole::Client;
-    tell(&mut swim, now, Input::Present { addresses: addresses.clone(), role });
-    assert_eq!(swim.me().stamp().version, 1);
-    tell(&mut swim, now, Input::Present { addresses, role });
-    assert_eq!(swim.me().stamp().version, 1, "it is no news");
-    let told = wake(&mut swim, now + ms(50));
-    assert!(sent(&told, 1)[0].updates.contains(&Update::Presence(Arc::clone(swim.me()))));
+    tell(&mut swim, now, Input::ChangeRecord { addresses: addresses.clone(), role });
+    assert_eq!(swim.local_record().stamp().version, 1);
+    tell(&mut swim, now, Input::ChangeRecord { addresses, role });
+    assert_eq!(swim.local_record().stamp().version, 1, "it is no news");
+    let outputs = wake(&mut swim, now + ms(50));
+    assert!(
+        sent(&outputs, 1)[0].updates.contains(&Update::Presence(Arc::clone(swim.local_record())))
+    );
 }
 
 #[test]
@@ -361,7 +374,8 @@ fn restarted_machine_reports_only_members_that_departed_meanwhile() {
     });
     swim.resume(now, held.collect());
     assert_eq!(swim.members().count(), 5);
-    let mut told = events(&tell(&mut swim, now, Input::Join { seeds: vec![contact(Address(1))] }));
+    let mut reported =
+        events(&tell(&mut swim, now, Input::Join { seeds: vec![contact(Address(1))] }));
     let presence = |number, life| Update::Presence(seen(Address(number), life, 0));
     let updates = vec![
         presence(1, 1),
@@ -371,23 +385,23 @@ fn restarted_machine_reports_only_members_that_departed_meanwhile() {
         presence(3, 1),
         claim(3, 0, AccusedStatus::Down, 1),
     ];
-    told.extend(events(&tell(&mut swim, now, says(1, updates, GossipBody::Gossip))));
+    reported.extend(events(&tell(&mut swim, now, message_from(1, updates, GossipBody::Gossip))));
     while swim.member(node(Address(3))).is_some() || swim.member(node(Address(4))).is_some() {
         now = swim.poll_timeout().expect("suspects have their time").0.max(now);
         let outputs = wake(&mut swim, now);
-        told.extend(events(&outputs));
+        reported.extend(events(&outputs));
         // All others answer.
         for number in [1, 2, 5, 6] {
             for message in sent(&outputs, number) {
                 if let GossipBody::Ping { nonce } = message.body {
-                    let answer = says(number, Vec::new(), GossipBody::Ack { nonce });
-                    told.extend(events(&tell(&mut swim, now, answer)));
+                    let answer = message_from(number, Vec::new(), GossipBody::Ack { nonce });
+                    reported.extend(events(&tell(&mut swim, now, answer)));
                 }
             }
         }
     }
     let of = |number: u32| {
-        let about = told.iter().filter(move |event| event.node() == node(Address(number)));
+        let about = reported.iter().filter(move |event| event.node() == node(Address(number)));
         about.filter(|event| !matches!(event, Event::Suspected { .. } | Event::Cleared { .. }))
     };
     let crashed = |number, life| Event::Gone {
@@ -395,7 +409,7 @@ fn restarted_machine_reports_only_members_that_departed_meanwhile() {
         life,
         how: DepartureKind::Crashed,
     };
-    assert_eq!(of(1).count(), 0, "{told:?}");
+    assert_eq!(of(1).count(), 0, "{reported:?}");
     let returned = Event::Returned { node: node(Address(2)), life: 2 };
     assert_eq!(of(2).collect::<Vec<_>>(), [&crashed(2, 1), &returned]);
     assert_eq!(of(3).collect::<Vec<_>>(), [&crashed(3, 1)]);
@@ -410,13 +424,17 @@ fn departed_members_are_forgotten_after_an_hour_except_the_latest() {
         let mut presence = super::presence(Address(number), 1, 1);
         presence.leaving = true;
         let farewell = vec![Update::Presence(Arc::new(super::unsigned(presence)))];
-        tell(&mut swim, now + secs(number.into()), says(number, farewell, GossipBody::Gossip));
+        tell(
+            &mut swim,
+            now + secs(number.into()),
+            message_from(number, farewell, GossipBody::Gossip),
+        );
     }
     wake(&mut swim, now + secs(3_500));
     assert_eq!(swim.departed_len(), 30);
     wake(&mut swim, now + secs(3_700));
     let remembered: Vec<u32> =
-        (1..=30).filter(|number| swim.seen(node(Address(*number))).is_some()).collect();
+        (1..=30).filter(|number| swim.record(node(Address(*number))).is_some()).collect();
     assert_eq!(remembered, Vec::from_iter(23..=30));
 }
 
@@ -451,10 +469,10 @@ fn seed_is_not_pinged_at_address_of_another_member() {
 }
 
 #[test]
-fn digest_of_settled_node_has_no_record_and_its_receiver_asks_for_a_missing_one() {
+fn digest_of_settled_node_has_no_record_and_its_receiver_requests_a_missing_one() {
     let config = Config { probe_interval: ms(600_000), ..Config::default() };
     let (mut swim, now) = swim(1, config);
-    tell(&mut swim, now, Input::Found);
+    tell(&mut swim, now, Input::SetFounder);
     run_until(&mut swim, now + ms(20_000));
     swim.broadcasts = Default::default();
     let now = now + ms(60_000);
@@ -462,6 +480,6 @@ fn digest_of_settled_node_has_no_record_and_its_receiver_asks_for_a_missing_one(
     let is_digest = |message: &&Message| matches!(message.body, GossipBody::Digest { .. });
     let digest = sent(&outputs, 1).into_iter().find(is_digest).unwrap();
     assert_eq!(digest.updates, []);
-    let outputs = tell(&mut swim, now, says(8, Vec::new(), digest.body.clone()));
+    let outputs = tell(&mut swim, now, message_from(8, Vec::new(), digest.body.clone()));
     assert_eq!(sent(&outputs, 8)[0].body, GossipBody::Ask { nodes: vec![node(Address(8))] });
 }

@@ -34,12 +34,12 @@ fn node_without_seeds_knows_members_after_trying_remembered_nodes() {
     let mut swim = machine(Address(0), 1, Config::default(), SeededRng::from_seed(1));
     swim.handle(now, Input::Join { seeds: Vec::new() });
     assert!(!swim.knows_members(), "seeds may be dialled still");
-    swim.handle(now, Input::Found);
+    swim.handle(now, Input::SetFounder);
     assert!(swim.knows_members());
 
     let mut swim = machine(Address(0), 1, Config::default(), SeededRng::from_seed(1));
     swim.handle(now, Input::Join { seeds: vec![contact(Address(1))] });
-    swim.handle(now, Input::Found);
+    swim.handle(now, Input::SetFounder);
     assert!(!swim.knows_members());
     let end = now + secs(30);
     while let Some((at, _)) = swim.poll_timeout().filter(|(at, _)| *at < end) {

@@ -11,7 +11,7 @@ use macula_core::sim::Address;
 
 use super::super::GossipBody;
 use super::super::swim::Timer;
-use super::directed::{says, sent, swim, tell, wake};
+use super::directed::{message_from, sent, swim, tell, wake};
 use super::{Config, Input, Output, Swim, contact, machine, node, place, presence, seen, unsigned};
 use crate::membership::DepartureKind;
 use crate::membership::update::{NodeRecord, Proof, SignedNodeRecord, Update};
@@ -68,11 +68,11 @@ impl LocalNode {
     }
 
     pub(super) fn receive(&mut self, from: u32, body: GossipBody) -> Vec<Output> {
-        self.input(says(from, Vec::new(), body))
+        self.input(message_from(from, Vec::new(), body))
     }
 
     pub(super) fn gossip(&mut self, from: u32, updates: Vec<Update>) -> Vec<Output> {
-        self.input(says(from, updates, GossipBody::Gossip))
+        self.input(message_from(from, updates, GossipBody::Gossip))
     }
 
     /// Lets time pass, and handles each deadline on time.

@@ -66,7 +66,7 @@ fn updates_are_pushed_at_once_and_then_every_50_ms() {
 fn idle_node_neither_pushes_nor_probes() {
     let mut local = LocalNode::idle(Config::default());
     local.gossip(1, vec![alive(1, 1, 0)]);
-    assert_eq!(local.input(Input::Lost { node: id(1) }), []);
+    assert_eq!(local.input(Input::Disconnected { node: id(1) }), []);
     assert_eq!(local.swim.poll_timeout(), None);
 }
 

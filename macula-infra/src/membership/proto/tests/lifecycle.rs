@@ -39,7 +39,7 @@ fn accuse(local: &mut LocalNode, by: u32, version: u64) -> Vec<Output> {
 fn founder_knows_members_after_three_unanswered_attempts() {
     let mut local = LocalNode::idle(Config::default());
     local.join(&[1]);
-    local.input(Input::Found);
+    local.input(Input::SetFounder);
     for unanswered in 1..=3 {
         assert_eq!(receivers(&local.fire(Timer::Join)), [1]);
         assert_eq!(local.swim.knows_members(), unanswered == 3);
@@ -83,15 +83,15 @@ fn connected_node_is_contacted_only_if_unknown_or_down() {
     for (number, expected) in
         [(0, None), (1, None), (2, Some(GossipBody::Gossip)), (3, Some(ask_for(3)))]
     {
-        let outputs = local.input(Input::Met { node: id(number) });
+        let outputs = local.input(Input::Connected { node: id(number) });
         assert_eq!(bodies(&outputs, number), expected.as_slice(), "node {number}");
     }
     local.input(Input::Leave);
-    assert_eq!(local.input(Input::Met { node: id(3) }), []);
+    assert_eq!(local.input(Input::Connected { node: id(3) }), []);
 }
 
 #[test]
-fn delayed_refutation_answers_first_eight_accusers() {
+fn delayed_refutation_responds_to_first_eight_accusers() {
     let mut local = LocalNode::new(9);
     accuse(&mut local, 1, 0);
     for accuser in 1..=9 {
@@ -112,7 +112,7 @@ fn delayed_refutation_exceeds_own_record_of_later_version() {
     local.gossip(1, vec![alive(0, 5, 7)]);
     accuse(&mut local, 1, 1);
     local.advance(ms(100));
-    assert_eq!(local.swim.me().stamp().version, 8);
+    assert_eq!(local.swim.local_record().stamp().version, 8);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn own_record_of_later_version_is_requested_and_exceeded() {
     for (received, version) in [(0, 0), (7, 8), (7, 8), (8, 8)] {
         local.gossip(1, vec![alive(0, 5, received)]);
         local.advance(secs(1));
-        assert_eq!(local.swim.me().stamp(), RecordVersion { life: 5, version });
+        assert_eq!(local.swim.local_record().stamp(), RecordVersion { life: 5, version });
     }
 }
 
@@ -130,10 +130,10 @@ fn own_record_of_later_version_is_requested_and_exceeded() {
 fn incarnation_is_raised_once_an_hour_and_rival_is_reported_once() {
     let mut local = LocalNode::new(1);
     for (wait, incarnation, expected) in [
-        (0, 6, Some(Output::Exceeded { life: 7 })),
-        (0, 8, Some(Output::Superseded { life: 8 })),
+        (0, 6, Some(Output::Exceeded { incarnation: 7 })),
+        (0, 8, Some(Output::Superseded { incarnation: 8 })),
         (3_599_999, 8, None),
-        (1, 8, Some(Output::Exceeded { life: 9 })),
+        (1, 8, Some(Output::Exceeded { incarnation: 9 })),
     ] {
         local.advance(ms(wait));
         assert_eq!(local.gossip(1, vec![alive(0, incarnation, 0)]), expected.as_slice());
@@ -153,8 +153,8 @@ fn record_is_signed_again_once_after_certificate_renewal() {
 fn record_is_signed_again_after_change_of_address_or_role_alone() {
     for (address, role) in [(7, MemberRole::Server), (0, MemberRole::Client)] {
         let (mut local, addresses) = (LocalNode::new(1), contact(Address(address)).addresses);
-        local.input(Input::Present { addresses: addresses.clone(), role });
-        let record = local.swim.me().presence();
+        local.input(Input::ChangeRecord { addresses: addresses.clone(), role });
+        let record = local.swim.local_record().presence();
         assert_eq!(
             (record.stamp.version, &record.contact.addresses, record.role),
             (1, &addresses, role)

@@ -20,7 +20,7 @@ fn detections(plan: Plan, crashes: u32) -> Vec<Duration> {
     let nodes = plan.nodes;
     let mut sim = plan.begin();
     let mut crashed: Vec<(Address, Duration)> = Vec::new();
-    let mut told: Vec<Duration> = Vec::new();
+    let mut delays: Vec<Duration> = Vec::new();
     sim.run_until(ms(1_500)).unwrap();
     for number in 0..crashes {
         let address = Address(2 + number * 7);
@@ -34,22 +34,22 @@ fn detections(plan: Plan, crashes: u32) -> Vec<Duration> {
         assert_eq!(how, DepartureKind::Crashed);
         let found = crashed.iter().find(|(address, _)| node(*address) == gone);
         let (_, at) = found.unwrap_or_else(|| panic!("{gone:?} is gone and runs"));
-        told.push(sighting.at - *at);
+        delays.push(sighting.at - *at);
     }
     let views: usize = (0..crashes).map(|later| usize::try_from(nodes - 1 - later).unwrap()).sum();
     // A node that crashes itself may have detected earlier crashes, or not.
     let most = views + usize::try_from(crashes * crashes / 2).unwrap();
     assert!(is_whole(&sim), "somebody has not noticed");
-    assert!((views - most.abs_diff(views)..=most).contains(&told.len()), "{}", told.len());
-    told.sort_unstable();
-    told
+    assert!((views - most.abs_diff(views)..=most).contains(&delays.len()), "{}", delays.len());
+    delays.sort_unstable();
+    delays
 }
 
 #[test]
 fn crash_is_detected_by_all_nodes_within_five_seconds() {
     let (nodes, crashes) = if full() { (1_000, 100) } else { (200, 5) };
-    let told = detections(Plan::new(1, nodes), crashes);
-    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|part| quantile(&told, part));
+    let delays = detections(Plan::new(1, nodes), crashes);
+    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|part| quantile(&delays, part));
     println!("{nodes} nodes, {crashes} crashes: gone after p50 {p50:?}, p99 {p99:?}, max {max:?}");
     assert!(p99 < secs(5), "{p99:?}");
 }
@@ -57,10 +57,10 @@ fn crash_is_detected_by_all_nodes_within_five_seconds() {
 #[test]
 fn simulation_detects_confirmations_without_effect() {
     let bug = Some(MembershipDefect::ConfirmationsDoNotShorten);
-    let told = detections(Plan { bug, ..Plan::new(1, 100) }, 10);
-    assert!(quantile(&told, 0.99) > secs(5), "the planted bug is not found");
-    let told = detections(Plan::new(1, 100), 10);
-    assert!(quantile(&told, 0.99) < secs(5));
+    let delays = detections(Plan { bug, ..Plan::new(1, 100) }, 10);
+    assert!(quantile(&delays, 0.99) > secs(5), "the planted bug is not found");
+    let delays = detections(Plan::new(1, 100), 10);
+    assert!(quantile(&delays, 0.99) < secs(5));
 }
 
 #[test]
@@ -109,13 +109,13 @@ fn leaving_node_is_reported_as_left_and_not_as_crashed() {
     let seen = sim.take_seen();
     let departed = seen.iter().filter(|sighting| sighting.what == Saw::Departed).count();
     let left = Event::Gone { node: node(Address(7)), life: 1, how: DepartureKind::Left };
-    let told: Vec<Duration> = seen
+    let delays: Vec<Duration> = seen
         .iter()
         .filter(|sighting| sighting.what == Saw::Event(left))
         .map(|sighting| sighting.at - secs(2))
         .collect();
-    assert_eq!((departed, told.len(), seen.len()), (1, 49, 50), "{seen:?}");
-    assert!(told.iter().all(|at| *at < secs(1)), "{told:?}");
+    assert_eq!((departed, delays.len(), seen.len()), (1, 49, 50), "{seen:?}");
+    assert!(delays.iter().all(|at| *at < secs(1)), "{delays:?}");
     // No node pings it again.
     assert!(sim.machines().all(|(_, swim)| swim.departed.down_len() == 0));
 }

@@ -119,8 +119,8 @@ impl Model {
                 let message = Message { updates: Vec::new(), body: GossipBody::Ack { nonce } };
                 Input::Message { from: node(from), message }
             }
-            Op::Hint(address, 0) => Input::Lost { node: node(address) },
-            Op::Hint(address, 1) => Input::Met { node: node(address) },
+            Op::Hint(address, 0) => Input::Disconnected { node: node(address) },
+            Op::Hint(address, 1) => Input::Connected { node: node(address) },
             Op::Hint(address, 2) => {
                 let (received_at, round_trip) = (self.now, ms(300));
                 Input::Traffic { node: node(address), incarnation: 2, received_at, round_trip }
@@ -128,7 +128,7 @@ impl Model {
             Op::Hint(address, _) => Input::Undelivered { to: node(address) },
             Op::Present(number) => {
                 let addresses = contact(Address(number)).addresses;
-                Input::Present { addresses, role: MemberRole::Client }
+                Input::ChangeRecord { addresses, role: MemberRole::Client }
             }
             Op::Leave => Input::Leave,
             Op::Wait(_) => return None,
@@ -181,7 +181,7 @@ impl Model {
         }
         let swim = &self.swim;
         assert!(swim.members.len() <= 8 && swim.departed.len() <= 4);
-        assert!(swim.stats().rumours <= 8 + 4 + 1, "{:?}", swim.stats());
+        assert!(swim.stats().broadcasts <= 8 + 4 + 1, "{:?}", swim.stats());
         assert!(swim.probes.len() == swim.probed.len() && swim.indirect_pings.len() <= 256);
         for (node, member) in &swim.members {
             assert_ne!(*node, swim.local.node(), "a member of itself");

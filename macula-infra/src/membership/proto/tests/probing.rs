@@ -42,7 +42,7 @@ fn probe_after_undelivered_message_fails_after_three_response_timeouts() {
 fn probe_measures_round_trip_only_without_retransmission() {
     for (delay, expected) in [(299, Some(ms(299))), (300, None)] {
         let mut local = LocalNode::new(1);
-        let nonce = ping_to(&local.input(Input::Lost { node: id(1) }), 1).unwrap();
+        let nonce = ping_to(&local.input(Input::Disconnected { node: id(1) }), 1).unwrap();
         local.advance(ms(delay));
         local.receive(1, GossipBody::Ack { nonce });
         assert_eq!(local.swim.probe_round_trip(), expected);
@@ -53,7 +53,7 @@ fn probe_measures_round_trip_only_without_retransmission() {
 fn indirect_probe_is_extended_by_slow_connection_and_ended_by_later_packet() {
     let mut local = LocalNode::new(1);
     let sent_at = local.now;
-    let nonce = ping_to(&local.input(Input::Lost { node: id(1) }), 1).unwrap();
+    let nonce = ping_to(&local.input(Input::Disconnected { node: id(1) }), 1).unwrap();
     local.advance(ms(300));
     for round_trip_ms in [400, 1] {
         local.input(traffic(sent_at, round_trip_ms));

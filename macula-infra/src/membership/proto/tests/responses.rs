@@ -4,27 +4,34 @@ use macula_core::sim::Address;
 
 use super::super::super::update::{AccusedStatus, MemberStatus, Update};
 use super::super::GossipBody;
-use super::directed::{claim, says, sent, swim, tell};
+use super::directed::{claim, message_from, sent, swim, tell};
 use super::{Config, Input, MembershipViolation, Output, node, secs};
 
 fn ping_request(nonce: u64) -> Input {
-    says(1, Vec::new(), GossipBody::PingReq { nonce, target: node(Address(2)), wait: secs(1) })
+    message_from(
+        1,
+        Vec::new(),
+        GossipBody::PingReq { nonce, target: node(Address(2)), wait: secs(1) },
+    )
 }
 
 #[test]
 fn probe_rejects_responses_of_member_that_was_not_asked() {
     let (mut swim, now) = swim(3, Config::default());
-    tell(&mut swim, now, Input::Lost { node: node(Address(2)) });
+    tell(&mut swim, now, Input::Disconnected { node: node(Address(2)) });
     tell(&mut swim, now, ping_request(7));
     let own = *swim.probes.iter().find(|(_, of)| of.target == node(Address(2))).unwrap().0;
     let relayed = *swim.indirect_pings.keys().next().unwrap();
-    let offence = Output::Misbehaved { peer: node(Address(3)), why: MembershipViolation::Answer };
+    let offence = Output::Misbehaved {
+        peer: node(Address(3)),
+        reason: MembershipViolation::UnexpectedResponse,
+    };
     for body in [
         GossipBody::Ack { nonce: own },
         GossipBody::Nack { nonce: own },
         GossipBody::Ack { nonce: relayed },
     ] {
-        let outputs = tell(&mut swim, now, says(3, Vec::new(), body));
+        let outputs = tell(&mut swim, now, message_from(3, Vec::new(), body));
         assert!(outputs.contains(&offence), "{outputs:?}");
     }
     assert!(swim.probes.contains_key(&own) && swim.indirect_pings.contains_key(&relayed));
@@ -43,10 +50,10 @@ fn accusation_is_sent_in_same_message_as_its_record() {
     tell(
         &mut swim,
         now,
-        says(1, vec![claim(64, 0, AccusedStatus::Suspect, 1)], GossipBody::Gossip),
+        message_from(1, vec![claim(64, 0, AccusedStatus::Suspect, 1)], GossipBody::Gossip),
     );
     let nodes = (1..=64).map(Address).map(node).collect();
-    let outputs = tell(&mut swim, now, says(1, Vec::new(), GossipBody::Ask { nodes }));
+    let outputs = tell(&mut swim, now, message_from(1, Vec::new(), GossipBody::Ask { nodes }));
     let GossipBody::Tell { updates } = &sent(&outputs, 1)[1].body else { panic!("{outputs:?}") };
     let [Update::Presence(record), Update::Claim(accusation)] = &updates[..] else {
         panic!("{updates:?}")

@@ -32,7 +32,7 @@ impl Ledger {
             Saw::Exceeded(life) | Saw::Superseded(life) => {
                 panic!("{address:?} hears of its later life {life}")
             }
-            Saw::Misbehaved(peer, why) => panic!("{address:?} accuses {peer:?} of {why:?}"),
+            Saw::Misbehaved(peer, reason) => panic!("{address:?} accuses {peer:?} of {reason:?}"),
         };
         self.events += 1;
         assert_ne!(event.node(), node(*address), "{address:?} is told of itself");

@@ -8,7 +8,7 @@ use macula_core::sim::Address;
 use super::super::super::event::{DepartureKind, Event};
 use super::super::super::update::AccusedStatus;
 use super::super::GossipBody;
-use super::directed::{claim, events, says, sent, swim, tell, wake};
+use super::directed::{claim, events, message_from, sent, swim, tell, wake};
 use super::{Config, Input, Output, Swim, ms, node, secs};
 
 /// Member that responds to no ping. The others respond at once.
@@ -50,7 +50,7 @@ impl Observer {
                     GossipBody::PingReq { nonce, .. } => GossipBody::Nack { nonce },
                     _ => continue,
                 };
-                seen.extend(self.tell(says(number, Vec::new(), response)));
+                seen.extend(self.tell(message_from(number, Vec::new(), response)));
             }
         }
         for output in outputs {
@@ -94,7 +94,8 @@ impl Observer {
     }
 
     fn report_slow_member_down(&mut self) {
-        let report = says(2, vec![claim(SLOW, 0, AccusedStatus::Down, 2)], GossipBody::Gossip);
+        let report =
+            message_from(2, vec![claim(SLOW, 0, AccusedStatus::Down, 2)], GossipBody::Gossip);
         assert_eq!(self.tell(report), [suspected()]);
     }
 }
@@ -167,7 +168,7 @@ fn timeout_of_member_shrinks_after_fast_response() {
     }
     observer.until_probed();
     let (nonce, _) = observer.swim.probes.iter().find(|(_, probe)| probe.target == slow).unwrap();
-    let response = says(SLOW, Vec::new(), GossipBody::Ack { nonce: *nonce });
+    let response = message_from(SLOW, Vec::new(), GossipBody::Ack { nonce: *nonce });
     assert_eq!(observer.tell(response), []);
     assert_eq!(observer.swim.response_timeout(slow), ms(100));
 }

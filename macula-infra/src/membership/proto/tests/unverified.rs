@@ -11,7 +11,7 @@ use super::super::super::event::Event;
 use super::super::super::update::{RecordVersion, Update};
 use super::super::table::bucket;
 use super::super::{DigestEntry, GossipBody, ViewPage};
-use super::directed::{events, says, sent, swim, tell, wake};
+use super::directed::{events, message_from, sent, swim, tell, wake};
 use super::mesh::full;
 use super::{
     Config, Input, MembershipDefect, Mesh, Message, Output, Swim, acquaint, contact, machine, ms,
@@ -165,7 +165,7 @@ fn check(swim: &Swim, nodes: u32) -> Result<(), String> {
     let is_real = |node: NodeId| place(node).0 < nodes;
     let departed = swim.departed().map(|(record, _)| record.node());
     let mut counted = swim.members().map(|(record, _)| record.node()).chain(departed);
-    if counted.any(|node| !is_real(node)) || stats.rumours > 64 || stats.unverified > 256 + 16 {
+    if counted.any(|node| !is_real(node)) || stats.broadcasts > 64 || stats.unverified > 256 + 16 {
         return Err(format!("invented nodes count: {stats:?}"));
     }
     Ok(())
@@ -175,10 +175,11 @@ fn check(swim: &Swim, nodes: u32) -> Result<(), String> {
 fn membership_admits_newcomers_while_member_invents_nodes() {
     let (seeds, mixed_seeds) = if full() { (200, 50) } else { (2, 1) };
     for seed in 0..seeds {
-        invents::<0>(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        invents::<0>(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
     }
     for seed in 0..mixed_seeds {
-        invents::<10>(seed).unwrap_or_else(|why| panic!("seed {seed}, with old nodes: {why}"));
+        invents::<10>(seed)
+            .unwrap_or_else(|reason| panic!("seed {seed}, with old nodes: {reason}"));
     }
 }
 
@@ -186,7 +187,7 @@ fn membership_admits_newcomers_while_member_invents_nodes() {
 fn check_detects_invented_members() {
     let found = |bug| {
         let (mut swim, now) = swim(3, Config { bug, ..Config::default() });
-        tell(&mut swim, now, says(1, (0..8).map(invented).collect(), GossipBody::Gossip));
+        tell(&mut swim, now, message_from(1, (0..8).map(invented).collect(), GossipBody::Gossip));
         check(&swim, 30)
     };
     assert_eq!(found(None), Ok(()));
@@ -197,18 +198,19 @@ fn check_detects_invented_members() {
 fn reported_node_without_certificate_counts_after_its_own_message() {
     let (mut swim, now) = swim(3, Config::default());
     let stranger = Address(INVENTED);
-    let told = tell(&mut swim, now, says(1, vec![invented(0)], GossipBody::Gossip));
-    assert_eq!((events(&told), swim.stats().unverified), (Vec::new(), 1));
+    let outputs = tell(&mut swim, now, message_from(1, vec![invented(0)], GossipBody::Gossip));
+    assert_eq!((events(&outputs), swim.stats().unverified), (Vec::new(), 1));
     // The node is asked for its record, and no member is told of it.
     let ask = GossipBody::Ask { nodes: vec![node(stranger)] };
-    assert_eq!(sent(&told, INVENTED)[0].body, ask);
-    let told = wake(&mut swim, now + ms(100));
-    let gossip = (1..=3).flat_map(|member| sent(&told, member));
+    assert_eq!(sent(&outputs, INVENTED)[0].body, ask);
+    let outputs = wake(&mut swim, now + ms(100));
+    let gossip = (1..=3).flat_map(|member| sent(&outputs, member));
     let mut updates = gossip.flat_map(|message| &message.updates);
-    assert!(!updates.any(|update| update.node() == node(stranger)), "{told:?}");
+    assert!(!updates.any(|update| update.node() == node(stranger)), "{outputs:?}");
     let updates = vec![invented(0)];
-    let told = tell(&mut swim, now, says(INVENTED, Vec::new(), GossipBody::Tell { updates }));
-    assert_eq!(events(&told), [Event::Joined { node: node(stranger), life: 1 }]);
+    let outputs =
+        tell(&mut swim, now, message_from(INVENTED, Vec::new(), GossipBody::Tell { updates }));
+    assert_eq!(events(&outputs), [Event::Joined { node: node(stranger), life: 1 }]);
     assert_eq!(swim.stats().unverified, 0);
 }
 
@@ -218,7 +220,7 @@ fn member_can_report_an_eighth_of_unverified_nodes() {
     let mut report = |from, first| {
         let refused = swim.stats().refused;
         let updates = (first..first + 32).map(invented).collect();
-        tell(&mut swim, now, says(from, updates, GossipBody::Gossip));
+        tell(&mut swim, now, message_from(from, updates, GossipBody::Gossip));
         (swim.stats().unverified, swim.stats().refused - refused)
     };
     assert_eq!(report(1, 0), (10, 22));
@@ -242,16 +244,16 @@ fn fewer_unverified_nodes_are_contacted_after_failures() {
         // The member answers, and reports further nodes that do not exist.
         let updates = (number..number + 8).map(invented).collect();
         number += 8;
-        let mut told = tell(&mut swim, now, says(1, updates, GossipBody::Gossip));
+        let mut outputs = tell(&mut swim, now, message_from(1, updates, GossipBody::Gossip));
         now = swim.poll_timeout().unwrap().0.max(now);
-        told.extend(wake(&mut swim, now));
-        for message in sent(&told, 1) {
+        outputs.extend(wake(&mut swim, now));
+        for message in sent(&outputs, 1) {
             if let GossipBody::Ping { nonce } = message.body {
-                tell(&mut swim, now, says(1, Vec::new(), GossipBody::Ack { nonce }));
+                tell(&mut swim, now, message_from(1, Vec::new(), GossipBody::Ack { nonce }));
             }
         }
         let is_invented = |output: &&Output| matches!(output, Output::Send { to, .. } if place(to.node).0 >= INVENTED);
-        contacted += told.iter().filter(is_invented).count();
+        contacted += outputs.iter().filter(is_invented).count();
     }
     assert!((4..30).contains(&contacted), "{contacted} in ten minutes");
 }

@@ -353,13 +353,13 @@ fn build(
     #[cfg(test)]
     let realm = config.claims.map_or(realm, |name| *RealmId::named(&name).as_bytes());
     let listen = listening(&discovery, &sockets, &own, reservations > 0);
-    let arrived = pool.clone();
+    let adopter = pool.clone();
     let endpoint = transport::worker(EndpointParts {
         config: transport,
         sockets: Arc::clone(&sockets),
         me: LocalNode { credentials: credentials.clone(), incarnation, listen, realm, seed },
         current: slot,
-        sink: Arc::new(move |connection, gone| arrived.arrived(connection, gone)),
+        sink: Arc::new(move |connection, gone| adopter.adopt(connection, gone)),
     })?;
     let entropy = move || seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
     let (policy, handle) = pool::worker(pool.clone(), config.pool, entropy)?.split();

@@ -175,7 +175,7 @@ impl Effects<Traversal> for NatEffects {
             }
             Output::Leave(conn) => {
                 ::metrics::counter!(metrics::STALLED).increment(1);
-                nat.connection(conn).iter().for_each(|link| pool.leave(link));
+                nat.connection(conn).iter().for_each(|link| pool.abandon(link));
             }
             Output::NetworkChanged => {
                 tracing::info!("the network of this node has changed");
@@ -247,7 +247,7 @@ impl NatEffects {
         );
         drop(tokio::spawn(async move {
             match dial.await {
-                Ok(connection) => pool.arrived(connection, gone),
+                Ok(connection) => pool.adopt(connection, gone),
                 Err(error) => {
                     tracing::debug!(peer = peer.short(), %error, "failed to dial a punched path");
                     inbox.push_unbounded(Input::DialFailed(token));

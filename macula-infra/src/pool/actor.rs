@@ -49,7 +49,7 @@ pub(crate) fn worker(
 pub(crate) struct PoolEffects {
     pool: Pool,
     dials: BTreeMap<AttemptId, CancellationToken>,
-    /// Number of peers at the last look.
+    /// Number of peers when the policy was last observed.
     peers: usize,
 }
 
@@ -65,26 +65,26 @@ impl Effects<Policy> for PoolEffects {
         let shared = &self.pool.0;
         match output {
             Output::Dial { attempt, peer, address } => self.dial(attempt, peer, address, inbox),
-            Output::Seek { peer } => {
+            Output::Resolve { peer } => {
                 let addresses = shared.book.upgrade_addresses(peer);
-                inbox.push_unbounded(Input::Found { peer, addresses });
+                inbox.push_unbounded(Input::Resolved { peer, addresses });
             }
             Output::Abort { attempt } => {
                 if let Some(dial) = self.dials.remove(&attempt) {
                     dial.cancel();
                 }
             }
-            Output::Grant { ticket, conn } => {
-                let caller = shared.registry.take_caller(ticket);
+            Output::Grant { request, conn } => {
+                let caller = shared.registry.take_caller(request);
                 if let (Some(caller), Some(link)) = (caller, shared.registry.get(conn)) {
                     // If the connection has ended meanwhile, the caller gets no response and repeats
                     // its request.
                     drop(caller.send(Ok(link)));
                 }
             }
-            Output::Deny { ticket, why } => {
-                if let Some(caller) = shared.registry.take_caller(ticket) {
-                    drop(caller.send(Err(why)));
+            Output::Deny { request, reason } => {
+                if let Some(caller) = shared.registry.take_caller(request) {
+                    drop(caller.send(Err(reason)));
                 }
             }
             Output::Use { peer, conn } => {
@@ -104,12 +104,12 @@ impl Effects<Policy> for PoolEffects {
                     });
                 }
             }
-            Output::Drain { conn, why } => {
+            Output::Drain { conn, reason } => {
                 if let Some(link) = shared.registry.get(conn) {
-                    link.drain(label(why));
+                    link.drain(label(reason));
                 }
             }
-            Output::Close { conn, why } => self.close(conn, why),
+            Output::Close { conn, reason } => self.close(conn, reason),
         }
     }
 
@@ -152,23 +152,23 @@ impl PoolEffects {
                     tracing::debug!(peer = peer.short(), "dial failed: {error}");
                     let (before, other) = (pool.successor_of(peer), other_node(&error));
                     pool.set_dial_error(peer, Some(FailedDial { text: error.to_string(), other }));
-                    inbox.push_unbounded(Input::DialFailed { attempt, fault: failure(&error) });
+                    inbox.push_unbounded(Input::DialFailed { attempt, failure: failure(&error) });
                     if let Some(other) = other.filter(|other| before != Some(*other)) {
-                        meet_successor(&pool, peer, address, other).await;
+                        connect_to_successor(&pool, peer, address, other).await;
                     }
                 }
             }
         }));
     }
 
-    fn close(&self, conn: ConnId, why: CloseReason) {
+    fn close(&self, conn: ConnId, reason: CloseReason) {
         if let Some(link) = self.pool.0.registry.get(conn) {
             let used = &self.pool.0.used;
             used.remove_if(&link.node(), |_, link| link.id == conn);
-            if let (CloseReason::Stale, Some(current)) = (why, used.get(&link.node())) {
+            if let (CloseReason::Stale, Some(current)) = (reason, used.get(&link.node())) {
                 current.tell_of_twin(link.peer());
             }
-            link.close(match why {
+            link.close(match reason {
                 CloseReason::Duplicate | CloseReason::Stale => CloseCode::Duplicate,
                 CloseReason::Overloaded | CloseReason::Surplus => CloseCode::Overloaded,
                 CloseReason::Stopping => CloseCode::Stopping,
@@ -194,9 +194,9 @@ const fn other_node(error: &DialError) -> Option<NodeId> {
 /// Connects to the node that has taken over a configured address, so that the address still leads to the mesh.
 ///
 /// Other addresses are left alone: a node of another mesh with the same authority may have got them.
-async fn meet_successor(pool: &Pool, peer: NodeId, address: SocketAddr, other: NodeId) {
-    let is_met = other == pool.node() || pool.0.used.contains_key(&other);
-    if is_met || !pool.0.book.is_configured(peer, address) {
+async fn connect_to_successor(pool: &Pool, peer: NodeId, address: SocketAddr, other: NodeId) {
+    let is_connected = other == pool.node() || pool.0.used.contains_key(&other);
+    if is_connected || !pool.0.book.is_configured(peer, address) {
         return;
     }
     match pool.dial_address(address).await {
@@ -224,8 +224,8 @@ const fn failure(error: &DialError) -> DialFailure {
     }
 }
 
-const fn label(why: CloseReason) -> &'static str {
-    match why {
+const fn label(reason: CloseReason) -> &'static str {
+    match reason {
         CloseReason::Idle => "idle",
         CloseReason::Evicted => "evicted",
         CloseReason::Lifetime => "lifetime",

@@ -30,7 +30,7 @@ const REPORTED_MAX: usize = 4;
 const PEERS_MAX: usize = 100_000;
 
 /// Maximum time for which the first dial of a reported public address waits for the peer's record.
-const RECORD_WAIT: Duration = Duration::from_secs(2);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Way in which a peer became known. If the book is full, the lower ones are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +38,7 @@ enum Origin {
     /// Third nodes have reported the peer.
     Reported,
     /// The peer is a member of the mesh, or was connected.
-    Met,
+    Known,
     /// The configuration or the program has its address. Never removed.
     Configured,
 }
@@ -110,9 +110,9 @@ struct AddressEntries {
     peers_max: usize,
     next_number: u64,
     /// True if this node or a peer of it has a loopback address.
-    has_machine: bool,
+    has_loopback: bool,
     /// True if this node or a peer of it has a link-local address.
-    has_link: bool,
+    has_link_local: bool,
     /// Wakes the dials that wait for a record.
     records: watch::Sender<()>,
 }
@@ -164,8 +164,8 @@ impl AddressEntries {
     /// Records that this node or a peer of it has this address.
     fn use_scope_of(&mut self, address: SocketAddr) {
         match AddressScope::of(address) {
-            AddressScope::Machine => self.has_machine = true,
-            AddressScope::Link => self.has_link = true,
+            AddressScope::Machine => self.has_loopback = true,
+            AddressScope::Link => self.has_link_local = true,
             AddressScope::None | AddressScope::Network => {}
         }
     }
@@ -174,8 +174,8 @@ impl AddressEntries {
     fn may_dial(&self, peer: NodeId, address: SocketAddr) -> bool {
         match AddressScope::of(address) {
             AddressScope::None => false,
-            AddressScope::Machine => self.has_machine,
-            AddressScope::Link => self.has_link,
+            AddressScope::Machine => self.has_loopback,
+            AddressScope::Link => self.has_link_local,
             AddressScope::Network => !is_overlay(address) || address == Overlay::address_of(peer),
         }
     }
@@ -209,8 +209,8 @@ impl AddressBook {
             removable: BTreeSet::new(),
             peers_max,
             next_number: 0,
-            has_machine: false,
-            has_link: false,
+            has_loopback: false,
+            has_link_local: false,
             records: watch::Sender::default(),
         })))
     }
@@ -234,19 +234,19 @@ impl AddressBook {
 
     /// Learns the addresses that a connected peer announces. An unspecified IP address is replaced
     /// with the one that the peer connected from.
-    pub(crate) fn learn(&self, peer: NodeId, seen: SocketAddr, listen: &[SocketAddr]) {
+    pub(crate) fn learn(&self, peer: NodeId, observed: SocketAddr, listen: &[SocketAddr]) {
         let mut entries = self.0.lock();
-        entries.use_scope_of(seen);
-        let Some(entry) = entries.entry(peer, Origin::Met) else { return };
+        entries.use_scope_of(observed);
+        let Some(entry) = entries.entry(peer, Origin::Known) else { return };
         entry.awaits_record = false;
         for announced in listen.iter().rev().filter(|announced| announced.port() != 0) {
             let is_specified = !announced.ip().is_unspecified();
-            if !is_specified && is_overlay(seen) {
+            if !is_specified && is_overlay(observed) {
                 continue;
             }
-            let ip = if is_specified { announced.ip() } else { seen.ip() };
+            let ip = if is_specified { announced.ip() } else { observed.ip() };
             // Ignores loopback addresses that a remote machine announces.
-            if ip.is_loopback() && !seen.ip().is_loopback() {
+            if ip.is_loopback() && !observed.ip().is_loopback() {
                 continue;
             }
             let address = SocketAddr::new(ip, announced.port());
@@ -266,7 +266,7 @@ impl AddressBook {
 
     /// Adds addresses that a member of the mesh has signed, and third nodes have forwarded.
     pub(crate) fn add_member(&self, peer: NodeId, addresses: &[SocketAddr]) {
-        self.0.lock().report(peer, addresses, Origin::Met);
+        self.0.lock().report(peer, addresses, Origin::Known);
     }
 
     /// Records all addresses that a member has verified so far. `None` for a release that verifies none.
@@ -274,9 +274,9 @@ impl AddressBook {
         let mut entries = self.0.lock();
         let verified = addresses.unwrap_or_default();
         if addresses.is_none() {
-            entries.entry(peer, Origin::Met);
+            entries.entry(peer, Origin::Known);
         }
-        entries.report(peer, verified, Origin::Met);
+        entries.report(peer, verified, Origin::Known);
         if let Some(entry) = entries.peers.get_mut(&peer) {
             verified.clone_into(&mut entry.verified);
             entry.awaits_record &= addresses.is_some_and(<[_]>::is_empty);
@@ -295,7 +295,7 @@ impl AddressBook {
     fn record_wait_left(&self, peer: NodeId) -> Option<Duration> {
         let (mut entries, now) = (self.0.lock(), TokioClock.now());
         let entry = entries.peers.get_mut(&peer).filter(|entry| entry.may_be_closed())?;
-        let deadline = *entry.record_deadline.get_or_insert(now + RECORD_WAIT);
+        let deadline = *entry.record_deadline.get_or_insert(now + RECORD_TIMEOUT);
         (now < deadline).then(|| deadline - now)
     }
 
@@ -310,7 +310,7 @@ impl AddressBook {
     /// whatever their scope.
     pub(crate) fn add_seed(&self, peer: NodeId, addresses: &[SocketAddr]) {
         let mut entries = self.0.lock();
-        if let Some(entry) = entries.entry(peer, Origin::Met) {
+        if let Some(entry) = entries.entry(peer, Origin::Known) {
             let usable = addresses.iter().filter(|address| address.port() != 0);
             usable.for_each(|address| entry.report(*address));
             entry.awaits_record = false;
@@ -376,7 +376,7 @@ impl AddressBook {
 
 #[cfg(test)]
 mod tests {
-    use super::{ADDRESSES_MAX, AddressBook, RECORD_WAIT, REPORTED_MAX};
+    use super::{ADDRESSES_MAX, AddressBook, RECORD_TIMEOUT, REPORTED_MAX};
     use crate::transport::overlay::Overlay;
     use futures_util::FutureExt as _;
     use macula_core::identity::{Keypair, NodeId};
@@ -451,8 +451,8 @@ mod tests {
         book.set_verified(node(5), None);
         (1..=5).for_each(|seed| book.add_hint(node(seed), &[at("192.0.2.2:7400")]));
         book.add_hint(node(6), &[at("10.0.0.1:7400"), at("[2001:db8::1]:7400")]);
-        tokio::time::timeout(RECORD_WAIT / 2, book.wait_for_record(node(1))).await.unwrap_err();
-        tokio::time::sleep(RECORD_WAIT / 2).await;
+        tokio::time::timeout(RECORD_TIMEOUT / 2, book.wait_for_record(node(1))).await.unwrap_err();
+        tokio::time::sleep(RECORD_TIMEOUT / 2).await;
         for seed in 1..=7 {
             assert_eq!(book.wait_for_record(node(seed)).now_or_never(), Some(()), "{seed}");
         }

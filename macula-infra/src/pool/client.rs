@@ -133,7 +133,7 @@ impl Pool {
     }
 
     /// Closes the connections to a dead incarnation of a peer, and to all earlier ones, at once.
-    pub(crate) fn lost(&self, peer: NodeId, incarnation: u64) {
+    pub(crate) fn close_incarnation(&self, peer: NodeId, incarnation: u64) {
         let is_lost = |link: &&Arc<PeerConnection>| {
             link.node() == peer && link.peer().incarnation <= incarnation
         };
@@ -193,8 +193,8 @@ impl Pool {
                 return Ok(acquired);
             }
         }
-        let why = "connections to the node close as soon as they open".to_owned();
-        Err(ConnectError::Failed { why })
+        let reason = "connections to the node close as soon as they open".to_owned();
+        Err(ConnectError::Failed { why: reason })
     }
 
     /// Returns the round-trip time of the connection to a peer, if there is one.
@@ -216,20 +216,20 @@ impl Pool {
         let id = AcquireId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
         let (addresses, is_unverified) =
             (self.0.book.addresses(peer), self.0.book.is_unverified(peer));
-        let want = Input::Want { ticket: id, peer, addresses, is_unverified };
+        let input = Input::Acquire { request: id, peer, addresses, is_unverified };
         drop(self.0.opening.write());
-        let granted = self.0.registry.request(id, want).await?;
+        let granted = self.0.registry.request(id, input).await?;
         let pending = PendingAcquire { pool: self, id };
         let granted = granted.await;
         drop(pending);
         match granted {
             Ok(Ok(link)) => Ok(link.acquire()),
-            Ok(Err(error)) => Err(self.denied(peer, error)),
+            Ok(Err(error)) => Err(self.connect_error(peer, error)),
             Err(_restarted) => Ok(None),
         }
     }
 
-    fn denied(&self, peer: NodeId, error: AcquireError) -> ConnectError {
+    fn connect_error(&self, peer: NodeId, error: AcquireError) -> ConnectError {
         match error {
             AcquireError::NoAddress => ConnectError::NoAddress,
             AcquireError::BackingOff { until } => ConnectError::BackingOff {
@@ -266,13 +266,13 @@ impl Pool {
 
     /// Protects the connection to a peer: the pool dials it, dials again after a loss, and does not
     /// evict it.
-    pub fn protect(&self, peer: NodeId, class: ProtectReason) {
-        self.0.registry.protect(peer, class, self.0.book.addresses(peer));
+    pub fn protect(&self, peer: NodeId, reason: ProtectReason) {
+        self.0.registry.protect(peer, reason, self.0.book.addresses(peer));
     }
 
     /// Removes one reason to protect the connection to a peer.
-    pub fn release(&self, peer: NodeId, class: ProtectReason) {
-        self.0.registry.unprotect(peer, class);
+    pub fn release(&self, peer: NodeId, reason: ProtectReason) {
+        self.0.registry.unprotect(peer, reason);
     }
 
     /// Dials an address without an expected node id, and adds the connection to the pool. The
@@ -292,7 +292,7 @@ impl Pool {
     }
 
     /// Adds a connection that no dial of the policy has made.
-    pub(crate) fn arrived(&self, connection: Connection, endpoint_gone: CancellationToken) {
+    pub(crate) fn adopt(&self, connection: Connection, endpoint_gone: CancellationToken) {
         self.add(connection, endpoint_gone, ADOPTED);
     }
 
@@ -307,7 +307,7 @@ impl Pool {
         let shared = &self.0;
         let id = shared.registry.next_id();
         let pool = self.clone();
-        let draining = Box::new(move || pool.0.registry.send(Input::Leaving { conn: id }));
+        let draining = Box::new(move || pool.0.registry.send(Input::Draining { conn: id }));
         let peer = &connection.opener;
         // The handlers look the peer up when they are created.
         shared.book.learn(peer.node, peer.address, &peer.listen);
@@ -339,7 +339,7 @@ impl Pool {
     /// Adds addresses at which a peer can be dialled.
     pub fn introduce(&self, peer: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
         self.0.book.add(peer, addresses);
-        self.0.registry.learned(peer, self.0.book.addresses(peer));
+        self.0.registry.set_addresses(peer, self.0.book.addresses(peer));
     }
 
     /// Adds addresses of a peer that third nodes have reported.
@@ -348,14 +348,14 @@ impl Pool {
         self.0.book.add_hint(peer, addresses);
         let after = self.0.book.addresses(peer);
         if after != before {
-            self.0.registry.learned(peer, after);
+            self.0.registry.set_addresses(peer, after);
         }
     }
 
     /// Adds the addresses that a member of the mesh has signed.
     pub(crate) fn add_member(&self, peer: NodeId, addresses: &[SocketAddr]) {
         self.0.book.add_member(peer, addresses);
-        self.0.registry.learned(peer, self.0.book.addresses(peer));
+        self.0.registry.set_addresses(peer, self.0.book.addresses(peer));
     }
 }
 

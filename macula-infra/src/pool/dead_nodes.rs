@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 /// Maximum time that a caller waits for a connection to a dead node. A node that is back responds
 /// within it. The dial continues for later callers.
-const WAIT_MAX: Duration = Duration::from_millis(250);
+const DIAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Nodes that the membership has declared dead.
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl DeadNodes {
         loop {
             // The sender exists as long as this value.
             let is_dead = changes.wait_for(|dead| dead.contains(&node)).await.is_ok();
-            tokio::time::sleep(WAIT_MAX).await;
+            tokio::time::sleep(DIAL_TIMEOUT).await;
             if is_dead && self.contains(node) {
                 return;
             }
@@ -43,7 +43,7 @@ impl DeadNodes {
 
 #[cfg(test)]
 mod tests {
-    use super::{BTreeSet, DeadNodes, WAIT_MAX};
+    use super::{BTreeSet, DIAL_TIMEOUT, DeadNodes};
     use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::identity::Keypair;
 
@@ -51,15 +51,15 @@ mod tests {
     async fn dead_node_wait_ends_unless_node_returns() {
         let (dead, node) = (DeadNodes::default(), Keypair::from_seed([1; 32]).node_id());
         let wait = |within| tokio::time::timeout(within, dead.wait(node));
-        assert!(wait(WAIT_MAX * 10).await.is_err());
+        assert!(wait(DIAL_TIMEOUT * 10).await.is_err());
         dead.set(BTreeSet::from([node]));
         let began = TokioClock.now();
-        assert!(wait(WAIT_MAX * 2).await.is_ok() && TokioClock.now() - began >= WAIT_MAX);
+        assert!(wait(DIAL_TIMEOUT * 2).await.is_ok() && TokioClock.now() - began >= DIAL_TIMEOUT);
         let back = async {
-            tokio::time::sleep(WAIT_MAX / 2).await;
+            tokio::time::sleep(DIAL_TIMEOUT / 2).await;
             dead.set(BTreeSet::new());
         };
-        let (waited, ()) = tokio::join!(wait(WAIT_MAX * 10), back);
+        let (waited, ()) = tokio::join!(wait(DIAL_TIMEOUT * 10), back);
         assert!(waited.is_err());
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn remembered(table: &'static str, nodes: usize) {
     ::metrics::gauge!(REMEMBERED, "table" => table).set(macula_core::metrics::gauge_value(nodes));
 }
 
-/// Records what the pool has counted.
+/// Records the statistics of the pool.
 pub(crate) fn record(stats: &Stats) {
     let gauges = [
         (CONNECTIONS, stats.live),

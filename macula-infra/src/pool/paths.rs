@@ -14,7 +14,7 @@ use crate::link::PeerConnection;
 use crate::transport::{Carrier, Connection, DialError, Endpoint, TcpFallback};
 
 /// Time after which the services learn that a dial has had no response.
-const LATE_AFTER: Duration = Duration::from_secs(1);
+const LATE_DIAL_DELAY: Duration = Duration::from_secs(1);
 
 impl Pool {
     /// Returns the endpoint, and a token that is cancelled when it has ended. `None` while it restarts.
@@ -32,7 +32,7 @@ impl Pool {
         if has_udp { TcpFallback::SamePort } else { TcpFallback::AllPorts }
     }
 
-    /// Dials one address of a peer, and tells the services if the peer seems to be out of reach.
+    /// Dials one address of a peer, and notifies the services if the peer seems unreachable.
     pub(super) async fn dial_peer(
         &self,
         aborted: &CancellationToken,
@@ -48,7 +48,7 @@ impl Pool {
             _ => TcpFallback::None,
         };
         let mut dial = std::pin::pin!(endpoint.dial_with(fallback, aborted, address, Some(peer)));
-        let early = tokio::time::timeout(LATE_AFTER, &mut dial).await;
+        let early = tokio::time::timeout(LATE_DIAL_DELAY, &mut dial).await;
         let has_no_route = matches!(early, Err(_) | Ok(Err(DialError::NoSocket { .. })));
         if has_no_route && is_unconnected() {
             self.0.services.for_each(|service| service.dial_is_late(peer));
@@ -72,7 +72,7 @@ impl Pool {
         };
         drop(tokio::spawn(async move {
             match endpoint.dial(address, Some(peer)).await {
-                Ok(connection) => pool.arrived(connection, endpoint_gone),
+                Ok(connection) => pool.adopt(connection, endpoint_gone),
                 Err(error) => {
                     tracing::debug!(peer = peer.short(), %error, "failed to replace a connection");
                 }
@@ -81,10 +81,10 @@ impl Pool {
     }
 
     /// Drains a connection whose path has failed, and connects to its peer in any way.
-    pub(crate) fn leave(&self, link: &PeerConnection) {
+    pub(crate) fn abandon(&self, link: &PeerConnection) {
         tracing::debug!(peer = link.node().short(), "left a path that carries no data");
         link.drain("stalled");
-        self.0.registry.send(Input::Leaving { conn: link.id });
+        self.0.registry.send(Input::Draining { conn: link.id });
         let (pool, peer) = (self.clone(), link.node());
         drop(tokio::spawn(async move { drop(pool.link(peer).await) }));
     }

@@ -23,7 +23,7 @@ use crate::transport::{Carrier, Side};
 const WAITING_MAX: usize = 65_536;
 
 /// Maximum time that a caller waits for the policy to start.
-const POLICY_WAIT: Duration = Duration::from_secs(30);
+const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Response of the policy to a request for a connection.
 type AcquireResponse = Result<Arc<PeerConnection>, AcquireError>;
@@ -60,7 +60,7 @@ impl ConnectionRegistry {
     pub(super) fn add(&self, link: &Arc<PeerConnection>, attempt: AttemptId) {
         let mut inner = self.inner.lock();
         inner.links.insert(link.id, Arc::clone(link));
-        inner.send(opened(link, attempt));
+        inner.send(opened_input(link, attempt));
     }
 
     pub(super) fn remove(&self, conn: ConnId, clean: bool) {
@@ -88,14 +88,14 @@ impl ConnectionRegistry {
     }
 
     /// Protects the connection to a peer, for this incarnation of the policy and later ones.
-    pub(super) fn protect(&self, peer: NodeId, class: ProtectReason, addresses: Vec<SocketAddr>) {
+    pub(super) fn protect(&self, peer: NodeId, reason: ProtectReason, addresses: Vec<SocketAddr>) {
         let mut inner = self.inner.lock();
-        inner.protected.insert((peer, class), addresses.clone());
-        inner.send(Input::Protect { peer, class, addresses });
+        inner.protected.insert((peer, reason), addresses.clone());
+        inner.send(Input::Protect { peer, reason, addresses });
     }
 
     /// Reports the current addresses of a peer, to this incarnation of the policy and later ones.
-    pub(super) fn learned(&self, peer: NodeId, addresses: Vec<SocketAddr>) {
+    pub(super) fn set_addresses(&self, peer: NodeId, addresses: Vec<SocketAddr>) {
         let mut inner = self.inner.lock();
         for (_, known) in inner.protected.iter_mut().filter(|((node, _), _)| *node == peer) {
             known.clone_from(&addresses);
@@ -104,22 +104,22 @@ impl ConnectionRegistry {
     }
 
     /// Removes one reason to protect the connection to a peer.
-    pub(super) fn unprotect(&self, peer: NodeId, class: ProtectReason) {
+    pub(super) fn unprotect(&self, peer: NodeId, reason: ProtectReason) {
         let mut inner = self.inner.lock();
-        inner.protected.remove(&(peer, class));
-        inner.send(Input::Release { peer, class });
+        inner.protected.remove(&(peer, reason));
+        inner.send(Input::Unprotect { peer, reason });
     }
 
     /// Attaches a new incarnation of the policy, and announces all live connections to it. Callers
     /// that waited for the last one repeat their requests.
     pub(super) fn attach(&self, inbox: &InputQueue<Input>) {
         let mut inner = self.inner.lock();
-        for ((peer, class), addresses) in &inner.protected {
-            let (peer, class, addresses) = (*peer, *class, addresses.clone());
-            inbox.push_unbounded(Input::Protect { peer, class, addresses });
+        for ((peer, reason), addresses) in &inner.protected {
+            let (peer, reason, addresses) = (*peer, *reason, addresses.clone());
+            inbox.push_unbounded(Input::Protect { peer, reason, addresses });
         }
         for link in inner.links.values() {
-            inbox.push_unbounded(opened(link, ADOPTED));
+            inbox.push_unbounded(opened_input(link, ADOPTED));
         }
         inner.inbox = Some(inbox.clone());
         let waiting = std::mem::take(&mut inner.waiting);
@@ -142,21 +142,21 @@ impl ConnectionRegistry {
     pub(super) async fn request(
         &self,
         id: AcquireId,
-        want: Input,
+        input: Input,
     ) -> Result<oneshot::Receiver<AcquireResponse>, ConnectError> {
         let requesting = async {
-            let mut want = Some(want);
+            let mut input = Some(input);
             loop {
                 let attached = self.attached.notified();
                 tokio::pin!(attached);
                 attached.as_mut().enable();
-                if let Some(requested) = self.try_request(id, &mut want) {
+                if let Some(requested) = self.try_request(id, &mut input) {
                     return requested;
                 }
                 attached.await;
             }
         };
-        let requested = tokio::time::timeout(POLICY_WAIT, requesting).await;
+        let requested = tokio::time::timeout(POLICY_TIMEOUT, requesting).await;
         requested.unwrap_or(Err(ConnectError::NotReady("the connection pool is restarting")))
     }
 
@@ -164,7 +164,7 @@ impl ConnectionRegistry {
     fn try_request(
         &self,
         id: AcquireId,
-        want: &mut Option<Input>,
+        input: &mut Option<Input>,
     ) -> Option<Result<oneshot::Receiver<AcquireResponse>, ConnectError>> {
         let mut inner = self.inner.lock();
         let inbox = inner.inbox.clone()?;
@@ -172,7 +172,7 @@ impl ConnectionRegistry {
             return Some(Err(ConnectError::NotReady("too many callers wait for connections")));
         }
         // The policy cannot respond before the lock is released.
-        if inbox.try_push(want.take()?).is_err() {
+        if inbox.try_push(input.take()?).is_err() {
             return Some(Err(ConnectError::NotReady("the queue of the connection pool is full")));
         }
         let (response, receiver) = oneshot::channel();
@@ -190,7 +190,7 @@ impl ConnectionRegistry {
         let mut inner = self.inner.lock();
         let waiting = inner.waiting.remove(&id);
         if waiting.is_some() {
-            inner.send(Input::Forget { ticket: id });
+            inner.send(Input::Cancel { request: id });
         }
         drop(inner);
         drop(waiting);
@@ -199,7 +199,7 @@ impl ConnectionRegistry {
 
 /// Returns the input that announces a live connection to the policy. `attempt` is the dial that made
 /// the connection, if this node has dialled it.
-fn opened(link: &PeerConnection, attempt: AttemptId) -> Input {
+fn opened_input(link: &PeerConnection, attempt: AttemptId) -> Input {
     let (conn, peer, incarnation) = (link.id, link.node(), link.peer().incarnation);
     let relayed = link.peer().path.carrier == Carrier::Overlay;
     match link.peer().side {

@@ -120,7 +120,7 @@ async fn connection_ends_when_supervisor_is_down() {
     let (counts, inbox) = (Counts::default(), InputQueue::new(16));
     let pool = pool(node(1), &counts);
     pool.0.registry.attach(&inbox);
-    pool.arrived(arrivals.recv().await.unwrap(), CancellationToken::new());
+    pool.adopt(arrivals.recv().await.unwrap(), CancellationToken::new());
     let over = async {
         while counts.0.load(Ordering::Relaxed) == 0 || !pool.links().is_empty() {
             tokio::task::yield_now().await;
@@ -162,20 +162,20 @@ async fn acquire_of_earlier_policy_ends_when_new_policy_starts() {
     let (first, second) = (InputQueue::new(16), InputQueue::new(16));
     pool.0.registry.attach(&first);
     // The first incarnation has ended, which is not yet noticed.
-    let (ticket, peer, addresses) = (AcquireId(1), node(2), Vec::new());
-    let want = Input::Want { ticket, peer, addresses, is_unverified: false };
+    let (request, peer, addresses) = (AcquireId(1), node(2), Vec::new());
+    let want = Input::Acquire { request, peer, addresses, is_unverified: false };
     let granted = pool.0.registry.request(AcquireId(1), want).await.unwrap();
     pool.0.registry.attach(&second);
-    let told = tokio::time::timeout(WITHIN, granted).await.unwrap();
-    assert!(told.is_err(), "it has to ask again");
+    let response = tokio::time::timeout(WITHIN, granted).await.unwrap();
+    assert!(response.is_err(), "it has to ask again");
     assert!(pool.0.registry.take_caller(AcquireId(1)).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn acquire_fails_after_timeout_without_policy() {
     let pool = pool(node(1), &Counts::default());
-    let told = pool.link(node(2)).await.unwrap_err();
-    assert_eq!(told, ConnectError::NotReady("the connection pool is restarting"));
+    let response = pool.link(node(2)).await.unwrap_err();
+    assert_eq!(response, ConnectError::NotReady("the connection pool is restarting"));
 }
 
 #[tokio::test]
@@ -217,9 +217,10 @@ async fn acquire_fails_at_once_when_too_many_wait() {
     ] {
         let (pool, peer) = (pool(node(1), &Counts::default()), node(2));
         pool.0.registry.attach(&InputQueue::new(queue_len));
-        for ticket in (100..).take(accepted).map(AcquireId) {
-            let want = Input::Want { ticket, peer, addresses: Vec::new(), is_unverified: false };
-            drop(pool.0.registry.request(ticket, want).await.unwrap());
+        for request in (100..).take(accepted).map(AcquireId) {
+            let want =
+                Input::Acquire { request, peer, addresses: Vec::new(), is_unverified: false };
+            drop(pool.0.registry.request(request, want).await.unwrap());
         }
         let refused = pool.link(peer).now_or_never().unwrap();
         assert_eq!(refused.unwrap_err(), ConnectError::NotReady(text));

@@ -49,7 +49,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
         (Event::Gone { node, life: incarnation, how }, _) => {
             if *how == DepartureKind::Crashed {
                 // Pending calls fail now, and not when the connections time out.
-                pool.lost(*node, *incarnation);
+                pool.close_incarnation(*node, *incarnation);
             } else {
                 pubsub.left(*node);
             }

@@ -23,11 +23,11 @@ async fn peer_learns_reason_of_drain_and_close() {
         (CloseReason::Surplus, "too many connections", CloseCode::Overloaded),
         (CloseReason::Stopping, "stopping", CloseCode::Stopping),
     ];
-    for (seed, (why, text, code)) in (2..).zip(reasons) {
+    for (seed, (reason, text, code)) in (2..).zip(reasons) {
         let (mut peer, link) = linked(&node, seed).await;
-        effects.apply(now, Output::Drain { conn: link.id, why }, &inbox);
+        effects.apply(now, Output::Drain { conn: link.id, reason }, &inbox);
         assert_eq!(message_of::<Goodbye>(&mut peer.control, kind::GOODBYE).await.why, text);
-        effects.apply(now, Output::Close { conn: link.id, why }, &inbox);
+        effects.apply(now, Output::Close { conn: link.id, reason }, &inbox);
         assert_eq!(peer.closed().await, Closed::There(code));
     }
     effects.apply(now, Output::Retire { conn: ConnId(99), unused_since: now }, &inbox);

@@ -47,9 +47,9 @@ pub enum DialFailure {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
     /// A caller requests a connection.
-    Want {
+    Acquire {
         /// Id of the request.
-        ticket: AcquireId,
+        request: AcquireId,
         /// Node id of the peer.
         peer: NodeId,
         /// Known addresses of the peer.
@@ -58,25 +58,25 @@ pub enum Input {
         is_unverified: bool,
     },
     /// A caller has cancelled its request.
-    Forget {
+    Cancel {
         /// Id of the request.
-        ticket: AcquireId,
+        request: AcquireId,
     },
     /// The connection to a peer becomes protected.
     Protect {
         /// Node id of the peer.
         peer: NodeId,
         /// Reason of the protection.
-        class: ProtectReason,
+        reason: ProtectReason,
         /// Known addresses of the peer.
         addresses: Vec<SocketAddr>,
     },
     /// A reason to protect the connection ends.
-    Release {
+    Unprotect {
         /// Node id of the peer.
         peer: NodeId,
         /// Reason that ends.
-        class: ProtectReason,
+        reason: ProtectReason,
     },
     /// A dial has made a connection.
     Dialed {
@@ -96,7 +96,7 @@ pub enum Input {
         /// Id of the attempt.
         attempt: AttemptId,
         /// Class of the failure.
-        fault: DialFailure,
+        failure: DialFailure,
     },
     /// A peer has dialled a connection.
     Accepted {
@@ -109,8 +109,8 @@ pub enum Input {
         /// True if the connection is relayed.
         relayed: bool,
     },
-    /// Current addresses of a peer: the response to [`Output::Seek`].
-    Found {
+    /// Current addresses of a peer: the response to [`Output::Resolve`].
+    Resolved {
         /// Node id of the peer.
         peer: NodeId,
         /// Addresses of the peer.
@@ -143,7 +143,7 @@ pub enum Input {
         last_used: Instant,
     },
     /// The peer drains a connection.
-    Leaving {
+    Draining {
         /// Connection id.
         conn: ConnId,
     },
@@ -216,7 +216,7 @@ pub enum Output {
         address: SocketAddr,
     },
     /// Look up the current addresses of a peer with a relayed connection.
-    Seek {
+    Resolve {
         /// Node id of the peer.
         peer: NodeId,
     },
@@ -228,16 +228,16 @@ pub enum Output {
     /// Grant a connection to a caller.
     Grant {
         /// Id of the request.
-        ticket: AcquireId,
+        request: AcquireId,
         /// Connection id.
         conn: ConnId,
     },
     /// Refuse a caller's request.
     Deny {
         /// Id of the request.
-        ticket: AcquireId,
+        request: AcquireId,
         /// Reason of the refusal.
-        why: AcquireError,
+        reason: AcquireError,
     },
     /// Use a connection for new operations.
     Use {
@@ -265,14 +265,14 @@ pub enum Output {
         /// Connection id.
         conn: ConnId,
         /// Reason to close.
-        why: CloseReason,
+        reason: CloseReason,
     },
     /// Close a connection at once.
     Close {
         /// Connection id.
         conn: ConnId,
         /// Reason to close.
-        why: CloseReason,
+        reason: CloseReason,
     },
 }
 

@@ -11,14 +11,14 @@ use super::policy::{CapacityWaiter, Policy, Timer};
 use crate::link::ConnId;
 
 /// Maximum number of connections that are asked to drain at once.
-const ASKED_MAX: usize = 32;
+const RETIRING_MAX: usize = 32;
 
 /// Part of the concurrent dials that peers which are known only from reports can take. Each races
 /// two addresses, so they take at most half of all attempts.
 const UNVERIFIED_SHARE: usize = 4;
 
 /// Time for which a connection that was in use is not asked to drain again.
-pub(super) const SPARED: Duration = Duration::from_secs(1);
+pub(super) const BUSY_GRACE: Duration = Duration::from_secs(1);
 
 impl Policy {
     /// Returns the number of peers that take up capacity, with connections or with a dial. A peer
@@ -28,11 +28,12 @@ impl Policy {
     }
 
     fn takes_capacity(&self, peer: &PooledNode) -> bool {
-        peer.dial.as_ref().is_some_and(Dial::takes_capacity) || self.counted(peer).next().is_some()
+        peer.dial.as_ref().is_some_and(Dial::takes_capacity)
+            || self.counted_conns(peer).next().is_some()
     }
 
     /// Returns the connections of a peer that take up capacity.
-    fn counted(&self, peer: &PooledNode) -> impl Iterator<Item = &Conn> {
+    fn counted_conns(&self, peer: &PooledNode) -> impl Iterator<Item = &Conn> {
         let conns = peer.conns.iter().filter_map(|id| self.conns.get(id));
         conns.filter(|conn| !conn.is_exempt && conn.takes_capacity())
     }
@@ -43,7 +44,7 @@ impl Policy {
         let urgent = State::Draining { is_urgent: true };
         self.takes_capacity(peer)
             && !peer.dial.as_ref().is_some_and(Dial::takes_capacity)
-            && self.counted(peer).all(|conn| [State::Asked, urgent].contains(&conn.state))
+            && self.counted_conns(peer).all(|conn| [State::Retiring, urgent].contains(&conn.state))
     }
 
     /// Returns the number of further peers that can be dialled although they are known only from
@@ -120,17 +121,17 @@ impl Policy {
     /// the least recently used. If none can be evicted, all waiting dials and connections are
     /// refused.
     fn evict(&mut self, now: Instant) {
-        let is_asked = |conn: &&Conn| !conn.is_exempt && conn.state == State::Asked;
-        let asked = self.conns.values().filter(is_asked).count();
+        let is_retiring = |conn: &&Conn| !conn.is_exempt && conn.state == State::Retiring;
+        let retiring = self.conns.values().filter(is_retiring).count();
         let leaving = self.peers.values().filter(|peer| self.is_leaving(peer)).count();
         // At least one, and at most as many as are above the low watermark.
         let surplus = self.live().saturating_sub(self.config.live_low).max(1);
-        let wanted = surplus.saturating_sub(leaving).min(ASKED_MAX.saturating_sub(asked));
+        let wanted = surplus.saturating_sub(leaving).min(RETIRING_MAX.saturating_sub(retiring));
         let evicts_used = planted!(self.config.bug, super::bug::PoolDefect::EvictsTheBusy);
         let candidates = self.conns.iter().filter(|(_, conn)| {
             conn.state == State::Up
                 && !conn.is_exempt
-                && (conn.spared_until <= now || evicts_used)
+                && (conn.grace_until <= now || evicts_used)
                 && !self.peers.get(&conn.peer).is_some_and(PooledNode::is_protected)
         });
         let mut candidates: Vec<(bool, Instant, ConnId)> = candidates
@@ -139,7 +140,7 @@ impl Policy {
                 (is_healthy, conn.last_used, *id)
             })
             .collect();
-        if candidates.is_empty() && asked == 0 && leaving == 0 {
+        if candidates.is_empty() && retiring == 0 && leaving == 0 {
             return self.refuse_waiting(now);
         }
         candidates.sort_unstable();
@@ -151,11 +152,11 @@ impl Policy {
     /// Asks a connection to drain if it was not used later.
     pub(super) fn retire(&mut self, id: ConnId, unused_since: Instant, is_evicted: bool) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
-        conn.state = State::Asked;
+        conn.state = State::Retiring;
         conn.is_evicted = is_evicted;
         let closes = planted!(self.config.bug, super::bug::PoolDefect::EvictsTheBusy);
         self.out.push_back(if is_evicted && closes {
-            Output::Close { conn: id, why: CloseReason::Evicted }
+            Output::Close { conn: id, reason: CloseReason::Evicted }
         } else {
             Output::Retire { conn: id, unused_since }
         });
@@ -183,7 +184,7 @@ impl Policy {
             },
         );
         // A peer that became protected meanwhile needs no capacity, and was admitted.
-        self.restore(now, id);
+        self.redial_protected(now, id);
     }
 
     pub(super) fn refuse_conn(&mut self, conn: ConnId) {

@@ -6,7 +6,7 @@ use macula_core::identity::NodeId;
 
 use super::super::config::Config;
 use super::api::{CloseReason, Output};
-use super::capacity::SPARED;
+use super::capacity::BUSY_GRACE;
 use super::peer::{Conn, PooledNode, State, jittered};
 use super::policy::{CapacityWaiter, Policy, Timer};
 use crate::link::ConnId;
@@ -44,7 +44,7 @@ impl Policy {
         }
     }
 
-    pub(super) fn accepted(&mut self, now: Instant, id: ConnId, mut conn: Conn) {
+    pub(super) fn on_accepted(&mut self, now: Instant, id: ConnId, mut conn: Conn) {
         if self.conns.contains_key(&id) {
             return;
         }
@@ -105,8 +105,8 @@ impl Policy {
             } else {
                 self.stats.upgraded += u64::from(is_upgrade);
                 self.stats.duplicates += u64::from(!is_upgrade);
-                self.peer_drains(now, other);
-                self.out.push_back(Output::Drain { conn: other, why: CloseReason::Duplicate });
+                self.on_peer_drain(now, other);
+                self.out.push_back(Output::Drain { conn: other, reason: CloseReason::Duplicate });
             }
         }
     }
@@ -131,11 +131,11 @@ impl Policy {
         self.timers.set(Timer::Expire(id), now + lifetime);
         self.timers.clear(Timer::Redial(peer));
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.connected();
+            peer.reset_backoff();
         }
         self.replace_own(now, id);
         self.drain_duplicates(now, peer);
-        self.choose(peer);
+        self.select_conn(peer);
         self.grant_all(now, peer);
         self.schedule_upgrade(now, peer);
     }
@@ -180,7 +180,7 @@ impl Policy {
 
     /// Selects the connection for new operations: a direct one if possible. Of several, the one that
     /// the node with the smaller id dialled is preferred, and then the newest.
-    pub(super) fn choose(&mut self, id: NodeId) {
+    pub(super) fn select_conn(&mut self, id: NodeId) {
         let smaller_dials = self.local < id;
         let up = self.conns_of(id).filter(|(_, conn)| conn.is_up());
         let best = up.max_by_key(|(number, conn)| {
@@ -197,10 +197,10 @@ impl Policy {
     }
 
     /// Drains a connection: it refuses new operations, and is closed when none is in flight.
-    pub(super) fn drain(&mut self, now: Instant, id: ConnId, why: CloseReason) {
+    pub(super) fn drain(&mut self, now: Instant, id: ConnId, reason: CloseReason) {
         if self.conns.get(&id).is_some_and(Conn::is_up) {
-            self.out.push_back(Output::Drain { conn: id, why });
-            let is_urgent = matches!(why, CloseReason::Stopping | CloseReason::Overloaded);
+            self.out.push_back(Output::Drain { conn: id, reason });
+            let is_urgent = matches!(reason, CloseReason::Stopping | CloseReason::Overloaded);
             self.set_draining(now, id, is_urgent);
         }
     }
@@ -217,13 +217,13 @@ impl Policy {
         self.timers.clear(Timer::Idle(id));
         self.timers.clear(Timer::Expire(id));
         let Config { drain_timeout, lifetime, .. } = self.config;
-        let within = if is_urgent { drain_timeout } else { lifetime.max(drain_timeout) };
-        self.timers.set(Timer::Drain(id), now + within);
-        self.choose(peer);
+        let timeout = if is_urgent { drain_timeout } else { lifetime.max(drain_timeout) };
+        self.timers.set(Timer::Drain(id), now + timeout);
+        self.select_conn(peer);
     }
 
     /// Shortens the time that a draining connection has left to `drain_timeout`.
-    pub(super) fn hurry_drain(&mut self, now: Instant, id: ConnId) {
+    pub(super) fn expedite_drain(&mut self, now: Instant, id: ConnId) {
         let slow = State::Draining { is_urgent: false };
         if let Some(conn) = self.conns.get_mut(&id).filter(|conn| conn.state == slow) {
             conn.state = State::Draining { is_urgent: true };
@@ -232,14 +232,14 @@ impl Policy {
     }
 
     /// Closes a connection at once.
-    pub(super) fn close(&mut self, id: ConnId, why: CloseReason) {
+    pub(super) fn close(&mut self, id: ConnId, reason: CloseReason) {
         let conn = self.conns.get_mut(&id).filter(|conn| conn.state != State::Closing);
         let Some(conn) = conn else { return };
         conn.state = State::Closing;
         let peer = conn.peer;
         self.clear_timers(id);
-        self.out.push_back(Output::Close { conn: id, why });
-        self.choose(peer);
+        self.out.push_back(Output::Close { conn: id, reason });
+        self.select_conn(peer);
     }
 
     fn clear_timers(&mut self, id: ConnId) {
@@ -248,7 +248,7 @@ impl Policy {
         timers.into_iter().for_each(|timer| self.timers.clear(timer(id)));
     }
 
-    pub(super) fn closed(&mut self, now: Instant, id: ConnId, is_clean: bool) {
+    pub(super) fn on_closed(&mut self, now: Instant, id: ConnId, is_clean: bool) {
         let Some(conn) = self.conns.remove(&id) else { return };
         self.clear_timers(id);
         if !is_clean && planted!(self.config.bug, super::bug::PoolDefect::GrantsTheLost) {
@@ -266,31 +266,31 @@ impl Policy {
             if was_lost {
                 peer.record(false);
                 if !was_lasting {
-                    peer.lost(now, &self.config, &mut self.entropy);
+                    peer.on_loss(now, &self.config, &mut self.entropy);
                 }
             }
         }
-        self.choose(conn.peer);
-        self.restore(now, conn.peer);
+        self.select_conn(conn.peer);
+        self.redial_protected(now, conn.peer);
         self.schedule_upgrade(now, conn.peer);
         self.admit(now);
     }
 
-    pub(super) fn retired(&mut self, now: Instant, id: ConnId) {
-        let asked = self.conns.get(&id).filter(|conn| conn.state == State::Asked);
-        let Some(is_evicted) = asked.map(|conn| conn.is_evicted) else { return };
+    pub(super) fn on_retired(&mut self, now: Instant, id: ConnId) {
+        let retiring = self.conns.get(&id).filter(|conn| conn.state == State::Retiring);
+        let Some(is_evicted) = retiring.map(|conn| conn.is_evicted) else { return };
         let counter = if is_evicted { &mut self.stats.evicted } else { &mut self.stats.idle };
         *counter += 1;
         self.set_draining(now, id, is_evicted);
     }
 
-    pub(super) fn busy(&mut self, now: Instant, id: ConnId, last_used: Instant) {
-        let asked = self.conns.get_mut(&id).filter(|conn| conn.state == State::Asked);
-        let Some(conn) = asked else { return };
+    pub(super) fn on_busy(&mut self, now: Instant, id: ConnId, last_used: Instant) {
+        let retiring = self.conns.get_mut(&id).filter(|conn| conn.state == State::Retiring);
+        let Some(conn) = retiring else { return };
         conn.state = State::Up;
         conn.last_used = conn.last_used.max(last_used.min(now));
-        conn.spared_until = now + SPARED;
-        let idle_at = (conn.last_used + self.config.idle_ttl).max(now + SPARED);
+        conn.grace_until = now + BUSY_GRACE;
+        let idle_at = (conn.last_used + self.config.idle_ttl).max(now + BUSY_GRACE);
         let is_evicted = std::mem::take(&mut conn.is_evicted);
         self.timers.set(Timer::Idle(id), idle_at);
         if is_evicted {
@@ -299,16 +299,16 @@ impl Policy {
     }
 
     /// Handles a connection that the peer drains.
-    pub(super) fn peer_drains(&mut self, now: Instant, id: ConnId) {
+    pub(super) fn on_peer_drain(&mut self, now: Instant, id: ConnId) {
         match self.conns.get(&id).map(|conn| conn.state) {
-            Some(State::Up | State::Asked) => self.set_draining(now, id, false),
+            Some(State::Up | State::Retiring) => self.set_draining(now, id, false),
             // The connection still waited for capacity, and no longer needs any.
             Some(State::Pending) => self.close(id, CloseReason::Duplicate),
             Some(State::Draining { .. } | State::Closing) | None => {}
         }
     }
 
-    pub(super) fn idle(&mut self, now: Instant, id: ConnId) {
+    pub(super) fn on_idle_timeout(&mut self, now: Instant, id: ConnId) {
         let Some(conn) = self.conns.get(&id).filter(|conn| conn.state == State::Up) else {
             return;
         };
@@ -319,7 +319,7 @@ impl Policy {
         }
     }
 
-    pub(super) fn expired(&mut self, now: Instant, id: ConnId) {
+    pub(super) fn on_expired(&mut self, now: Instant, id: ConnId) {
         let Some(conn) = self.conns.get(&id).filter(|conn| conn.is_up()) else { return };
         let Some(peer) = self.peers.get(&conn.peer) else { return };
         let (node, is_dialled) = (conn.peer, peer.dial.is_some());

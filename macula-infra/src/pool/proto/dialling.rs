@@ -45,7 +45,7 @@ impl Policy {
         addresses.truncate(ADDRESSES_MAX);
         let peer = self.peer(now, id);
         peer.dial = Some(Dial {
-            todo: addresses.iter().copied().collect(),
+            untried: addresses.iter().copied().collect(),
             addresses,
             attempts: BTreeSet::new(),
             has_begun: false,
@@ -62,14 +62,14 @@ impl Policy {
     pub(super) fn extend_dial(&mut self, now: Instant, id: NodeId, addresses: &[SocketAddr]) {
         let dial = self.peers.get_mut(&id).and_then(|peer| peer.dial.as_mut());
         let Some(dial) = dial.filter(|dial| !dial.is_upgrade) else { return };
-        let was_exhausted = dial.todo.is_empty();
+        let was_exhausted = dial.untried.is_empty();
         for address in addresses {
             if dial.addresses.len() < ADDRESSES_MAX && !dial.addresses.contains(address) {
                 dial.addresses.push(*address);
-                dial.todo.push_back(*address);
+                dial.untried.push_back(*address);
             }
         }
-        if was_exhausted && let Some(next) = dial.todo.front() {
+        if was_exhausted && let Some(next) = dial.untried.front() {
             let mut before = addresses.iter().copied().take_while(|address| address != next);
             let factor = if before.any(is_overlay) { RELAYED_RACE_FACTOR } else { 1 };
             self.timers.set(Timer::Race(id), now + self.config.race_delay * factor);
@@ -87,7 +87,7 @@ impl Policy {
     }
 
     /// Ends a dial that has taken too long. Its attempts in progress count as failed.
-    pub(super) fn dial_overdue(&mut self, now: Instant, id: NodeId) {
+    pub(super) fn on_dial_timeout(&mut self, now: Instant, id: NodeId) {
         let Some(dial) = self.dial_of(id) else { return };
         self.stats.dial_failures += u64::try_from(dial.attempts.len()).unwrap_or(u64::MAX);
         self.end_failed_dial(now, id, DialFailure::TimedOut);
@@ -99,7 +99,7 @@ impl Policy {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         let is_unverified = peer.is_unverified;
         let Some(dial) = &mut peer.dial else { return };
-        if !dial.has_begun || dial.todo.is_empty() {
+        if !dial.has_begun || dial.untried.is_empty() {
             return;
         }
         if is_unverified && !dial.is_exempt && dial.attempts.len() >= UNVERIFIED_ATTEMPTS_MAX {
@@ -112,11 +112,11 @@ impl Policy {
             }
             return;
         }
-        if let Some(address) = dial.todo.pop_front() {
+        if let Some(address) = dial.untried.pop_front() {
             self.next_attempt += 1;
             let attempt = AttemptId(self.next_attempt);
             dial.attempts.insert(attempt);
-            if !dial.todo.is_empty() {
+            if !dial.untried.is_empty() {
                 let factor = if is_overlay(address) { RELAYED_RACE_FACTOR } else { 1 };
                 self.timers.set(Timer::Race(id), now + self.config.race_delay * factor);
             }
@@ -149,15 +149,21 @@ impl Policy {
         self.postponed.retain(|postponed| *postponed != id);
     }
 
-    pub(super) fn dialed(&mut self, now: Instant, attempt: AttemptId, id: ConnId, mut conn: Conn) {
+    pub(super) fn on_dialled(
+        &mut self,
+        now: Instant,
+        attempt: AttemptId,
+        id: ConnId,
+        mut conn: Conn,
+    ) {
         if self.conns.contains_key(&id) {
             return;
         }
         let node = conn.peer;
         let dialled = self.attempts.remove(&attempt);
         if let Some(other) = dialled.filter(|dialled| *dialled != node) {
-            // Another node has answered, and was only reported. The dialled node has not answered.
-            self.attempt_failed(now, other, attempt, DialFailure::Refused);
+            // An untrusted node has responded in place of the dialled one.
+            self.on_attempt_failed(now, other, attempt, DialFailure::Refused);
         }
         let is_expected = dialled == Some(node);
         let peer = self.peer(now, node);
@@ -180,7 +186,7 @@ impl Policy {
         if !self.is_connected(node) && self.dial_of(node).is_none() {
             // The peer was restarted meanwhile, and the connection is already dead.
             self.deny_all(node, AcquireError::Failed(DialFailure::Unreachable));
-            self.restore(now, node);
+            self.redial_protected(now, node);
         }
         self.admit(now);
         self.resume_dials(now);
@@ -190,7 +196,7 @@ impl Policy {
     /// connection is drained, since the peer may have begun to use it, and needs no capacity for
     /// that.
     fn is_surplus(&mut self, now: Instant, id: ConnId, peer: NodeId) -> bool {
-        let why = if self.is_connected(peer) {
+        let reason = if self.is_connected(peer) {
             self.stats.duplicates += 1;
             CloseReason::Duplicate
         } else if self.live() > self.config.live_high {
@@ -202,19 +208,24 @@ impl Policy {
         if let Some(conn) = self.conns.get_mut(&id) {
             conn.is_exempt = true;
         }
-        self.drain(now, id, why);
+        self.drain(now, id, reason);
         true
     }
 
-    pub(super) fn dial_failed(&mut self, now: Instant, attempt: AttemptId, failure: DialFailure) {
+    pub(super) fn on_dial_failed(
+        &mut self,
+        now: Instant,
+        attempt: AttemptId,
+        failure: DialFailure,
+    ) {
         if let Some(id) = self.attempts.remove(&attempt) {
-            self.attempt_failed(now, id, attempt, failure);
+            self.on_attempt_failed(now, id, attempt, failure);
             self.resume_dials(now);
         }
     }
 
     /// Handles the end of an attempt that has made no connection to the dialled peer.
-    fn attempt_failed(
+    fn on_attempt_failed(
         &mut self,
         now: Instant,
         id: NodeId,
@@ -231,7 +242,7 @@ impl Policy {
             dial.failure = failure;
         }
         let failure = dial.failure;
-        if !dial.todo.is_empty() {
+        if !dial.untried.is_empty() {
             self.timers.clear(Timer::Race(id));
             self.dial_next(now, id);
         } else if dial.attempts.is_empty() {
@@ -248,13 +259,13 @@ impl Policy {
         self.end_dial(id);
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if !is_upgrade {
-            peer.failed(now, &self.config, &mut self.entropy);
+            peer.on_failure(now, &self.config, &mut self.entropy);
             // The peer's own connection may have served a caller meanwhile.
             self.deny_all(id, AcquireError::Failed(failure));
         } else if !peer.requests.is_empty() && !self.is_stopping {
             self.dial(now, id);
         }
-        self.restore(now, id);
+        self.redial_protected(now, id);
         self.admit(now);
     }
 }

@@ -46,7 +46,7 @@ pub(super) struct PooledNode {
     /// 1.0 for a peer that never fails, towards 0.0 for one that always does.
     pub(super) health: f64,
     /// Time of the last event that concerns the peer.
-    pub(super) touched_at: Instant,
+    pub(super) active_at: Instant,
 }
 
 impl PooledNode {
@@ -64,7 +64,7 @@ impl PooledNode {
             losses: 0,
             retry_at: None,
             health: 1.0,
-            touched_at: now,
+            active_at: now,
         }
     }
 
@@ -90,13 +90,13 @@ impl PooledNode {
     }
 
     /// Ends the backoff after a successful dial.
-    pub(super) const fn connected(&mut self) {
+    pub(super) const fn reset_backoff(&mut self) {
         self.retry_at = None;
         self.failures = 0;
     }
 
     /// Records a failed dial. The backoff grows with each failure.
-    pub(super) fn failed(&mut self, now: Instant, config: &Config, entropy: &mut SeededRng) {
+    pub(super) fn on_failure(&mut self, now: Instant, config: &Config, entropy: &mut SeededRng) {
         self.failures = self.failures.saturating_add(1);
         self.record(false);
         let wait = exponential_delay(config.backoff_initial, config.backoff_max, self.failures);
@@ -105,7 +105,7 @@ impl PooledNode {
 
     /// Records the early loss of a connection. The peer is reachable, so the first redial is
     /// immediate, and later ones follow after a short backoff.
-    pub(super) fn lost(&mut self, now: Instant, config: &Config, entropy: &mut SeededRng) {
+    pub(super) fn on_loss(&mut self, now: Instant, config: &Config, entropy: &mut SeededRng) {
         if self.losses > 0 {
             let max = (config.backoff_initial * LOSS_BACKOFFS_MAX).min(config.backoff_max);
             let wait = exponential_delay(config.backoff_initial, max, self.losses);
@@ -127,7 +127,7 @@ pub(super) struct Dial {
     /// All addresses of the dial.
     pub(super) addresses: Vec<SocketAddr>,
     /// Addresses that have not been dialled.
-    pub(super) todo: VecDeque<SocketAddr>,
+    pub(super) untried: VecDeque<SocketAddr>,
     /// Attempts in progress.
     pub(super) attempts: BTreeSet<AttemptId>,
     /// True once the dial has capacity.
@@ -155,7 +155,7 @@ pub(super) enum State {
     /// New operations may use the connection.
     Up,
     /// The connection was asked to drain if it is idle.
-    Asked,
+    Retiring,
     /// The connection refuses new operations.
     Draining {
         /// True if its capacity is needed, or the node stops.
@@ -179,7 +179,7 @@ pub(super) struct Conn {
     /// Time of the last known use.
     pub(super) last_used: Instant,
     /// Time until which the connection is not asked to drain again, after it was in use.
-    pub(super) spared_until: Instant,
+    pub(super) grace_until: Instant,
     pub(super) state: State,
     /// True if the connection does not count against the limit.
     pub(super) is_exempt: bool,
@@ -191,7 +191,8 @@ impl Conn {
     /// Creates a connection that this node dialled, or that waits for capacity.
     pub(super) const fn new(
         now: Instant,
-        (peer, incarnation): (NodeId, u64),
+        peer: NodeId,
+        incarnation: u64,
         dialled: bool,
         relayed: bool,
     ) -> Self {
@@ -202,7 +203,7 @@ impl Conn {
             relayed,
             since: now,
             last_used: now,
-            spared_until: now,
+            grace_until: now,
             state: if dialled { State::Up } else { State::Pending },
             is_exempt: false,
             is_evicted: false,
@@ -211,11 +212,11 @@ impl Conn {
 
     /// Returns true if the connection takes up capacity.
     pub(super) const fn takes_capacity(&self) -> bool {
-        matches!(self.state, State::Up | State::Asked | State::Draining { .. })
+        matches!(self.state, State::Up | State::Retiring | State::Draining { .. })
     }
 
     /// Returns true if the connection accepts new operations.
     pub(super) const fn is_up(&self) -> bool {
-        matches!(self.state, State::Up | State::Asked)
+        matches!(self.state, State::Up | State::Retiring)
     }
 }

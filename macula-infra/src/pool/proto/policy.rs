@@ -19,8 +19,8 @@ use crate::link::ConnId;
 /// Time after which a peer without connections and requests is forgotten, with its failures.
 const UNUSED_MAX: Duration = Duration::from_secs(3_600);
 
-/// Minimum interval at which such peers are looked for.
-const FORGET_EVERY: Duration = Duration::from_secs(60);
+/// Minimum interval at which such peers are removed.
+const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Action that is due at a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,7 +90,7 @@ pub struct Policy {
     pub(super) out: VecDeque<Output>,
     pub(super) stats: Stats,
     pub(super) is_stopping: bool,
-    /// Earliest time at which unused peers are looked for again.
+    /// Earliest time at which unused peers are removed again.
     forget_at: Option<Instant>,
 }
 
@@ -138,12 +138,12 @@ impl Policy {
     /// Forgets the peers that have been unused for long.
     fn forget_unused(&mut self, now: Instant) {
         if self.forget_at.is_none_or(|at| at <= now) {
-            self.forget_at = Some(now + FORGET_EVERY);
+            self.forget_at = Some(now + FORGET_INTERVAL);
             self.peers.retain(|_, peer| {
                 if !peer.is_idle() {
-                    peer.touched_at = now;
+                    peer.active_at = now;
                 }
-                now.saturating_duration_since(peer.touched_at) < UNUSED_MAX
+                now.saturating_duration_since(peer.active_at) < UNUSED_MAX
             });
         }
     }
@@ -161,11 +161,11 @@ impl Policy {
     pub(super) fn peer(&mut self, now: Instant, id: NodeId) -> &mut PooledNode {
         if !self.peers.contains_key(&id) && self.peers.len() >= self.config.peers_max {
             let idle = self.peers.iter().filter(|(_, peer)| peer.is_idle());
-            let oldest = idle.min_by_key(|(_, peer)| peer.touched_at).map(|(id, _)| *id);
+            let oldest = idle.min_by_key(|(_, peer)| peer.active_at).map(|(id, _)| *id);
             oldest.and_then(|oldest| self.peers.remove(&oldest));
         }
         let peer = self.peers.entry(id).or_insert_with(|| PooledNode::new(now));
-        peer.touched_at = now;
+        peer.active_at = now;
         peer
     }
 
@@ -185,30 +185,30 @@ impl Policy {
         self.peers.get(&peer).is_some_and(|peer| peer.used.is_some())
     }
 
-    fn deny(&mut self, request: AcquireId, why: AcquireError) {
+    fn deny(&mut self, request: AcquireId, reason: AcquireError) {
         self.requests.remove(&request);
         self.stats.denied += 1;
-        self.stats.denied_full += u64::from(matches!(why, AcquireError::Full { .. }));
-        self.out.push_back(Output::Deny { ticket: request, why });
+        self.stats.denied_full += u64::from(matches!(reason, AcquireError::Full { .. }));
+        self.out.push_back(Output::Deny { request, reason });
     }
 
     /// Refuses all requests that wait for a peer.
-    pub(super) fn deny_all(&mut self, peer: NodeId, why: AcquireError) {
+    pub(super) fn deny_all(&mut self, peer: NodeId, reason: AcquireError) {
         let requests = self.peers.get_mut(&peer).map(|peer| std::mem::take(&mut peer.requests));
-        requests.into_iter().flatten().for_each(|request| self.deny(request, why));
+        requests.into_iter().flatten().for_each(|request| self.deny(request, reason));
     }
 
     /// Grants the connection to a peer to all requests that wait for it.
     pub(super) fn grant_all(&mut self, now: Instant, peer: NodeId) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         let Some(id) = peer.used else { return };
-        for ticket in std::mem::take(&mut peer.requests) {
+        for request in std::mem::take(&mut peer.requests) {
             if let Some(conn) = self.conns.get_mut(&id) {
                 conn.last_used = now;
             }
-            self.requests.remove(&ticket);
+            self.requests.remove(&request);
             self.stats.granted += 1;
-            self.out.push_back(Output::Grant { ticket, conn: id });
+            self.out.push_back(Output::Grant { request, conn: id });
         }
     }
 
@@ -217,7 +217,8 @@ impl Policy {
         now: Instant,
         request: AcquireId,
         id: NodeId,
-        (addresses, is_unverified): (Vec<SocketAddr>, bool),
+        addresses: Vec<SocketAddr>,
+        is_unverified: bool,
     ) {
         if self.requests.contains_key(&request) {
             return;
@@ -255,11 +256,11 @@ impl Policy {
     }
 
     /// Uses the current addresses of a known peer: in its dial, and to dial it again if it is protected.
-    fn learned(&mut self, now: Instant, id: NodeId, addresses: Vec<SocketAddr>) {
+    fn on_learned(&mut self, now: Instant, id: NodeId, addresses: Vec<SocketAddr>) {
         self.extend_dial(now, id, &addresses);
         if let Some(peer) = self.peers.get_mut(&id).filter(|_| !addresses.is_empty()) {
             peer.addresses = addresses;
-            self.restore(now, id);
+            self.redial_protected(now, id);
         }
     }
 
@@ -293,7 +294,7 @@ impl Policy {
             conn.is_exempt = true;
         }
         self.admit(now);
-        self.restore(now, id);
+        self.redial_protected(now, id);
     }
 
     fn unprotect(&mut self, id: NodeId, reason: ProtectReason) {
@@ -305,7 +306,7 @@ impl Policy {
     }
 
     /// Dials a protected peer without a connection, now or after its backoff.
-    pub(super) fn restore(&mut self, now: Instant, id: NodeId) {
+    pub(super) fn redial_protected(&mut self, now: Instant, id: NodeId) {
         let Some(peer) = self.peers.get(&id) else { return };
         if self.is_stopping
             || !peer.is_protected()
@@ -322,18 +323,18 @@ impl Policy {
     }
 
     /// Ends all backoffs, and begins the running dials again: their packets went to the earlier network.
-    fn network_changed(&mut self, now: Instant) {
+    fn on_network_change(&mut self, now: Instant) {
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
         for id in peers {
             if let Some(peer) = self.peers.get_mut(&id) {
-                peer.connected();
+                peer.reset_backoff();
                 peer.upgrades = 0;
             }
             if self.dial_of(id).is_some_and(|dial| dial.has_begun && !dial.is_upgrade) {
                 self.end_dial(id);
                 self.dial(now, id);
             }
-            self.restore(now, id);
+            self.redial_protected(now, id);
             self.timers.clear(Timer::Upgrade(id));
             self.schedule_upgrade(now, id);
         }
@@ -364,8 +365,8 @@ impl Policy {
         for (conn, state) in conns {
             match state {
                 State::Pending => self.close(conn, CloseReason::Stopping),
-                State::Up | State::Asked => self.drain(now, conn, CloseReason::Stopping),
-                State::Draining { .. } => self.hurry_drain(now, conn),
+                State::Up | State::Retiring => self.drain(now, conn, CloseReason::Stopping),
+                State::Draining { .. } => self.expedite_drain(now, conn),
                 State::Closing => {}
             }
         }
@@ -379,28 +380,33 @@ impl Machine for Policy {
     fn handle(&mut self, now: Instant, input: Input) {
         self.forget_unused(now);
         match input {
-            Input::Want { ticket, peer, addresses, is_unverified } => {
-                self.acquire(now, ticket, peer, (addresses, is_unverified));
+            Input::Acquire { request, peer, addresses, is_unverified } => {
+                self.acquire(now, request, peer, addresses, is_unverified);
             }
-            Input::Forget { ticket } => self.cancel(ticket),
-            Input::Protect { peer, class, addresses } => {
-                self.protect(now, peer, class, addresses);
+            Input::Cancel { request } => self.cancel(request),
+            Input::Protect { peer, reason, addresses } => {
+                self.protect(now, peer, reason, addresses);
             }
-            Input::Release { peer, class } => self.unprotect(peer, class),
+            Input::Unprotect { peer, reason } => self.unprotect(peer, reason),
             Input::Dialed { attempt, conn, peer, incarnation, relayed } => {
-                self.dialed(now, attempt, conn, Conn::new(now, (peer, incarnation), true, relayed));
+                self.on_dialled(
+                    now,
+                    attempt,
+                    conn,
+                    Conn::new(now, peer, incarnation, true, relayed),
+                );
             }
-            Input::DialFailed { attempt, fault } => self.dial_failed(now, attempt, fault),
+            Input::DialFailed { attempt, failure } => self.on_dial_failed(now, attempt, failure),
             Input::Accepted { peer, conn, incarnation, relayed } => {
-                self.accepted(now, conn, Conn::new(now, (peer, incarnation), false, relayed));
+                self.on_accepted(now, conn, Conn::new(now, peer, incarnation, false, relayed));
             }
-            Input::Found { peer, addresses } => self.dial_directly(now, peer, addresses),
-            Input::Learned { peer, addresses } => self.learned(now, peer, addresses),
-            Input::Closed { conn, clean } => self.closed(now, conn, clean),
-            Input::Retired { conn } => self.retired(now, conn),
-            Input::Busy { conn, last_used } => self.busy(now, conn, last_used),
-            Input::Leaving { conn } => self.peer_drains(now, conn),
-            Input::NetworkChanged => self.network_changed(now),
+            Input::Resolved { peer, addresses } => self.dial_directly(now, peer, addresses),
+            Input::Learned { peer, addresses } => self.on_learned(now, peer, addresses),
+            Input::Closed { conn, clean } => self.on_closed(now, conn, clean),
+            Input::Retired { conn } => self.on_retired(now, conn),
+            Input::Busy { conn, last_used } => self.on_busy(now, conn, last_used),
+            Input::Draining { conn } => self.on_peer_drain(now, conn),
+            Input::NetworkChanged => self.on_network_change(now),
             Input::Reconfigure(config) => self.reconfigure(now, config),
             Input::Stop => self.stop(now),
         }
@@ -411,11 +417,11 @@ impl Machine for Policy {
             match timer {
                 Timer::Race(peer) => self.dial_next(now, peer),
                 Timer::DialCapacity(peer) => self.refuse_dial(now, peer),
-                Timer::Dial(peer) => self.dial_overdue(now, peer),
-                Timer::Redial(peer) => self.restore(now, peer),
+                Timer::Dial(peer) => self.on_dial_timeout(now, peer),
+                Timer::Redial(peer) => self.redial_protected(now, peer),
                 Timer::ConnCapacity(conn) => self.refuse_conn(conn),
-                Timer::Idle(conn) => self.idle(now, conn),
-                Timer::Expire(conn) => self.expired(now, conn),
+                Timer::Idle(conn) => self.on_idle_timeout(now, conn),
+                Timer::Expire(conn) => self.on_expired(now, conn),
                 Timer::Drain(conn) => self.close(conn, CloseReason::Slow),
                 Timer::Upgrade(peer) => self.upgrade_due(now, peer),
             }

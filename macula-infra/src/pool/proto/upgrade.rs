@@ -61,7 +61,7 @@ impl Policy {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.upgrades = peer.upgrades.saturating_add(1);
         }
-        self.out.push_back(Output::Seek { peer: id });
+        self.out.push_back(Output::Resolve { peer: id });
         self.schedule_upgrade(now, id);
     }
 

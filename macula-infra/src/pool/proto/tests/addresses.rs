@@ -13,7 +13,7 @@ fn running_dial_takes_further_addresses() {
     let inputs = [
         want(2, peer, &[1, 2]),
         Input::Learned { peer, addresses: addresses.clone() },
-        Input::Protect { peer, class: ProtectReason::Relay, addresses },
+        Input::Protect { peer, reason: ProtectReason::Relay, addresses },
     ];
     for input in inputs {
         let mut policy = policy(Config::default());
@@ -44,11 +44,11 @@ fn protected_peer_is_dialled_at_its_latest_addresses() {
     let learned = |port| Input::Learned { peer, addresses: vec![address(port)] };
     assert_eq!(tell(&mut policy, now, learned(1)), []);
     assert_eq!(policy.peers_len(), 0, "a peer that is not needed was stored");
-    let protect = Input::Protect { peer, class: ProtectReason::Pinned, addresses: Vec::new() };
+    let protect = Input::Protect { peer, reason: ProtectReason::Pinned, addresses: Vec::new() };
     assert_eq!(tell(&mut policy, now, protect), []);
     assert_eq!(tell(&mut policy, now, learned(1)), [dial(1, peer, 1)]);
-    let fault = DialFailure::TimedOut;
-    tell(&mut policy, now, Input::DialFailed { attempt: AttemptId(1), fault });
+    let failure = DialFailure::TimedOut;
+    tell(&mut policy, now, Input::DialFailed { attempt: AttemptId(1), failure });
     assert_eq!(tell(&mut policy, now, learned(2)), [], "the backoff has ended early");
     assert_eq!(wake(&mut policy, now + ms(50)), [dial(2, peer, 2)]);
 }
@@ -59,8 +59,8 @@ fn running_dial_gives_relayed_address_more_time_only_before_later_address() {
     let (relayed, direct) = (Overlay::address_of(peer), address(1));
     for (addresses, delay_ms) in [(vec![relayed, direct], 2_000), (vec![direct, relayed], 250)] {
         let mut policy = policy(Config::default());
-        let class = ProtectReason::Pinned;
-        tell(&mut policy, now, Input::Protect { peer, class, addresses: vec![relayed] });
+        let reason = ProtectReason::Pinned;
+        tell(&mut policy, now, Input::Protect { peer, reason, addresses: vec![relayed] });
         tell(&mut policy, now, Input::Learned { peer, addresses });
         assert_eq!(wake(&mut policy, now + ms(delay_ms - 1)), []);
         assert_eq!(wake(&mut policy, now + ms(delay_ms)), [dial(2, peer, 1)]);

@@ -58,16 +58,16 @@ fn waiting_connection_is_refused_at_its_own_deadline() {
 #[test]
 fn waiting_dial_ends_with_its_last_request() {
     let (mut policy, now, nodes) = full(1);
-    for (ticket, peer) in [(1, 2), (2, 3), (3, 3)] {
-        tell(&mut policy, now, want(ticket, nodes[peer], &[1]));
+    for (request, peer) in [(1, 2), (2, 3), (3, 3)] {
+        tell(&mut policy, now, want(request, nodes[peer], &[1]));
     }
-    for ticket in [1, 2] {
-        assert_eq!(tell(&mut policy, now, Input::Forget { ticket: AcquireId(ticket) }), []);
+    for request in [1, 2] {
+        assert_eq!(tell(&mut policy, now, Input::Cancel { request: AcquireId(request) }), []);
         assert_eq!((policy.stats().dialling, policy.stats().waiting), (1, 1));
     }
     assert!(tell(&mut policy, now, closed(1, true)).contains(&dial(1, nodes[3], 1)));
     // A dial that has begun continues.
-    assert_eq!(tell(&mut policy, now, Input::Forget { ticket: AcquireId(3) }), []);
+    assert_eq!(tell(&mut policy, now, Input::Cancel { request: AcquireId(3) }), []);
 }
 
 #[test]
@@ -82,9 +82,9 @@ fn waiting_dial_keeps_its_deadline_at_network_change() {
 #[test]
 fn reported_peers_get_only_their_share_of_new_capacity() {
     let (mut policy, now, nodes) = full(1);
-    for (ticket, &peer) in (1..).map(AcquireId).zip(&nodes[2..5]) {
+    for (request, &peer) in (1..).map(AcquireId).zip(&nodes[2..5]) {
         let addresses = vec![address(1)];
-        tell(&mut policy, now, Input::Want { ticket, peer, addresses, is_unverified: true });
+        tell(&mut policy, now, Input::Acquire { request, peer, addresses, is_unverified: true });
     }
     let larger = Input::Reconfigure(Config { dials_max: 8, ..Config::default() });
     assert_eq!(tell(&mut policy, now, larger), [dial(1, nodes[2], 1), dial(2, nodes[3], 1)]);
@@ -93,15 +93,15 @@ fn reported_peers_get_only_their_share_of_new_capacity() {
 #[test]
 fn connection_takes_no_capacity_if_protected_or_adopted() {
     let (now, nodes) = (begin(), nodes(8));
-    let (peer, class) = (nodes[1], ProtectReason::Pinned);
-    let protect = |addresses| Input::Protect { peer, class, addresses };
+    let (peer, reason) = (nodes[1], ProtectReason::Pinned);
+    let protect = |addresses| Input::Protect { peer, reason, addresses };
     for (inputs, live) in [
         (vec![want(1, peer, &[1]), dialed(1, 1, peer)], 1),
         (vec![dialed(ADOPTED.0, 1, peer)], 0),
         (vec![accepted(1, peer, 1), protect(vec![])], 0),
         (vec![accepted(1, nodes[2], 1), protect(vec![])], 1),
         (vec![protect(vec![]), dialed(9, 1, peer)], 0),
-        (vec![protect(vec![address(1)]), Input::Release { peer, class }, dialed(1, 1, peer)], 0),
+        (vec![protect(vec![address(1)]), Input::Unprotect { peer, reason }, dialed(1, 1, peer)], 0),
     ] {
         let mut policy = policy(Config::default());
         for input in &inputs {

@@ -52,7 +52,7 @@ fn network_change_restarts_running_dial() {
 #[test]
 fn stopping_policy_closes_waiting_and_new_connections() {
     let (mut policy, now, nodes) = (policy(one_connection()), begin(), nodes(8));
-    let close = |conn| Output::Close { conn: ConnId(conn), why: CloseReason::Stopping };
+    let close = |conn| Output::Close { conn: ConnId(conn), reason: CloseReason::Stopping };
     tell(&mut policy, now, accepted(1, nodes[1]));
     tell(&mut policy, now, accepted(2, nodes[2]));
     let outputs = tell(&mut policy, now, Input::Stop);
@@ -100,7 +100,7 @@ fn full_peer_table_forgets_oldest_unconnected_peer() {
 fn dial_gives_relayed_address_more_time_before_next_address() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     let mut request = want(1, peer, &[1]);
-    let Input::Want { addresses, .. } = &mut request else { panic!("{request:?}") };
+    let Input::Acquire { addresses, .. } = &mut request else { panic!("{request:?}") };
     addresses.insert(0, Overlay::address_of(peer));
     tell(&mut policy, now, request);
     assert_eq!(wake(&mut policy, now + ms(1_999)), []);

@@ -9,17 +9,17 @@ use super::super::{
     Policy, ProtectReason, Stats,
 };
 use super::directed::{
-    accepted, close, closed, dial, dialed, drain_as, over_others, retire, use_it, want,
+    accepted, close, closed, dial, dialed, drain_as, retire, use_it, via_relay, want,
 };
 use super::{address, begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
 
 fn failed(attempt: u64) -> Input {
-    Input::DialFailed { attempt: AttemptId(attempt), fault: DialFailure::Unreachable }
+    Input::DialFailed { attempt: AttemptId(attempt), failure: DialFailure::Unreachable }
 }
 
-fn deny(ticket: u64, why: AcquireError) -> Output {
-    Output::Deny { ticket: AcquireId(ticket), why }
+fn deny(request: u64, reason: AcquireError) -> Output {
+    Output::Deny { request: AcquireId(request), reason }
 }
 
 #[test]
@@ -34,9 +34,9 @@ fn stats_count_each_event_once() {
         (vec![request(), failed(1)], Stats { dials: 1, dial_failures: 1, denied: 1, ..none }),
         (vec![request(), own(1), own(2)], Stats { duplicates: 1, ..granted }),
         (vec![request(), own(1), theirs(2, 1)], Stats { accepted: 1, duplicates: 1, ..granted }),
-        (vec![request(), own(1), over_others(theirs(2, 1))], Stats { accepted: 1, ..granted }),
+        (vec![request(), own(1), via_relay(theirs(2, 1))], Stats { accepted: 1, ..granted }),
         (
-            vec![request(), over_others(own(1)), theirs(2, 1)],
+            vec![request(), via_relay(own(1)), theirs(2, 1)],
             Stats { accepted: 1, upgraded: 1, ..granted },
         ),
         (vec![theirs(1, 1), theirs(2, 1)], Stats { duplicates: 1, ..two }),
@@ -44,7 +44,7 @@ fn stats_count_each_event_once() {
         (vec![theirs(1, 2), theirs(2, 1)], Stats { stale: 1, ..two }),
         (vec![theirs(1, 1), closed(1, false)], Stats { lost: 1, ..one }),
         (vec![theirs(1, 1), closed(1, true)], one),
-        (vec![theirs(1, 1), Input::Leaving { conn: ConnId(1) }, closed(1, false)], one),
+        (vec![theirs(1, 1), Input::Draining { conn: ConnId(1) }, closed(1, false)], one),
     ] {
         let mut policy = Policy::new(nodes[1], Config::default(), SeededRng::from_seed(1));
         for input in &inputs {
@@ -66,7 +66,7 @@ fn stats_count_upgrade_by_dialler_of_relayed_connection() {
     };
     for [first, second] in [[own(1), own(2)], [accepted(1, peer, 1), accepted(2, peer, 1)]] {
         let mut policy = policy(Config::default());
-        tell(&mut policy, now, over_others(first));
+        tell(&mut policy, now, via_relay(first));
         tell(&mut policy, now, second.clone());
         let stats = policy.stats();
         assert_eq!((stats.upgraded, stats.duplicates), (1, 0), "{second:?}");
@@ -83,11 +83,11 @@ fn early_losses_cause_short_backoff_until_connection_lasts() {
         now += ms(age_ms);
         tell(&mut policy, now, closed(conn, false));
         assert_eq!(policy.poll_timeout(), None, "a timer outlived its connection");
-        let why = match backoff_ms {
+        let reason = match backoff_ms {
             0 => AcquireError::NoAddress,
             _ => AcquireError::BackingOff { until: now + ms(backoff_ms) },
         };
-        assert_eq!(tell(&mut policy, now, want(conn, peer, &[])), [deny(conn, why)]);
+        assert_eq!(tell(&mut policy, now, want(conn, peer, &[])), [deny(conn, reason)]);
     }
 }
 
@@ -99,7 +99,7 @@ fn backoff_varies_in_both_directions() {
         tell(&mut policy, now, want(1, nodes[1], &[1]));
         tell(&mut policy, now, failed(1));
         match tell(&mut policy, now, want(2, nodes[1], &[1])).pop() {
-            Some(Output::Deny { why: AcquireError::BackingOff { until }, .. }) => until - now,
+            Some(Output::Deny { reason: AcquireError::BackingOff { until }, .. }) => until - now,
             other => panic!("no backoff: {other:?}"),
         }
     }));
@@ -121,12 +121,12 @@ fn backoff_ends_at_network_change() {
 fn redial_is_cancelled_with_last_protection() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     let classes = [ProtectReason::Voter, ProtectReason::Pinned];
-    for class in classes {
-        tell(&mut policy, now, Input::Protect { peer, class, addresses: vec![address(1)] });
+    for reason in classes {
+        tell(&mut policy, now, Input::Protect { peer, reason, addresses: vec![address(1)] });
     }
     tell(&mut policy, now, failed(1));
-    let timers = classes.map(|class| {
-        tell(&mut policy, now, Input::Release { peer, class });
+    let timers = classes.map(|reason| {
+        tell(&mut policy, now, Input::Unprotect { peer, reason });
         policy.poll_timeout()
     });
     assert_eq!(timers, [Some((now + ms(50), "redial")), None]);
@@ -146,14 +146,14 @@ fn learned_address_keeps_pace_of_race() {
 fn incoming_connection_is_granted_without_known_address() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     tell(&mut policy, now, accepted(1, peer, 1));
-    let grant = Output::Grant { ticket: AcquireId(1), conn: ConnId(1) };
+    let grant = Output::Grant { request: AcquireId(1), conn: ConnId(1) };
     assert_eq!(tell(&mut policy, now, want(1, peer, &[])), [grant]);
 }
 
 #[test]
 fn connection_to_earlier_incarnation_fails_request_only_if_its_dial_has_ended() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
-    for input in [accepted(1, peer, 2), Input::Leaving { conn: ConnId(1) }, want(1, peer, &[1])] {
+    for input in [accepted(1, peer, 2), Input::Draining { conn: ConnId(1) }, want(1, peer, &[1])] {
         tell(&mut policy, now, input);
     }
     assert_eq!(tell(&mut policy, now, dialed(9, 2, peer)), [close(2, CloseReason::Stale)]);
@@ -176,13 +176,13 @@ fn busy_connection_is_asked_again_when_idle_but_not_within_a_second() {
 
 #[test]
 fn old_connection_of_protected_peer_is_drained_unless_node_can_replace_it() {
-    let (now, peer, class) = (begin(), nodes(8)[1], ProtectReason::Pinned);
+    let (now, peer, reason) = (begin(), nodes(8)[1], ProtectReason::Pinned);
     for (opened, addresses) in
         [(accepted(1, peer, 1), vec![address(1)]), (dialed(9, 1, peer), vec![])]
     {
         let mut policy = policy(Config { idle_ttl: DAY, ..Config::default() });
         tell(&mut policy, now, opened);
-        tell(&mut policy, now, Input::Protect { peer, class, addresses });
+        tell(&mut policy, now, Input::Protect { peer, reason, addresses });
         assert_eq!(wake(&mut policy, now + HOUR * 2)[0], drain_as(1, CloseReason::Lifetime));
         assert_eq!(policy.stats().aged, 1);
     }
@@ -193,7 +193,7 @@ fn relayed_connection_of_peer_replaces_its_direct_one_from_two_seconds_on() {
     for (age_ms, replaces) in [(1_999, false), (2_000, true)] {
         let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
         tell(&mut policy, now, accepted(1, peer, 1));
-        let outputs = tell(&mut policy, now + ms(age_ms), over_others(accepted(2, peer, 1)));
+        let outputs = tell(&mut policy, now + ms(age_ms), via_relay(accepted(2, peer, 1)));
         assert_eq!(outputs.contains(&use_it(peer, 2)), replaces);
     }
 }
@@ -201,8 +201,8 @@ fn relayed_connection_of_peer_replaces_its_direct_one_from_two_seconds_on() {
 #[test]
 fn upgrade_dials_only_relayed_peer_without_running_dial() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
-    let found = || Input::Found { peer, addresses: vec![address(1)] };
-    tell(&mut policy, now, over_others(accepted(1, peer, 1)));
+    let found = || Input::Resolved { peer, addresses: vec![address(1)] };
+    tell(&mut policy, now, via_relay(accepted(1, peer, 1)));
     assert_eq!(tell(&mut policy, now, found()), [dial(1, peer, 1)]);
     assert_eq!(tell(&mut policy, now, found()), []);
     tell(&mut policy, now, dialed(1, 2, peer));
@@ -216,7 +216,7 @@ fn unused_peer_is_forgotten_after_an_hour_by_sweep_each_minute() {
     tell(&mut policy, now, want(1, nodes[2], &[]));
     tell(&mut policy, now + ms(1), want(2, nodes[3], &[]));
     for (age, remembered) in [(HOUR, 2), (HOUR + MINUTE - ms(1), 2), (HOUR + MINUTE, 1)] {
-        tell(&mut policy, now + age, Input::Forget { ticket: AcquireId(9) });
+        tell(&mut policy, now + age, Input::Cancel { request: AcquireId(9) });
         assert_eq!(policy.peers_len(), remembered, "{age:?}");
     }
     assert!(policy.health(nodes[1]).is_some(), "the connected peer was forgotten");

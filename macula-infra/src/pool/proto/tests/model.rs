@@ -114,27 +114,28 @@ impl Model {
     fn input(&mut self, op: Op) -> Option<Input> {
         Some(match op {
             Op::Want(peer) => {
-                let ticket = AcquireId(self.next());
-                self.open.insert(ticket);
+                let request = AcquireId(self.next());
+                self.open.insert(request);
                 let addresses = (0..u16::from(peer) % 4).map(|port| address(port + 1)).collect();
                 let (is_unverified, peer) = (peer % 3 == 0, self.peers[usize::from(peer)]);
-                Input::Want { ticket, peer, addresses, is_unverified }
+                Input::Acquire { request, peer, addresses, is_unverified }
             }
             Op::Learned(peer, port) => Input::Learned {
                 peer: self.peers[usize::from(peer)],
                 addresses: vec![address(port)],
             },
-            Op::Forget(ticket) => {
-                self.open.remove(&AcquireId(ticket));
-                Input::Forget { ticket: AcquireId(ticket) }
+            Op::Forget(request) => {
+                self.open.remove(&AcquireId(request));
+                Input::Cancel { request: AcquireId(request) }
             }
             Op::Protect(peer, true) => {
                 let (peer, addresses) = (self.peers[usize::from(peer)], vec![address(9)]);
-                Input::Protect { peer, class: ProtectReason::Relay, addresses }
+                Input::Protect { peer, reason: ProtectReason::Relay, addresses }
             }
-            Op::Protect(peer, false) => {
-                Input::Release { peer: self.peers[usize::from(peer)], class: ProtectReason::Relay }
-            }
+            Op::Protect(peer, false) => Input::Unprotect {
+                peer: self.peers[usize::from(peer)],
+                reason: ProtectReason::Relay,
+            },
             Op::Dialed(at, incarnation) => {
                 let late = at % 4 == 0;
                 let (attempt, peer) = if late {
@@ -156,7 +157,7 @@ impl Model {
             Op::Failed(at) => {
                 let attempt = *self.dials.keys().nth(at % self.dials.len().max(1))?;
                 self.dials.remove(&attempt);
-                Input::DialFailed { attempt, fault: DialFailure::Unreachable }
+                Input::DialFailed { attempt, failure: DialFailure::Unreachable }
             }
             Op::Accepted(peer, incarnation) => {
                 let peer = self.peers[usize::from(peer)];
@@ -173,7 +174,7 @@ impl Model {
                 self.conns.insert(conn, Held { busy, last_used: now });
                 return None;
             }
-            Op::Leaving(at) => Input::Leaving { conn: self.nth_conn(at)? },
+            Op::Leaving(at) => Input::Draining { conn: self.nth_conn(at)? },
             Op::Wait(millis) => {
                 self.wait(Duration::from_millis(millis));
                 return None;
@@ -188,8 +189,8 @@ impl Model {
             0 => Input::Closed { conn: ConnId(number), clean: true },
             1 => Input::Retired { conn: ConnId(number) },
             2 => Input::Busy { conn: ConnId(number), last_used: self.now },
-            3 => Input::DialFailed { attempt: AttemptId(number), fault: DialFailure::Busy },
-            _ => Input::Leaving { conn: ConnId(number) },
+            3 => Input::DialFailed { attempt: AttemptId(number), failure: DialFailure::Busy },
+            _ => Input::Draining { conn: ConnId(number) },
         }
     }
 
@@ -236,14 +237,14 @@ impl Model {
                         self.aborted.push((attempt, peer));
                     }
                 }
-                Output::Grant { ticket, .. } | Output::Deny { ticket, .. } => {
-                    assert!(self.open.remove(&ticket), "{ticket:?} is answered twice");
+                Output::Grant { request, .. } | Output::Deny { request, .. } => {
+                    assert!(self.open.remove(&request), "{request:?} is answered twice");
                 }
                 Output::Use { conn, .. } => assert!(self.conns.contains_key(&conn)),
                 Output::Unuse { .. } => {}
-                Output::Seek { peer } => {
+                Output::Resolve { peer } => {
                     let addresses = vec![address(1), Overlay::address_of(peer)];
-                    self.policy.handle(self.now, Input::Found { peer, addresses });
+                    self.policy.handle(self.now, Input::Resolved { peer, addresses });
                 }
                 Output::Retire { conn, unused_since } => {
                     let Some(held) = self.conns.get(&conn) else { continue };
@@ -255,13 +256,13 @@ impl Model {
                     self.policy.handle(self.now, input);
                 }
                 Output::Drain { .. } => {}
-                Output::Close { conn, why } => {
+                Output::Close { conn, reason } => {
                     let busy = self.conns.get(&conn).is_some_and(|held| held.busy);
                     let gives_way = matches!(
-                        why,
+                        reason,
                         CloseReason::Idle | CloseReason::Evicted | CloseReason::Lifetime
                     );
-                    assert!(!(busy && gives_way), "what is in flight is cut off: {why:?}");
+                    assert!(!(busy && gives_way), "what is in flight is cut off: {reason:?}");
                     self.conns.remove(&conn);
                     self.policy.handle(self.now, Input::Closed { conn, clean: true });
                 }
@@ -285,14 +286,14 @@ impl Model {
         let dials: Vec<AttemptId> = self.dials.keys().copied().collect();
         for attempt in dials {
             self.dials.remove(&attempt);
-            self.tell(Input::DialFailed { attempt, fault: DialFailure::Unreachable });
+            self.tell(Input::DialFailed { attempt, failure: DialFailure::Unreachable });
         }
         for _ in 0..50 {
             self.wait(Duration::from_secs(1));
             let dials: Vec<AttemptId> = self.dials.keys().copied().collect();
             for attempt in dials {
                 self.dials.remove(&attempt);
-                self.tell(Input::DialFailed { attempt, fault: DialFailure::Unreachable });
+                self.tell(Input::DialFailed { attempt, failure: DialFailure::Unreachable });
             }
         }
         assert!(self.open.is_empty(), "{:?} were never answered", self.open);

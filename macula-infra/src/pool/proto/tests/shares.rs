@@ -9,9 +9,9 @@ use super::super::{AcquireError, AcquireId, CloseReason, ConnId, Input, Output, 
 use super::{address, begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
 
-fn want(ticket: u64, peer: NodeId, ports: u16, is_unverified: bool) -> Input {
+fn want(request: u64, peer: NodeId, ports: u16, is_unverified: bool) -> Input {
     let addresses = (1..=ports).map(address).collect();
-    Input::Want { ticket: AcquireId(ticket), peer, addresses, is_unverified }
+    Input::Acquire { request: AcquireId(request), peer, addresses, is_unverified }
 }
 
 fn accepted(conn: u64, peer: NodeId) -> Input {
@@ -31,13 +31,16 @@ fn dialled(outputs: &[Output]) -> Vec<NodeId> {
 fn peer_with_eight_connections_loses_oldest_for_another() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     for conn in 1..=8 {
-        let told = tell(&mut policy, now, accepted(conn, peer));
-        assert!(!told.iter().any(|output| matches!(output, Output::Close { .. })), "{told:?}");
+        let outputs = tell(&mut policy, now, accepted(conn, peer));
+        assert!(
+            !outputs.iter().any(|output| matches!(output, Output::Close { .. })),
+            "{outputs:?}"
+        );
     }
     for conn in 9..=20 {
-        let told = tell(&mut policy, now, accepted(conn, peer));
-        let oldest = Output::Close { conn: ConnId(conn - 8), why: CloseReason::Surplus };
-        assert!(told.contains(&oldest), "{told:?}");
+        let outputs = tell(&mut policy, now, accepted(conn, peer));
+        let oldest = Output::Close { conn: ConnId(conn - 8), reason: CloseReason::Surplus };
+        assert!(outputs.contains(&oldest), "{outputs:?}");
         tell(&mut policy, now, Input::Closed { conn: ConnId(conn - 8), clean: true });
     }
     assert_eq!((policy.stats().live, policy.stats().surplus), (8, 12));
@@ -55,9 +58,9 @@ fn replaced_connections_take_no_capacity_from_other_peers() {
     tell(&mut policy, now, accepted(9, nodes[2]));
     assert_eq!(dialled(&tell(&mut policy, now, want(1, nodes[3], 1, false))), [nodes[3]]);
     // At the limit, the peer still replaces its connection, and no other peer is evicted for it.
-    let told = tell(&mut policy, now, accepted(10, nodes[1]));
-    assert!(told.contains(&Output::Use { peer: nodes[1], conn: ConnId(10) }), "{told:?}");
-    assert!(!told.iter().any(|output| matches!(output, Output::Retire { .. })), "{told:?}");
+    let outputs = tell(&mut policy, now, accepted(10, nodes[1]));
+    assert!(outputs.contains(&Output::Use { peer: nodes[1], conn: ConnId(10) }), "{outputs:?}");
+    assert!(!outputs.iter().any(|output| matches!(output, Output::Retire { .. })), "{outputs:?}");
 }
 
 /// Requests connections to all of these peers.
@@ -69,9 +72,9 @@ fn want_all(
 ) -> Vec<NodeId> {
     let first = policy.stats().granted + policy.stats().denied + 100 * u64::from(is_unverified);
     let numbered = (first..).zip(peers);
-    let told =
-        numbered.map(|(ticket, peer)| tell(policy, now, want(ticket, *peer, 4, is_unverified)));
-    dialled(&told.flatten().collect::<Vec<_>>())
+    let outputs =
+        numbered.map(|(request, peer)| tell(policy, now, want(request, *peer, 4, is_unverified)));
+    dialled(&outputs.flatten().collect::<Vec<_>>())
 }
 
 #[test]
@@ -86,10 +89,10 @@ fn reported_peers_take_at_most_half_of_all_dials() {
     assert_eq!(policy.attempts.len(), 4, "of 8 attempts");
     assert_eq!(want_all(&mut policy, now + ms(900), &nodes[17..], false), nodes[17..]);
     // The others are told to try again, and not that the pool is full.
-    let told = wake(&mut policy, now + ms(1_000));
+    let outputs = wake(&mut policy, now + ms(1_000));
     let denied =
-        |output: &&Output| matches!(output, Output::Deny { why: AcquireError::Unverified, .. });
-    assert_eq!(told.iter().filter(denied).count(), 14, "{told:?}");
+        |output: &&Output| matches!(output, Output::Deny { reason: AcquireError::Unverified, .. });
+    assert_eq!(outputs.iter().filter(denied).count(), 14, "{outputs:?}");
 }
 
 #[test]
@@ -98,10 +101,13 @@ fn reported_peer_evicts_no_connection() {
     let (mut policy, now, nodes) = (policy(config), begin(), nodes(8));
     tell(&mut policy, now, accepted(1, nodes[1]));
     assert_eq!(tell(&mut policy, now, want(1, nodes[2], 1, true)), []);
-    let why = AcquireError::Full { live: 1, high: 1 };
-    assert_eq!(wake(&mut policy, now + ms(1_000)), [Output::Deny { ticket: AcquireId(1), why }]);
+    let reason = AcquireError::Full { live: 1, high: 1 };
+    assert_eq!(
+        wake(&mut policy, now + ms(1_000)),
+        [Output::Deny { request: AcquireId(1), reason }]
+    );
     // The peer itself may connect, and is then dialled like any other.
-    let told = tell(&mut policy, now + ms(1_000), accepted(2, nodes[2]));
-    assert!(matches!(told[..], [Output::Retire { conn: ConnId(1), .. }]), "{told:?}");
+    let outputs = tell(&mut policy, now + ms(1_000), accepted(2, nodes[2]));
+    assert!(matches!(outputs[..], [Output::Retire { conn: ConnId(1), .. }]), "{outputs:?}");
     assert!(policy.poll_output().is_none());
 }

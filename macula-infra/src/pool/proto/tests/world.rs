@@ -128,10 +128,10 @@ impl World {
                 self.obey(node);
             }
             Event::Want(from, to) => {
-                let (ticket, peer) = (AcquireId(self.next()), self.ids[to]);
+                let (request, peer) = (AcquireId(self.next()), self.ids[to]);
                 let port = u16::try_from(to).unwrap();
                 let addresses = vec![address(port), Overlay::address_of(peer)];
-                let input = Input::Want { ticket, peer, addresses, is_unverified: false };
+                let input = Input::Acquire { request, peer, addresses, is_unverified: false };
                 self.policies[from].handle(self.now, input);
                 self.obey(from);
             }
@@ -178,8 +178,8 @@ impl World {
             return;
         }
         if (self.apart && !relayed) || (self.faulty && self.dice.gen_bool(0.2)) {
-            let fault = DialFailure::Unreachable;
-            return self.tell(from, Duration::ZERO, Input::DialFailed { attempt, fault });
+            let failure = DialFailure::Unreachable;
+            return self.tell(from, Duration::ZERO, Input::DialFailed { attempt, failure });
         }
         let (conn, theirs) = (ConnId(self.next()), ConnId(self.next()));
         let known = [Some(conn), Some(theirs)];
@@ -207,7 +207,7 @@ impl World {
         }
         let (there, other) = (self.latency(), self.wires[wire].ends[1 - end]);
         if let Some(conn) = self.wires[wire].known[1 - end] {
-            self.tell(other, there, Input::Leaving { conn });
+            self.tell(other, there, Input::Draining { conn });
         }
         let back = there + self.latency();
         self.cut(wire, 1 - end, back, true);
@@ -225,11 +225,11 @@ impl World {
                     let dialled = Event::Dialled { from: node, life, attempt, to, relayed };
                     self.later(there, dialled);
                 }
-                Output::Seek { peer } => {
+                Output::Resolve { peer } => {
                     let to = self.ids.iter().position(|id| *id == peer).unwrap();
                     let port = u16::try_from(to).unwrap();
                     let addresses = vec![address(port), Overlay::address_of(peer)];
-                    self.tell(node, Duration::ZERO, Input::Found { peer, addresses });
+                    self.tell(node, Duration::ZERO, Input::Resolved { peer, addresses });
                 }
                 Output::Grant { .. } => self.granted += 1,
                 Output::Retire { conn, .. } => {
@@ -308,7 +308,7 @@ fn meeting(seed: u64, bug: Option<PoolDefect>) -> Result<(), String> {
     }
     let apart = world.now + ms(world.dice.gen_range(20_000) + 1_000);
     world.run_until(apart);
-    world.agreed(0, 1).map_err(|why| format!("apart: {why}"))?;
+    world.agreed(0, 1).map_err(|reason| format!("apart: {reason}"))?;
     world.apart = false;
     let end = world.now + SETTLING;
     world.run_until(end);
@@ -391,8 +391,8 @@ fn storm(seed: u64, bug: Option<PoolDefect>) -> Result<(), String> {
 
 fn holds(seeds: u64, run: impl Fn(u64, Option<PoolDefect>) -> Result<(), String>) {
     for seed in macula_core::sim::seeds(seeds) {
-        if let Err(why) = run(seed, None) {
-            panic!("seed {seed} fails: {why}");
+        if let Err(reason) = run(seed, None) {
+            panic!("seed {seed} fails: {reason}");
         }
     }
 }
@@ -417,8 +417,8 @@ fn nodes_upgrade_to_direct_connection_when_reachable() {
 
 #[test]
 fn simulation_detects_direct_connection_closed_by_both_sides() {
-    let (seed, why) = found(PoolDefect::BothLetGo, meeting).unwrap();
-    assert!(why.contains("connections") || why.contains("use"), "seed {seed}: {why}");
+    let (seed, reason) = found(PoolDefect::BothLetGo, meeting).unwrap();
+    assert!(reason.contains("connections") || reason.contains("use"), "seed {seed}: {reason}");
 }
 
 #[test]
@@ -428,12 +428,12 @@ fn each_pair_has_one_connection_after_network_faults() {
 
 #[test]
 fn simulation_detects_crossing_connections_closed_by_both_sides() {
-    let (seed, why) = found(PoolDefect::BothLetGo, crossing).unwrap();
-    assert!(why.contains("0 connections") || why.contains("uses"), "seed {seed}: {why}");
+    let (seed, reason) = found(PoolDefect::BothLetGo, crossing).unwrap();
+    assert!(reason.contains("0 connections") || reason.contains("uses"), "seed {seed}: {reason}");
 }
 
 #[test]
 fn simulation_detects_crossing_connections_closed_by_neither_side() {
-    let (seed, why) = found(PoolDefect::KeepsBothConnections, crossing).unwrap();
-    assert!(why.contains("2 connections"), "seed {seed}: {why}");
+    let (seed, reason) = found(PoolDefect::KeepsBothConnections, crossing).unwrap();
+    assert!(reason.contains("2 connections"), "seed {seed}: {reason}");
 }

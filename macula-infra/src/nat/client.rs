@@ -27,7 +27,7 @@ use crate::transport::{Carrier, Side};
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(8);
 
 /// Time for which a failed dial counts.
-const FAILED_FOR: Duration = Duration::from_secs(300);
+const FAILURE_TTL: Duration = Duration::from_secs(300);
 
 /// Times of the consecutive failed dials of a member.
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +38,7 @@ pub(super) struct FailedDials {
 
 impl FailedDials {
     pub(super) fn is_recent(&self, now: Instant) -> bool {
-        now < self.last + FAILED_FOR
+        now < self.last + FAILURE_TTL
     }
 }
 
@@ -147,7 +147,7 @@ impl Nat {
         };
         if self.0.interfaces.borrow().iter().any(|own| own.shares_lan(peer.address.ip())) {
             PathKind::Lan
-        } else if !is_open && (peer.path.is_punched || self.are_both_hidden(peer.node)) {
+        } else if !is_open && (peer.path.is_punched || self.are_both_behind_nat(peer.node)) {
             PathKind::Punched
         } else {
             PathKind::Direct
@@ -155,10 +155,10 @@ impl Nat {
     }
 
     /// Returns true if this node is behind a NAT, and a member needs relays. Their dials can punch a path by chance.
-    fn are_both_hidden(&self, member: NodeId) -> bool {
+    fn are_both_behind_nat(&self, member: NodeId) -> bool {
         let contact = self.0.membership.contact(member);
         self.0.reachability.borrow().nat.translates()
-            && contact.is_some_and(|it| it != it.without_relayed())
+            && contact.is_some_and(|contact| contact != contact.without_relayed())
     }
 
     /// Returns a relay that this node has dialled over IPv6, with its address of IPv4.
@@ -169,7 +169,7 @@ impl Nat {
             let peer = Some(link.peer())
                 .filter(|peer| peer.side == Side::Dialler && peer.address.is_ipv6())?;
             let announced =
-                self.0.membership.contact(relay).into_iter().flat_map(|it| it.addresses);
+                self.0.membership.contact(relay).into_iter().flat_map(|contact| contact.addresses);
             let mut addresses = peer.listen.iter().copied().chain(announced);
             Some((relay, addresses.find(|address| address.is_ipv4() && is_public(*address))?))
         })

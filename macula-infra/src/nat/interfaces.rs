@@ -9,7 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use crate::contact::AddressScope;
 
 /// Interval at which the interfaces are read.
-const POLL_EVERY: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Minimum lead of the wall clock that counts as a suspend. The monotonic clock stands still during one.
 const SUSPEND_MIN: Duration = Duration::from_secs(5);
@@ -69,7 +69,7 @@ pub(super) async fn watch(mut on_reading: impl FnMut(Vec<InterfaceAddress>, bool
             Ok(addresses) => on_reading(addresses, lead >= SUSPEND_MIN),
             Err(error) => tracing::debug!(%error, "failed to read the network interfaces"),
         }
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -12,7 +12,7 @@ use super::actor::NatParts;
 use super::proto::Input;
 
 /// Interval at which the router is asked again while there is no mapping.
-const RETRY_EVERY: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Keeps a mapping to the node's port, and reports its address, until the future is dropped. The library renews it.
 pub(super) async fn maintain(parts: Arc<NatParts>) {
@@ -38,7 +38,7 @@ pub(super) async fn maintain(parts: Arc<NatParts>) {
             Ok(()) = networks.changed() => if std::mem::replace(&mut has_network, true) {
                 client.deactivate();
             },
-            () = tokio::time::sleep(RETRY_EVERY) => {}
+            () = tokio::time::sleep(RETRY_INTERVAL) => {}
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::transport::{Carrier, Closed, PathEvent};
 const FRAMES: TokenRate = TokenRate { per_s: 20, burst: 40 };
 
 /// Minimum interval at which relays are asked to notify one member.
-const INTRODUCE_EVERY: Duration = Duration::from_secs(30);
+const INTRODUCE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of members about which relays are asked in that time.
 const INTRODUCED_MAX: usize = 64;
@@ -92,7 +92,7 @@ impl ProtocolHandler for NatService {
             return;
         }
         let mut introduced = shared.introduced.lock();
-        introduced.retain(|_, at| now < *at + INTRODUCE_EVERY);
+        introduced.retain(|_, at| now < *at + INTRODUCE_INTERVAL);
         if introduced.len() >= INTRODUCED_MAX || introduced.contains_key(&node) {
             return;
         }

@@ -68,18 +68,18 @@ pub enum Report {
         /// The address.
         address: SocketAddr,
     },
-    /// Question to a relay whether a node is connected from an IP address.
+    /// Request to a relay to confirm that a node is connected from an IP address.
     Confirm {
-        /// Token of the question.
+        /// Token of the request.
         token: Token,
         /// The node.
         node: NodeId,
         /// Address that the node claims to have.
         ip: IpAddr,
     },
-    /// Positive response to that question.
+    /// Positive response to that request.
     Confirmed {
-        /// Token of the question.
+        /// Token of the request.
         token: Token,
     },
 }
@@ -88,7 +88,7 @@ pub enum Report {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Signal {
-    /// Begin of an attempt, from the node with the smaller id.
+    /// Start of an attempt, from the node with the smaller id.
     Offer {
         /// Token of the attempt.
         token: Token,

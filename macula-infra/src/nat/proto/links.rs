@@ -1,4 +1,4 @@
-//! Connections of the node, and what happens when their paths change.
+//! Connections of the node, and the changes of their paths.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -14,10 +14,10 @@ use crate::transport::Side;
 const MOVES_MAX: u32 = 2;
 
 /// Time for a second dial of a stalled connection's address, before other ways are tried.
-const REDIAL_WAIT: Duration = Duration::from_secs(2);
+const REDIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after which a further stall of a connection is a new one.
-const STALL_LASTS: Duration = Duration::from_secs(15);
+const STALL_WINDOW: Duration = Duration::from_secs(15);
 
 /// Minimum and maximum interval at which UDP is tried beside a connection over TCP. TCP may have won only because the
 /// peer was slow for a moment.
@@ -25,16 +25,16 @@ const UPGRADE_MIN: Duration = Duration::from_millis(250);
 const UPGRADE_MAX: Duration = Duration::from_secs(30);
 
 impl Traversal {
-    pub(super) fn opened(&mut self, now: Instant, conn: ConnId, link: Link) {
-        // A peer that connects anew may have found that the other paths are dead.
+    pub(super) fn on_opened(&mut self, now: Instant, conn: ConnId, link: Link) {
+        // A peer that connects again may have found that the other paths are dead.
         let others: Vec<ConnId> = self.links.of(link.peer).map(|(other, _)| other).collect();
         self.out.extend(others.into_iter().map(Output::Ping));
         self.links.insert(now, conn, link);
         if link.is_udp() {
             self.report_address(conn);
-            self.connected_directly(now, link.peer);
+            self.on_direct_connection(now, link.peer);
         } else if link.route == Route::Relayed {
-            self.connected_by_relay(now, link.peer);
+            self.on_relayed_connection(now, link.peer);
         } else if link.side == Side::Dialler {
             self.timers.set(Timer::Upgrade(conn), now + UPGRADE_MIN);
         }
@@ -49,25 +49,25 @@ impl Traversal {
         }
     }
 
-    pub(super) fn closed(&mut self, now: Instant, conn: ConnId) {
+    pub(super) fn on_closed(&mut self, now: Instant, conn: ConnId) {
         self.timers.clear(Timer::Upgrade(conn));
         let Some(Link { peer, route, .. }) = self.links.remove(conn) else { return };
         self.forget_observation(now, conn);
         if self.links.of(peer).all(|(_, link)| link.route != Route::Relayed) {
             self.remove_pair(peer);
         } else if route == Route::Relayed {
-            self.lost_signals(now, peer);
+            self.on_signals_lost(now, peer);
         }
     }
 
-    pub(super) fn migrated(&mut self, conn: ConnId, remote: SocketAddr) {
+    pub(super) fn on_migrated(&mut self, conn: ConnId, remote: SocketAddr) {
         if let Some(state) = self.links.links.get_mut(&conn) {
             state.link.remote = remote;
             self.report_address(conn);
         }
     }
 
-    /// Tells the peer of a connection at which address this node sees it.
+    /// Reports to the peer of a connection at which address this node sees it.
     pub(super) fn report_address(&mut self, conn: ConnId) {
         if let Some(link) = self.links.get(conn).filter(|link| link.is_udp()) {
             self.report(conn, Report::Observed { address: link.remote });
@@ -75,7 +75,7 @@ impl Traversal {
     }
 
     /// Handles the address at which a peer sees this node.
-    pub(super) fn observed(&mut self, now: Instant, conn: ConnId, address: SocketAddr) {
+    pub(super) fn on_observed(&mut self, now: Instant, conn: ConnId, address: SocketAddr) {
         let Some(state) = self.links.links.get_mut(&conn) else { return };
         let link = state.link;
         let has_moved = state.observed.replace(address).is_some_and(|before| before != address);
@@ -98,12 +98,12 @@ impl Traversal {
     }
 
     /// Handles a path that carries no data.
-    pub(super) fn stalled(&mut self, now: Instant, conn: ConnId) {
+    pub(super) fn on_stalled(&mut self, now: Instant, conn: ConnId) {
         let Some(state) = self.links.links.get_mut(&conn) else { return };
-        let since = state.stalled_at.filter(|at| now < *at + STALL_LASTS);
+        let since = state.stalled_at.filter(|at| now < *at + STALL_WINDOW);
         state.stalled_at = since.or(Some(now));
         let LinkState { link, opened_at, .. } = *state;
-        let has_lasted = since.is_some_and(|at| now >= at + REDIAL_WAIT);
+        let has_lasted = since.is_some_and(|at| now >= at + REDIAL_TIMEOUT);
         let has_changed = self.own.has_changed_lately(now);
         let has_later = self.links.of(link.peer).any(|(other, _)| other > conn);
         let is_translated = self.own.current.nat.translates();
@@ -115,7 +115,7 @@ impl Traversal {
                     self.penalise(now, link.peer, opened_at);
                 }
                 // The NAT of this node may have given it another port.
-                self.ask_observers();
+                self.ping_observers();
                 true
             }
             _ if has_changed || has_later => true,
@@ -133,8 +133,8 @@ impl Traversal {
         };
         if leaves {
             self.out.push_back(Output::Leave(conn));
-            self.closed(now, conn);
-            self.lost_direct(now, link.peer);
+            self.on_closed(now, conn);
+            self.on_direct_path_lost(now, link.peer);
         }
     }
 }

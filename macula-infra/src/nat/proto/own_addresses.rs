@@ -17,8 +17,8 @@ use crate::transport::{Side, SocketId};
 /// Maximum number of reported addresses that the node offers or announces.
 const OBSERVED_MAX: usize = 3;
 
-/// Time after a change of the network in which a stalled path is taken for its effect.
-const CHANGE_LASTS: Duration = Duration::from_secs(15);
+/// Time after a change of the network in which a stalled path counts as its effect.
+const CHANGE_WINDOW: Duration = Duration::from_secs(15);
 
 /// Knowledge of the node about its addresses.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(super) struct OwnAddresses {
     /// Peer that has last reported another address than before.
     pub(super) moved: Option<(NodeId, Instant)>,
     /// Time at which the node has last asked for a connection over IPv4.
-    pub(super) asked_for_ipv4_at: Option<Instant>,
+    pub(super) ipv4_requested_at: Option<Instant>,
     /// True while a member wants a relay to this node.
     pub(super) is_wanted: bool,
     pub(super) mapped: Option<SocketAddr>,
@@ -75,7 +75,7 @@ pub(super) enum CheckStage {
     },
     Done,
     /// The peer has not taken part.
-    Unanswered,
+    NoResponse,
 }
 
 impl ReachabilityCheck {
@@ -97,7 +97,7 @@ impl OwnAddresses {
     }
 
     pub(super) fn has_changed_lately(&self, now: Instant) -> bool {
-        self.changed_at.is_some_and(|at| now < at + CHANGE_LASTS)
+        self.changed_at.is_some_and(|at| now < at + CHANGE_WINDOW)
     }
 
     /// Returns the kind of NAT that the reports show.
@@ -105,23 +105,25 @@ impl OwnAddresses {
         if self.local.is_none() || self.observations.is_empty() && !self.is_dialled_locally() {
             return NatKind::Unknown;
         }
-        let translated =
-            self.observations.values().filter(|seen| !self.local().contains(&seen.address));
+        let translated = self
+            .observations
+            .values()
+            .filter(|observation| !self.local().contains(&observation.address));
         let mut kind = NatKind::None;
-        for seen in translated {
+        for observation in translated {
             let is_comparable = |other: &&ObservedAddress| {
                 // A peer may have dialled a forwarded port, which outgoing packets do not use.
-                [seen.link.side, other.link.side] == [Side::Dialler; 2]
-                    && other.socket == seen.socket
-                    && other.address.ip() == seen.address.ip()
-                    && other.link.remote != seen.link.remote
+                [observation.link.side, other.link.side] == [Side::Dialler; 2]
+                    && other.socket == observation.socket
+                    && other.address.ip() == observation.address.ip()
+                    && other.link.remote != observation.link.remote
             };
             let others = self
                 .observations
                 .values()
                 .filter(is_comparable)
-                .map(|other| other.address == seen.address);
-            let check = self.checks.get(&seen.address.ip());
+                .map(|other| other.address == observation.address);
+            let check = self.checks.get(&observation.address.ip());
             let reflected =
                 check.and_then(|check| Some(check.reflected? == check.observation.address));
             match others.chain(reflected).min() {
@@ -138,21 +140,23 @@ impl OwnAddresses {
     pub(super) fn observed(&self) -> Vec<SocketAddr> {
         let mut observations: Vec<&ObservedAddress> = self.observations.values().collect();
         // Of several, the latest connection that this node has dialled counts.
-        observations.sort_by_key(|seen| seen.link.side == Side::Dialler);
-        let by_ip: BTreeMap<IpAddr, SocketAddr> =
-            observations.into_iter().map(|seen| (seen.address.ip(), seen.address)).collect();
+        observations.sort_by_key(|observation| observation.link.side == Side::Dialler);
+        let by_ip: BTreeMap<IpAddr, SocketAddr> = observations
+            .into_iter()
+            .map(|observation| (observation.address.ip(), observation.address))
+            .collect();
         let mut observed: Vec<SocketAddr> = by_ip.into_values().collect();
         observed.sort_by_key(|address| (self.local().contains(address), !is_public(*address)));
         observed.truncate(OBSERVED_MAX);
         observed
     }
 
-    /// Returns the number of peers with such a report.
-    pub(super) fn peers(&self, is_such: impl Fn(&&ObservedAddress) -> bool) -> usize {
+    /// Returns the number of peers with a matching report.
+    pub(super) fn peers(&self, matches: impl Fn(&&ObservedAddress) -> bool) -> usize {
         self.observations
             .values()
-            .filter(is_such)
-            .map(|seen| seen.link.peer)
+            .filter(matches)
+            .map(|observation| observation.link.peer)
             .collect::<BTreeSet<_>>()
             .len()
     }

@@ -13,10 +13,10 @@ use super::pair_state::Penalty;
 use super::traversal::{Timer, Traversal};
 
 /// Minimum interval between the attempts with one peer.
-const ATTEMPT_EVERY: Duration = Duration::from_millis(250);
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time limit for an answer, and time after which the node with the greater id asks for an offer.
-const SIGNAL_WAIT: Duration = Duration::from_secs(3);
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay after the first failed attempt. Each further one is twice as long.
 const RETRY_INITIAL: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 const POSTPONED_MAX: Duration = Duration::from_secs(60);
 
 /// Minimum lifetime of a punched path that has worked.
-const LASTING_MIN: Duration = Duration::from_secs(30);
+const PATH_LIFETIME_MIN: Duration = Duration::from_secs(30);
 
 impl Traversal {
     fn set_reason(&mut self, peer: NodeId, reason: RelayReason) {
@@ -39,34 +39,34 @@ impl Traversal {
         self.out.push_back(Output::Signal { peer, signal });
     }
 
-    pub(super) fn connected_by_relay(&mut self, now: Instant, peer: NodeId) {
+    pub(super) fn on_relayed_connection(&mut self, now: Instant, peer: NodeId) {
         self.pairs.entry(peer).or_default().is_unsupported = false;
         self.set_reason(peer, self.refusal(now, peer).unwrap_or(RelayReason::Punching));
         if self.refusal(now, peer).is_none() {
             self.observe_ipv4(now);
         }
-        let wait = if self.me.node < peer { Duration::ZERO } else { SIGNAL_WAIT };
+        let wait = if self.me.node < peer { Duration::ZERO } else { SIGNAL_TIMEOUT };
         if self.pairs.get(&peer).is_some_and(|pair| pair.attempt.is_none()) {
             self.schedule(now + wait, peer);
         }
     }
 
-    pub(super) fn connected_directly(&mut self, now: Instant, peer: NodeId) {
+    pub(super) fn on_direct_connection(&mut self, now: Instant, peer: NodeId) {
         if self.end_attempt(peer).is_some_and(|attempt| attempt.stage != AttemptStage::Offered) {
             self.out.push_back(Output::Ended(Ok(())));
         }
-        self.schedule(now + SIGNAL_WAIT, peer);
+        self.schedule(now + SIGNAL_TIMEOUT, peer);
     }
 
     /// Makes an attempt soon, after the direct path to a peer was left.
-    pub(super) fn lost_direct(&mut self, now: Instant, peer: NodeId) {
+    pub(super) fn on_direct_path_lost(&mut self, now: Instant, peer: NodeId) {
         if self.pairs.get(&peer).is_some_and(|pair| pair.attempt.is_none()) {
             self.schedule(now, peer);
         }
     }
 
     /// Begins an attempt again after one of two relayed connections has ended: its signals may have been lost.
-    pub(super) fn lost_signals(&mut self, now: Instant, peer: NodeId) {
+    pub(super) fn on_signals_lost(&mut self, now: Instant, peer: NodeId) {
         if self.me.node < peer && self.pairs.get(&peer).is_some_and(|pair| !pair.is_dialling()) {
             self.schedule(now, peer);
         }
@@ -83,7 +83,7 @@ impl Traversal {
     /// Sets the time of the next attempt, within the limits.
     fn schedule(&mut self, at: Instant, peer: NodeId) {
         let Some(pair) = self.pairs.get(&peer).filter(|pair| !pair.is_unsupported) else { return };
-        let paced = pair.begun_at.map(|begun| begun + ATTEMPT_EVERY);
+        let paced = pair.begun_at.map(|begun| begun + ATTEMPT_INTERVAL);
         let penalised = self.penalties.get(&peer).map(|penalty| penalty.until);
         self.timers
             .set(Timer::Attempt(peer), paced.max(penalised).map_or(at, |soonest| soonest.max(at)));
@@ -105,7 +105,7 @@ impl Traversal {
             return;
         }
         if self.links.of(peer).any(|(_, link)| link.is_udp()) {
-            return self.schedule(now + SIGNAL_WAIT, peer);
+            return self.schedule(now + SIGNAL_TIMEOUT, peer);
         }
         if self.me.node > peer {
             return self.signal(peer, Signal::Retry);
@@ -117,7 +117,7 @@ impl Traversal {
             .and_then(|pair| pair.attempt.as_ref())
             .is_some_and(PunchAttempt::is_opening)
         {
-            return self.schedule(now + ATTEMPT_EVERY, peer);
+            return self.schedule(now + ATTEMPT_INTERVAL, peer);
         }
         self.end_attempt(peer);
         let (token, candidates) = (self.token(), self.candidates(now));
@@ -127,7 +127,7 @@ impl Traversal {
         pair.begun_at = Some(now);
         pair.attempt = Some(PunchAttempt::new(token, candidates.clone(), failures));
         self.attempts.insert(token, peer);
-        self.timers.set(Timer::Deadline(peer), now + SIGNAL_WAIT * (1 + failures.min(4)));
+        self.timers.set(Timer::Deadline(peer), now + SIGNAL_TIMEOUT * (1 + failures.min(4)));
         self.signal(peer, Signal::Offer { token, candidates, failures });
     }
 
@@ -148,7 +148,7 @@ impl Traversal {
                 self.signal(peer, Signal::Declined);
             }
             Signal::Offer { token, candidates, failures } if !is_initiator => {
-                self.answer(
+                self.accept_offer(
                     now,
                     peer,
                     PunchAttempt::new(token, Candidates::default(), failures),
@@ -165,7 +165,7 @@ impl Traversal {
             Signal::Opened { token } if !is_initiator => self.continue_rounds(now, peer, token),
             Signal::Retry if is_initiator && !pair.is_dialling() => {
                 if let Some(pair) = self.pairs.get_mut(&peer)
-                    && pair.allows_demand(now)
+                    && pair.allows_request(now)
                 {
                     // The addresses of the peer have changed.
                     pair.failures = 0;
@@ -182,7 +182,7 @@ impl Traversal {
     }
 
     /// Agrees to an attempt, unless the peer makes them too often.
-    fn answer(
+    fn accept_offer(
         &mut self,
         now: Instant,
         peer: NodeId,
@@ -191,7 +191,7 @@ impl Traversal {
         round_trip: Duration,
     ) {
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
-        if !pair.allows_demand(now) || self.attempts.contains_key(&attempt.token) {
+        if !pair.allows_request(now) || self.attempts.contains_key(&attempt.token) {
             return;
         }
         self.end_attempt(peer);
@@ -206,7 +206,7 @@ impl Traversal {
         self.signal(peer, Signal::Answer { token, candidates });
     }
 
-    pub(super) fn unsupported(&mut self, peer: NodeId) {
+    pub(super) fn on_unsupported(&mut self, peer: NodeId) {
         self.end_attempt(peer);
         self.timers.clear(Timer::Attempt(peer));
         if let Some(pair) = self.pairs.get_mut(&peer) {
@@ -232,7 +232,7 @@ impl Traversal {
         self.fail(now, peer, reason);
     }
 
-    pub(super) fn dial_failed(&mut self, now: Instant, token: Token) {
+    pub(super) fn on_dial_failed(&mut self, now: Instant, token: Token) {
         if let Some(peer) = self.attempts.get(&token) {
             self.fail(now, *peer, RelayReason::HandshakeFailed);
         }
@@ -268,7 +268,7 @@ impl Traversal {
     }
 
     /// Begins new attempts where this node has offered other addresses than it has now.
-    pub(super) fn addresses_changed(&mut self, now: Instant) {
+    pub(super) fn on_addresses_changed(&mut self, now: Instant) {
         let own = self.candidates(now);
         let is_symmetric = |candidates: &Candidates| candidates.nat == NatKind::Symmetric;
         let is_current = |offered: &Candidates| {
@@ -288,7 +288,7 @@ impl Traversal {
         self.pairs.values_mut().for_each(|pair| pair.failures = 0);
         let peers: Vec<NodeId> = self.pairs.keys().copied().collect();
         // The peers report the new addresses first.
-        peers.into_iter().for_each(|peer| self.schedule(now + ATTEMPT_EVERY, peer));
+        peers.into_iter().for_each(|peer| self.schedule(now + ATTEMPT_INTERVAL, peer));
     }
 
     /// Delays the attempts with a peer whose punched paths stall soon, from the second one on. Some firewalls let
@@ -296,7 +296,7 @@ impl Traversal {
     pub(super) fn penalise(&mut self, now: Instant, peer: NodeId, opened_at: Instant) {
         self.penalties.retain(|_, penalty| now < penalty.until + RETRY_MAX);
         let before = self.penalties.remove(&peer).map_or(0, |penalty| penalty.stalls);
-        if now < opened_at + LASTING_MIN {
+        if now < opened_at + PATH_LIFETIME_MIN {
             let wait = if before == 0 {
                 Duration::ZERO
             } else {

@@ -8,8 +8,8 @@ use super::super::wire::Candidates;
 use super::attempt::{AttemptStage, PunchAttempt};
 
 /// Rate limit of the attempts that one peer causes: eight at once, and then one in four seconds.
-const DEMANDS: TokenRate = TokenRate { per_s: 1, burst: 8 * DEMAND_COST };
-const DEMAND_COST: u32 = 4;
+const REQUEST_RATE: TokenRate = TokenRate { per_s: 1, burst: 8 * REQUEST_COST };
+const REQUEST_COST: u32 = 4;
 
 /// Peer with a relayed connection.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct RelayedPair {
     pub(super) failures: u32,
     pub(super) begun_at: Option<Instant>,
     /// Rate limiter of the peer's offers, and of its requests for some.
-    pub(super) demands: Option<TokenBucket>,
+    pub(super) request_limit: Option<TokenBucket>,
     /// Number of consecutive attempts for which a side had no capacity to probe ports.
     pub(super) postponed: u32,
     /// Addresses of this node in the last attempt.
@@ -35,9 +35,10 @@ pub(super) struct Penalty {
 }
 
 impl RelayedPair {
-    pub(super) fn allows_demand(&mut self, now: Instant) -> bool {
-        let demands = self.demands.get_or_insert_with(|| TokenBucket::full(now, DEMANDS));
-        demands.take(now, DEMANDS, DEMAND_COST).is_ok()
+    pub(super) fn allows_request(&mut self, now: Instant) -> bool {
+        let request_limit =
+            self.request_limit.get_or_insert_with(|| TokenBucket::full(now, REQUEST_RATE));
+        request_limit.take(now, REQUEST_RATE, REQUEST_COST).is_ok()
     }
 
     pub(super) fn is_dialling(&self) -> bool {

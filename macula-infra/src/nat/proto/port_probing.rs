@@ -7,7 +7,7 @@ use macula_core::identity::NodeId;
 
 use super::super::wire::{Report, Token};
 use super::api::{Output, UdpPath};
-use super::port_state::{PortRole, Running};
+use super::port_state::{PortProbeRun, PortRole};
 use super::traversal::{Timer, Traversal};
 use crate::transport::SocketId;
 
@@ -19,7 +19,7 @@ const PROBES_MAX: u32 = 2_000;
 
 /// Number of ports that are pinged together, and the interval of that.
 const PROBES_AT_ONCE: u32 = 4;
-const PROBE_EVERY: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Lowest port that is pinged. NATs do not choose the system ports below it.
 const PORT_MIN: u16 = 1_024;
@@ -35,7 +35,7 @@ const HEAD_START: Duration = Duration::from_millis(300);
 
 /// Hop limit of the first pings from the sockets, and the time until they ping without one.
 const OPENING_HOPS: u8 = 5;
-const REOPEN_AFTER: Duration = Duration::from_secs(3);
+const REOPEN_DELAY: Duration = Duration::from_secs(3);
 
 impl Traversal {
     /// Asks the relay whether the peer has its address. Returns the time that the probing needs.
@@ -52,7 +52,7 @@ impl Traversal {
         }
         let (confirmation_token, begins_at) = (self.token(), at + HEAD_START);
         let first = u32::try_from(self.entropy.gen_range(PORTS.into())).unwrap_or(0);
-        self.ports.running = Some(Running {
+        self.ports.running = Some(PortProbeRun {
             token,
             role,
             target,
@@ -65,12 +65,12 @@ impl Traversal {
         let report = Report::Confirm { token: confirmation_token, node: peer, ip: target.ip() };
         self.out.push_back(Output::AskRelay { peer, report });
         if planted!(self.bug, super::TraversalDefect::ProbesUnconfirmed) {
-            self.confirmed(at, confirmation_token);
+            self.on_confirmed(at, confirmation_token);
         }
-        PROBE_EVERY * (PROBES_MAX / PROBES_AT_ONCE)
+        PROBE_INTERVAL * (PROBES_MAX / PROBES_AT_ONCE)
     }
 
-    pub(super) fn confirmed(&mut self, now: Instant, confirmation_token: Token) {
+    pub(super) fn on_confirmed(&mut self, now: Instant, confirmation_token: Token) {
         if let Some(running) = self
             .ports
             .running
@@ -84,7 +84,7 @@ impl Traversal {
 
     pub(super) fn probe_ports(&mut self, now: Instant) {
         let Some(running) = &mut self.ports.running else { return };
-        let Running { token, target, first, sent, .. } = *running;
+        let PortProbeRun { token, target, first, sent, .. } = *running;
         match running.role {
             PortRole::Opener if running.sockets.is_empty() => {
                 self.out.push_back(Output::OpenSockets { token, count: SOCKETS, to: target });
@@ -92,7 +92,7 @@ impl Traversal {
             // A carrier's NAT may be further away than the first pings went.
             PortRole::Opener => self.ping_from_sockets(now, None),
             PortRole::Prober if sent < PROBES_MAX => {
-                self.timers.set(Timer::Ports, now + PROBE_EVERY);
+                self.timers.set(Timer::Ports, now + PROBE_INTERVAL);
                 if self.ports.budget.take(now, self.ports.rate, PROBES_AT_ONCE).is_ok() {
                     running.sent += PROBES_AT_ONCE;
                     for number in sent..running.sent {
@@ -107,20 +107,20 @@ impl Traversal {
         }
     }
 
-    pub(super) fn sockets_opened(&mut self, now: Instant, token: Token, sockets: Vec<SocketId>) {
+    pub(super) fn on_sockets_opened(&mut self, now: Instant, token: Token, sockets: Vec<SocketId>) {
         let Some(running) = self.ports.running.as_mut().filter(|running| running.token == token)
         else {
             return self.out.push_back(Output::CloseSockets(sockets));
         };
         if !sockets.is_empty() {
             running.sockets = sockets;
-            self.timers.set(Timer::Ports, now + REOPEN_AFTER);
+            self.timers.set(Timer::Ports, now + REOPEN_DELAY);
             self.ping_from_sockets(now, Some(OPENING_HOPS));
         }
     }
 
     fn ping_from_sockets(&mut self, now: Instant, hops: Option<u8>) {
-        let Some(Running { token, target, sockets, .. }) = &self.ports.running else { return };
+        let Some(PortProbeRun { token, target, sockets, .. }) = &self.ports.running else { return };
         let (token, target) = (*token, *target);
         for socket in sockets.clone() {
             if self.ports.budget.take(now, self.ports.rate, 1).is_ok() {
@@ -130,7 +130,7 @@ impl Traversal {
     }
 
     pub(super) fn end_port_probing(&mut self, token: Token) {
-        let Some(Running { sockets, .. }) =
+        let Some(PortProbeRun { sockets, .. }) =
             self.ports.running.take_if(|running| running.token == token)
         else {
             return;

@@ -16,7 +16,7 @@ const BUDGET_MIN: u32 = 1_000;
 /// Number of failed attempts after which ports are probed only in every fourth one.
 const EAGER_ATTEMPTS: u32 = 6;
 
-/// Part of a side.
+/// Role of a side in the probing of ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PortRole {
     /// Opens sockets.
@@ -26,7 +26,7 @@ pub(super) enum PortRole {
 }
 
 impl PortRole {
-    /// Returns the part of this side, if ports are probed. Both sides come to matching results.
+    /// Returns the role of this side, if ports are probed. Both sides come to matching results.
     ///
     /// A NAT that is not classified may be symmetric, which is tried once an attempt has failed.
     pub(super) fn of(
@@ -62,16 +62,16 @@ impl PortRole {
 pub(super) struct PortProbing {
     pub(super) rate: TokenRate,
     pub(super) budget: TokenBucket,
-    pub(super) running: Option<Running>,
+    pub(super) running: Option<PortProbeRun>,
 }
 
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct PortProbeRun {
     pub(super) token: Token,
     pub(super) role: PortRole,
     /// Observed address of the peer.
     pub(super) target: SocketAddr,
-    /// Token of the question to the relay, until it has confirmed the address.
+    /// Token of the request to the relay, until it has confirmed the address.
     pub(super) confirmation_token: Option<Token>,
     pub(super) begins_at: Instant,
     pub(super) sockets: Vec<SocketId>,

@@ -27,13 +27,13 @@ const LEARNED_MAX: usize = 4;
 const PONGS_MAX: u32 = 600;
 
 /// Interval of the pings on learned paths, after the rounds.
-const LEARNED_EVERY: Duration = Duration::from_millis(400);
+const LEARNED_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Time limit of an attempt without port probing, beside its round trips.
-const ATTEMPT_TIME: Duration = Duration::from_millis(2_500);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Time limit of a dial. The handshake timeout usually ends it earlier.
-const DIAL_TIME: Duration = Duration::from_secs(60);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum round-trip time that prolongs an attempt.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
@@ -131,7 +131,7 @@ impl Traversal {
         });
         self.round_due(now, peer);
         self.timers.clear(Timer::Round(peer));
-        let time = ATTEMPT_TIME + probing.unwrap_or_default() + round_trip * 4;
+        let time = ATTEMPT_TIMEOUT + probing.unwrap_or_default() + round_trip * 4;
         self.timers.set(Timer::Deadline(peer), now + time);
     }
 
@@ -147,7 +147,7 @@ impl Traversal {
         };
         let round = ROUNDS.get(attempt.round).copied();
         attempt.round += 1;
-        let wait = round.map_or(LEARNED_EVERY, |(_, wait_ms)| Duration::from_millis(wait_ms));
+        let wait = round.map_or(LEARNED_INTERVAL, |(_, wait_ms)| Duration::from_millis(wait_ms));
         self.timers.set(Timer::Round(peer), now + wait.max(attempt.round_min));
         let mut pings: Vec<_> = attempt.learned.iter().map(|path| (*path, None)).collect();
         // Without a NAT there is nothing to open early.
@@ -182,7 +182,7 @@ impl Traversal {
     }
 
     /// Handles a ping. The acceptor responds. The dialler pings its source, which a symmetric NAT may have chosen.
-    pub(super) fn pinged(&mut self, path: UdpPath, ping: Probe) {
+    pub(super) fn on_ping(&mut self, path: UdpPath, ping: Probe) {
         let learns = !planted!(self.bug, super::TraversalDefect::IgnoresPingSource);
         let Some((_, attempt)) = self.attempt_of(ping.token) else { return };
         if attempt.dials {
@@ -197,7 +197,7 @@ impl Traversal {
         }
     }
 
-    pub(super) fn ponged(
+    pub(super) fn on_pong(
         &mut self,
         now: Instant,
         path: UdpPath,
@@ -209,7 +209,7 @@ impl Traversal {
         if attempt.dials {
             attempt.stage = AttemptStage::Dialling;
             self.timers.clear(Timer::Round(peer));
-            self.timers.set(Timer::Deadline(peer), now + DIAL_TIME);
+            self.timers.set(Timer::Deadline(peer), now + DIAL_TIMEOUT);
             self.out.push_back(Output::Dial { peer, token, path });
             self.end_port_probing(token);
         }

@@ -20,7 +20,7 @@ use crate::transport::overlay::is_overlay;
 const OBSERVERS_MAX: usize = 8;
 
 /// Time limit for the response to a check.
-const CHECK_WAIT: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval of the steps of a check after the response: first the wait for the dial-back, then the probes.
 const CHECK_STEP: Duration = Duration::from_millis(100);
@@ -32,24 +32,24 @@ const REFLECTS_MAX: u32 = 4;
 const CHANGES: TokenRate = TokenRate { per_s: 1, burst: 8 };
 
 /// Time within which a second peer has to report another address too.
-const AGREED_WITHIN: Duration = Duration::from_secs(5);
+const CONFIRMATION_WINDOW: Duration = Duration::from_secs(5);
 
 /// Delay before a failed check is repeated.
-const RECHECK_AFTER: Duration = Duration::from_secs(300);
+const RECHECK_DELAY: Duration = Duration::from_secs(300);
 
 /// Time for which the node uses relays after a member could not dial it.
-const WANTED_FOR: Duration = Duration::from_secs(3_600);
+const RELAY_WANTED_TTL: Duration = Duration::from_secs(3_600);
 
 /// Minimum interval at which a connection over IPv4 is tried.
-const IPV4_EVERY: Duration = Duration::from_secs(30);
+const IPV4_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Traversal {
     pub(super) fn set_interfaces(&mut self, now: Instant, addresses: Vec<SocketAddr>) {
         let before = self.own.local.replace(addresses);
         if before.is_some() && before != self.own.local {
-            self.network_changed(now);
+            self.on_network_change(now);
         } else if before.is_none() {
-            self.ask_all_for_addresses();
+            self.request_observations();
         }
     }
 
@@ -62,8 +62,8 @@ impl Traversal {
         }
     }
 
-    /// Forgets what peers have reported, asks them again, and tests all paths.
-    pub(super) fn network_changed(&mut self, now: Instant) {
+    /// Forgets the reports of peers, requests new ones, and tests all paths.
+    pub(super) fn on_network_change(&mut self, now: Instant) {
         let OwnAddresses { local, dialled, observations, checks, changed_at, .. } = &mut self.own;
         dialled.retain(|address| local.iter().flatten().any(|local| local == address));
         observations.clear();
@@ -71,11 +71,11 @@ impl Traversal {
         *changed_at = Some(now);
         self.out.push_back(Output::NetworkChanged);
         self.out.extend(self.links.all().map(|(conn, _)| Output::Ping(conn)));
-        self.ask_all_for_addresses();
+        self.request_observations();
         self.forget_failures(now);
     }
 
-    /// Forgets the report on a connection that has ended, and asks other peers if it was the last one.
+    /// Forgets the report on a connection that has ended, and requests others if it was the last one.
     pub(super) fn forget_observation(&mut self, now: Instant, conn: ConnId) {
         let Some(ObservedAddress { link, .. }) = self.own.observations.remove(&conn) else {
             return;
@@ -83,11 +83,11 @@ impl Traversal {
         self.own.checks.retain(|_, check| !check.is_running() || check.observation.link != link);
         self.start_check(now);
         if self.own.observations.is_empty() {
-            self.ask_all_for_addresses();
+            self.request_observations();
         }
     }
 
-    fn ask_all_for_addresses(&mut self) {
+    fn request_observations(&mut self) {
         let mut links: Vec<_> =
             self.links.all().filter(|(_, link)| matches!(link.route, Route::Udp { .. })).collect();
         links.sort_by_key(|(_, link)| link.side);
@@ -96,21 +96,21 @@ impl Traversal {
         conns.into_iter().for_each(|conn| self.report(conn, Report::Observe));
     }
 
-    /// Asks for a connection over IPv4 if peers see this node only over IPv6. The addresses of IPv6 are known from the
+    /// Requests a connection over IPv4 if peers see this node only over IPv6. The addresses of IPv6 are known from the
     /// interfaces, but that of a NAT only from a peer.
     pub(super) fn observe_ipv4(&mut self, now: Instant) {
         let own = &mut self.own;
         if own.local().iter().any(SocketAddr::is_ipv4)
-            && own.observations.values().all(|seen| seen.address.is_ipv6())
-            && own.asked_for_ipv4_at.is_none_or(|at| now >= at + IPV4_EVERY)
+            && own.observations.values().all(|observation| observation.address.is_ipv6())
+            && own.ipv4_requested_at.is_none_or(|at| now >= at + IPV4_INTERVAL)
         {
-            own.asked_for_ipv4_at = Some(now);
+            own.ipv4_requested_at = Some(now);
             self.out.push_back(Output::UseIpv4);
         }
     }
 
     /// Sends a packet to the peers whose reports count. They report a new address by themselves.
-    pub(super) fn ask_observers(&mut self) {
+    pub(super) fn ping_observers(&mut self) {
         self.out.extend(self.own.observations.keys().copied().map(Output::Ping));
     }
 
@@ -129,39 +129,48 @@ impl Traversal {
             self.own.observations.remove(&conn);
             return self.own.add_dialled(address);
         }
-        if self.own.observations.get(&conn).is_some_and(|seen| seen.address != address) {
-            self.moved(now, link.peer);
+        if self
+            .own
+            .observations
+            .get(&conn)
+            .is_some_and(|observation| observation.address != address)
+        {
+            self.on_address_moved(now, link.peer);
         }
         let observations = &mut self.own.observations;
         // The relay may be the only peer outside of the LAN.
-        let is_new = observations.values().all(|seen| seen.address.ip() != address.ip());
+        let is_new =
+            observations.values().all(|observation| observation.address.ip() != address.ip());
         if observations.len() < OBSERVERS_MAX * (1 + usize::from(is_new))
             || observations.contains_key(&conn)
         {
             observations.insert(conn, ObservedAddress { link, socket, port, address });
         }
         if link.side == Side::Acceptor
-            && self.own.peers(|seen| seen.link.side == Side::Acceptor && seen.address == address)
-                > 1
+            && self.own.peers(|observation| {
+                observation.link.side == Side::Acceptor && observation.address == address
+            }) > 1
         {
             self.own.add_dialled(address);
         }
         self.start_check(now);
     }
 
-    /// Handles the report of a peer that the address of this node has changed. One of several peers is not believed.
-    fn moved(&mut self, now: Instant, peer: NodeId) {
+    /// Handles the report of a peer that the address of this node has changed. Of several peers, two have
+    /// to report that.
+    fn on_address_moved(&mut self, now: Instant, peer: NodeId) {
         let changes = self.own.changes.get_or_insert_with(|| TokenBucket::full(now, CHANGES));
         if changes.take(now, CHANGES, 1).is_err() {
             return;
         }
         let before = self.own.moved.replace((peer, now));
-        let is_agreed = before.is_some_and(|(other, at)| other != peer && now < at + AGREED_WITHIN);
-        if is_agreed || self.own.peers(|_| true) == 1 {
+        let is_confirmed =
+            before.is_some_and(|(other, at)| other != peer && now < at + CONFIRMATION_WINDOW);
+        if is_confirmed || self.own.peers(|_| true) == 1 {
             self.own.moved = None;
-            self.network_changed(now);
+            self.on_network_change(now);
         } else {
-            self.ask_observers();
+            self.ping_observers();
         }
     }
 
@@ -174,10 +183,10 @@ impl Traversal {
         {
             return;
         }
-        let is_due = |(_, seen): &(&ConnId, &ObservedAddress)| {
-            seen.link.side == Side::Dialler
-                && !own.checks.contains_key(&seen.address.ip())
-                && (seen.port.is_some() || !own.local().contains(&seen.address))
+        let is_due = |(_, observation): &(&ConnId, &ObservedAddress)| {
+            observation.link.side == Side::Dialler
+                && !own.checks.contains_key(&observation.address.ip())
+                && (observation.port.is_some() || !own.local().contains(&observation.address))
         };
         let Some((&conn, &observation)) = own.observations.iter().find(is_due) else { return };
         let ip = observation.address.ip();
@@ -201,13 +210,13 @@ impl Traversal {
             stage,
         };
         self.own.checks.insert(ip, check);
-        self.timers.set(Timer::Check, now + CHECK_WAIT);
-        self.timers.set(Timer::Recheck, now + RECHECK_AFTER);
+        self.timers.set(Timer::Check, now + CHECK_TIMEOUT);
+        self.timers.set(Timer::Recheck, now + RECHECK_DELAY);
         self.report(conn, Report::Check { token, port: dialled.map(|address| address.port()) });
     }
 
     /// Handles a dial-back. One peer can forge it, so an address that only peers name needs two, if there are as many.
-    pub(super) fn dialled_back(&mut self, token: Token) {
+    pub(super) fn on_dial_back(&mut self, token: Token) {
         let Some(check) = self.own.check_with(token) else { return };
         check.is_dialled_back = true;
         let (Some(address), own) = (check.dialled, &self.own) else { return };
@@ -215,7 +224,8 @@ impl Traversal {
             || own.mapped == Some(address)
             || self.me.advertised.contains(&address);
         if is_known
-            || own.peers(|seen| seen.address.ip() == address.ip()) >= own.peers(|_| true).min(2)
+            || own.peers(|observation| observation.address.ip() == address.ip())
+                >= own.peers(|_| true).min(2)
         {
             self.own.add_dialled(address);
         }
@@ -225,33 +235,33 @@ impl Traversal {
     pub(super) fn recheck_due(&mut self, now: Instant) {
         self.own
             .checks
-            .retain(|_, check| !check.has_failed() && check.stage != CheckStage::Unanswered);
+            .retain(|_, check| !check.has_failed() && check.stage != CheckStage::NoResponse);
         self.start_check(now);
     }
 
     /// Continues with the result of an earlier state machine of this node.
-    pub fn resume(&mut self, now: Instant, found: Reachability) {
+    pub fn resume(&mut self, now: Instant, reachability: Reachability) {
         // The reason may have been a member that cannot dial this node.
-        if found.needs_relay {
-            self.wanted(now);
+        if reachability.needs_relay {
+            self.on_relay_wanted(now);
         }
-        self.own.dialled.clone_from(&found.verified);
-        self.own.current = found;
+        self.own.dialled.clone_from(&reachability.verified);
+        self.own.current = reachability;
     }
 
-    pub(super) fn checked(&mut self, now: Instant, token: Token, port: Option<u16>) {
+    pub(super) fn on_checked(&mut self, now: Instant, token: Token, port: Option<u16>) {
         if let Some(check) =
             self.own.check_with(token).filter(|check| check.stage == CheckStage::Requested)
         {
             check.stage = port
-                .map_or(CheckStage::Unanswered, |port| CheckStage::Reflecting { port, sent: 0 });
+                .map_or(CheckStage::NoResponse, |port| CheckStage::Reflecting { port, sent: 0 });
             // The dial-back may arrive after this response.
             let wait = if check.dialled.is_some() { CHECK_STEP } else { Duration::ZERO };
             self.timers.set(Timer::Check, now + wait);
         }
     }
 
-    pub(super) fn reflected(&mut self, now: Instant, token: Token, address: SocketAddr) {
+    pub(super) fn on_reflected(&mut self, now: Instant, token: Token, address: SocketAddr) {
         if let Some(check) = self.own.check_with(token) {
             (check.reflected, check.stage) = (Some(address), CheckStage::Done);
             self.start_check(now);
@@ -274,23 +284,23 @@ impl Traversal {
                     self.out.push_back(Output::Probe { path, probe, hops: None });
                     return self.timers.set(Timer::Check, now + CHECK_STEP * (1 << sent));
                 }
-                CheckStage::Requested => check.stage = CheckStage::Unanswered,
+                CheckStage::Requested => check.stage = CheckStage::NoResponse,
                 _ => check.stage = CheckStage::Done,
             }
         }
         self.start_check(now);
     }
 
-    pub(super) fn wanted(&mut self, now: Instant) {
+    pub(super) fn on_relay_wanted(&mut self, now: Instant) {
         self.own.is_wanted = true;
-        self.timers.set(Timer::Wanted, now + WANTED_FOR);
+        self.timers.set(Timer::Wanted, now + RELAY_WANTED_TTL);
     }
 
     /// Ends the use of relays, unless connections have needed them.
     pub(super) fn wanted_due(&mut self, now: Instant) {
         self.own.is_wanted = false;
         if self.links.all().any(|(_, link)| matches!(link.route, Route::Relayed | Route::Punched)) {
-            self.wanted(now);
+            self.on_relay_wanted(now);
         }
     }
 
@@ -319,17 +329,17 @@ impl Traversal {
             || own.current.needs_relay
                 && is_undecided
                 && !(own.observations.is_empty() && own.is_dialled_locally());
-        let found = Reachability {
+        let reachability = Reachability {
             nat,
             observed: own.observed(),
             mapped: own.mapped,
             verified: own.dialled.clone(),
             needs_relay: needs_relay && !self.me.is_relay,
         };
-        if found != own.current {
-            self.own.current = found.clone();
-            self.out.push_back(Output::Reachability(found));
-            self.addresses_changed(now);
+        if reachability != own.current {
+            self.own.current = reachability.clone();
+            self.out.push_back(Output::Reachability(reachability));
+            self.on_addresses_changed(now);
         }
     }
 }

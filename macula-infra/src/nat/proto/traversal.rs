@@ -119,24 +119,24 @@ impl Traversal {
     fn receive_report(&mut self, now: Instant, conn: ConnId, report: &Report) {
         match *report {
             Report::Observe => self.report_address(conn),
-            Report::Observed { address } => self.observed(now, conn, address),
+            Report::Observed { address } => self.on_observed(now, conn, address),
             Report::Check { token, port } => self.serve_check(conn, token, port),
-            Report::Checked { token, port } => self.checked(now, token, port),
-            Report::Reflected { token, address } => self.reflected(now, token, address),
+            Report::Checked { token, port } => self.on_checked(now, token, port),
+            Report::Reflected { token, address } => self.on_reflected(now, token, address),
             Report::Confirm { token, node, ip } => {
                 if self.links.is_at(node, ip) {
                     self.report(conn, Report::Confirmed { token });
                 }
             }
-            Report::Confirmed { token } => self.confirmed(now, token),
+            Report::Confirmed { token } => self.on_confirmed(now, token),
         }
     }
 
     fn receive_probe(&mut self, now: Instant, path: UdpPath, probe: Probe) {
         match probe.kind {
-            ProbeKind::Ping => self.pinged(path, probe),
-            ProbeKind::Pong => self.ponged(now, path, probe),
-            ProbeKind::DialBack => self.dialled_back(probe.token),
+            ProbeKind::Ping => self.on_ping(path, probe),
+            ProbeKind::Pong => self.on_pong(now, path, probe),
+            ProbeKind::DialBack => self.on_dial_back(probe.token),
             ProbeKind::Reflect => {
                 if let Some(conn) = self.links.take_check(probe.token) {
                     self.report(
@@ -157,20 +157,20 @@ impl Machine for Traversal {
         match input {
             Input::Probe { path, probe } => return self.receive_probe(now, path, probe),
             Input::Interfaces(addresses) => self.set_interfaces(now, addresses),
-            Input::Resumed => self.network_changed(now),
+            Input::Resumed => self.on_network_change(now),
             Input::Mapped(address) => self.set_mapped(now, address),
-            Input::Opened { conn, link } => self.opened(now, conn, link),
-            Input::Closed(conn) => self.closed(now, conn),
-            Input::Stalled(conn) => self.stalled(now, conn),
-            Input::Migrated { conn, remote } => self.migrated(conn, remote),
+            Input::Opened { conn, link } => self.on_opened(now, conn, link),
+            Input::Closed(conn) => self.on_closed(now, conn),
+            Input::Stalled(conn) => self.on_stalled(now, conn),
+            Input::Migrated { conn, remote } => self.on_migrated(conn, remote),
             Input::Report { conn, report } => self.receive_report(now, conn, &report),
             Input::Signal { peer, signal, round_trip } => {
                 self.receive_signal(now, peer, signal, round_trip);
             }
-            Input::Unsupported(peer) => self.unsupported(peer),
-            Input::SocketsOpened { token, sockets } => self.sockets_opened(now, token, sockets),
-            Input::DialFailed(token) => self.dial_failed(now, token),
-            Input::Wanted => self.wanted(now),
+            Input::Unsupported(peer) => self.on_unsupported(peer),
+            Input::SocketsOpened { token, sockets } => self.on_sockets_opened(now, token, sockets),
+            Input::DialFailed(token) => self.on_dial_failed(now, token),
+            Input::Wanted => self.on_relay_wanted(now),
         }
         self.update_reachability(now);
     }

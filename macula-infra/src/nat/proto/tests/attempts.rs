@@ -47,7 +47,7 @@ fn node_declines_without_punching_or_without_remote_connection() {
 }
 
 #[test]
-fn responder_asks_for_offer_once_after_three_seconds() {
+fn responder_requests_offer_once_after_three_seconds() {
     let mut node = responding();
     assert_eq!(lose_second_relayed_connection(&mut node), []);
     assert_eq!(node.signal(2, Signal::Retry), []);

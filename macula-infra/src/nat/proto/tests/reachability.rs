@@ -243,7 +243,7 @@ fn restarted_machine_continues_with_earlier_reachability() {
 }
 
 #[test]
-fn node_asks_for_ipv4_every_30_seconds_while_its_ipv4_address_is_unobserved() {
+fn node_requests_ipv4_every_30_seconds_while_its_ipv4_address_is_unobserved() {
     let ipv6: SocketAddr = "[2001:db8::1]:7400".parse().unwrap();
     for (interfaces, seen, asks) in [
         (vec![local(), ipv6], ipv6, true),

@@ -282,7 +282,7 @@ fn backoff_of_an_hour_ends_when_either_node_resumes_in_another_network() {
 }
 
 #[test]
-fn peer_causes_few_attempts_however_often_it_asks() {
+fn flood_of_requests_causes_few_attempts() {
     let mut world = world(1, [Kind::Symmetric; 2], None);
     let initiator = usize::from(world.hosts[1].node < world.hosts[0].node);
     let peer = world.hosts[1 - initiator].node;

@@ -108,7 +108,7 @@ impl ProtocolHandler for NatService {
                 relays.extend(relay.find().await.into_iter().flatten());
             }
             for introducer in relays.into_iter().filter(|found| *found != node).take(INTRODUCERS) {
-                relay.send_frame(introducer, (INTRODUCE, body.clone()), Box::new(|| {}));
+                relay.send_frame(introducer, INTRODUCE, body.clone(), Box::new(|| {}));
             }
         }));
     }
@@ -158,14 +158,14 @@ impl NatConnection {
             (INTRODUCE, _) if shared.relay.serves() => {
                 let Introduce { node } = from_body(&frame.body, link.limits()).ok()?;
                 if shared.membership.is_member(node) && shared.membership.is_member(peer.node) {
-                    shared.relay.send_frame(node, (WANTED, Bytes::new()), Box::new(|| {}));
+                    shared.relay.send_frame(node, WANTED, Bytes::new(), Box::new(|| {}));
                 }
                 None
             }
             (WANTED, _) if shared.membership.is_member(peer.node) => Some(Input::Wanted),
             (RELAYING, Carrier::Udp | Carrier::Tcp) if shared.is_enabled => {
                 if shared.relays.lock().insert(link.id, peer.node).is_none() {
-                    shared.relay.offered(peer);
+                    shared.relay.on_announced(peer);
                 }
                 None
             }

@@ -80,9 +80,9 @@ impl RelayEffects {
     /// Advertises this node as a relay in the DHT, until it ends.
     fn advertise(&mut self) {
         let (dht, access) = (self.relay.0.dht.clone(), &self.relay.0.access);
-        if let Verdict::Denied(why) = access.judge(access.node(), Action::Advertise, SERVICE) {
+        if let Verdict::Denied(reason) = access.judge(access.node(), Action::Advertise, SERVICE) {
             return tracing::warn!(
-                why,
+                why = reason,
                 "the access rules forbid this node to be a relay, and others do not find it: allow it to advertise `macula.relay`"
             );
         }
@@ -110,7 +110,7 @@ impl RelayEffects {
         let unsent = Box::new(move || {
             actor.send(Input::Lost { relay });
         });
-        self.relay.send_frame(relay, (RESERVE, body), unsent);
+        self.relay.send_frame(relay, RESERVE, body, unsent);
     }
 
     fn publish(&mut self, relays: &[NodeId]) {
@@ -169,7 +169,7 @@ impl Effects<ReservationManager> for RelayEffects {
 
     fn observe(&mut self, manager: &ReservationManager) {
         let relays = manager.held();
-        ::metrics::gauge!(metrics::PLACES).set(gauge_value(relays.len()));
+        ::metrics::gauge!(metrics::OWN_RESERVATIONS).set(gauge_value(relays.len()));
         let has_any = !relays.is_empty();
         *self.relay.0.relays.lock() = relays.into_iter().collect();
         self.relay

@@ -18,14 +18,14 @@ use macula_core::random::SeededRng;
 use super::bug::ForwardingDefect;
 
 /// Timeout of a relay's response.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Initial time for which a relay is avoided that refused or did not respond. It doubles with each
 /// further failure.
-const AVOIDED_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum time for which a relay is avoided.
-const AVOIDED_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Initial delay between searches while there are too few reservations.
 const SEARCH_INITIAL: Duration = Duration::from_millis(500);
@@ -99,7 +99,7 @@ pub enum Output {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Idle,
-    Asked,
+    Requested,
     Held,
     /// Reserved, and waiting for the renewal.
     Renewing,
@@ -181,14 +181,14 @@ impl ReservationManager {
     fn set(&mut self, now: Instant, relay: NodeId, state: State) {
         let Some(before) = self.relays.insert(relay, state) else { return };
         match state {
-            State::Asked | State::Renewing => {
-                self.timers.set(Timer::Relay(relay), now + ANSWER_WITHIN);
+            State::Requested | State::Renewing => {
+                self.timers.set(Timer::Relay(relay), now + RESPONSE_TIMEOUT);
                 self.out.push_back(Output::Reserve(relay));
             }
             State::Avoided => {
                 let failures = self.failures.entry(relay).or_default();
                 *failures = failures.saturating_add(1);
-                let wait = exponential_delay(AVOIDED_MIN, AVOIDED_MAX, *failures);
+                let wait = exponential_delay(BACKOFF_MIN, BACKOFF_MAX, *failures);
                 self.timers.set(Timer::Relay(relay), now + wait);
             }
             State::Idle => {}
@@ -201,7 +201,7 @@ impl ReservationManager {
         }
     }
 
-    fn found(&mut self, relays: Vec<NodeId>) {
+    fn on_found(&mut self, relays: Vec<NodeId>) {
         let found: BTreeSet<NodeId> = relays.into_iter().take(RELAYS_MAX).collect();
         self.relays.retain(|relay, state| *state != State::Idle || found.contains(relay));
         self.failures.retain(|relay, _| self.relays.contains_key(relay));
@@ -217,13 +217,13 @@ impl ReservationManager {
     /// Requests the missing reservations from random relays, and searches for more if there are not
     /// enough.
     fn fill(&mut self, now: Instant) {
-        let have = self.in_state(|state| state.is_held() || state == State::Asked).len();
+        let have = self.in_state(|state| state.is_held() || state == State::Requested).len();
         let mut idle = self.in_state(|state| state == State::Idle);
         for _ in 0..self.wanted.saturating_sub(have).min(idle.len()) {
             let count = u64::try_from(idle.len()).unwrap_or(1);
             let chosen = usize::try_from(self.entropy.gen_range(count)).unwrap_or(0);
             let relay = idle.swap_remove(chosen);
-            self.set(now, relay, State::Asked);
+            self.set(now, relay, State::Requested);
         }
         let held = self.held();
         if held.len() >= self.wanted {
@@ -237,7 +237,7 @@ impl ReservationManager {
         }
         if held != self.published {
             if held.len() < self.published.len() {
-                self.changed(now);
+                self.advance_search(now);
             }
             self.published.clone_from(&held);
             self.out.push_back(Output::Publish(held));
@@ -245,19 +245,21 @@ impl ReservationManager {
     }
 
     /// Changes the number of reservations. Surplus ones are not renewed, and expire at their relays.
-    fn want(&mut self, now: Instant, wanted: usize) {
+    fn set_wanted(&mut self, now: Instant, wanted: usize) {
         if wanted > std::mem::replace(&mut self.wanted, wanted) {
             self.timers.set(Timer::Search, now);
         }
-        for relay in
-            self.in_state(|state| state.is_held() || state == State::Asked).into_iter().skip(wanted)
+        for relay in self
+            .in_state(|state| state.is_held() || state == State::Requested)
+            .into_iter()
+            .skip(wanted)
         {
             self.set(now, relay, State::Idle);
         }
     }
 
     /// Advances the next search, if there is one.
-    fn changed(&mut self, now: Instant) {
+    fn advance_search(&mut self, now: Instant) {
         let soon = self.searched_at.map_or(now, |at| now.max(at + SEARCH_INITIAL));
         if self.timers.get(Timer::Search).is_some_and(|at| at > soon) {
             self.searches = 0;
@@ -272,7 +274,7 @@ impl ReservationManager {
         }
     }
 
-    fn due(&mut self, now: Instant, timer: Timer) {
+    fn on_timer(&mut self, now: Instant, timer: Timer) {
         match timer {
             Timer::Search => {
                 self.searches = self.searches.saturating_add(1);
@@ -281,7 +283,7 @@ impl ReservationManager {
             }
             Timer::Relay(relay) => match self.relays.get(&relay) {
                 Some(State::Held) => self.set(now, relay, State::Renewing),
-                Some(State::Asked | State::Renewing) => self.avoid(now, relay),
+                Some(State::Requested | State::Renewing) => self.avoid(now, relay),
                 Some(State::Avoided) => self.set(now, relay, State::Idle),
                 Some(State::Idle) | None => {}
             },
@@ -299,11 +301,12 @@ impl Machine for ReservationManager {
             return;
         }
         match input {
-            Input::Found(relays) => self.found(relays),
+            Input::Found(relays) => self.on_found(relays),
             Input::Offered(relay) => self.add(relay),
             Input::Reserved { relay, lifetime } => {
-                let asked = |state: &State| matches!(state, State::Asked | State::Renewing);
-                if self.relays.get(&relay).is_some_and(asked) {
+                let is_requested =
+                    |state: &State| matches!(state, State::Requested | State::Renewing);
+                if self.relays.get(&relay).is_some_and(is_requested) {
                     self.set(now, relay, State::Held);
                     let renew = (lifetime.max(LIFETIME_MIN) / 2).min(RENEW_MAX);
                     self.timers.set(Timer::Relay(relay), now + renew);
@@ -315,22 +318,22 @@ impl Machine for ReservationManager {
                     self.set(now, relay, State::Renewing);
                 }
             }
-            Input::Changed => return self.changed(now),
+            Input::Changed => return self.advance_search(now),
             Input::NetworkChanged => {
                 self.failures.clear();
                 for relay in self.in_state(|state| state == State::Avoided) {
                     self.set(now, relay, State::Idle);
                 }
-                self.changed(now);
+                self.advance_search(now);
             }
-            Input::Want(wanted) => self.want(now, wanted),
+            Input::Want(wanted) => self.set_wanted(now, wanted),
         }
         self.fill(now);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
         while let Some(timer) = self.timers.due(now) {
-            self.due(now, timer);
+            self.on_timer(now, timer);
             self.fill(now);
         }
     }

@@ -145,7 +145,7 @@ impl Relay {
     }
 
     /// Returns true if there is a direct connection to a node that accepts new operations.
-    pub(super) fn is_linked(&self, node: NodeId) -> bool {
+    pub(super) fn is_connected(&self, node: NodeId) -> bool {
         let links = self.pool().map(|pool| pool.links()).unwrap_or_default();
         links.iter().any(|link| {
             link.node() == node && !link.is_draining() && !is_overlay(link.peer().address)
@@ -153,12 +153,12 @@ impl Relay {
     }
 
     /// Reports a new node, or new addresses of one.
-    pub(crate) fn changed(&self) {
+    pub(crate) fn on_mesh_change(&self) {
         self.0.actor.send(Input::Changed);
     }
 
     /// Reports a connected peer that has announced to be a relay.
-    pub(crate) fn offered(&self, peer: &PeerHandle) {
+    pub(crate) fn on_announced(&self, peer: &PeerHandle) {
         let access = &self.0.access;
         if access.is_of_this_realm(peer)
             && access.judge(peer.node, Action::Advertise, SERVICE) == Verdict::Allowed
@@ -229,7 +229,8 @@ impl Relay {
     pub(crate) fn send_frame(
         &self,
         relay: NodeId,
-        (kind, body): (MessageKind, Bytes),
+        kind: MessageKind,
+        body: Bytes,
         unsent: Box<dyn FnOnce() + Send>,
     ) {
         let Some(frames) = self.0.frames.read().clone() else { return unsent() };
@@ -262,12 +263,12 @@ impl Relay {
 
     /// Sends a datagram of this node through relays. Reads the record of the receiver if necessary.
     fn send_packet(&self, datagram: Datagram) {
-        let RelayRoute { over, asks, waits } = self.route(datagram.node);
-        for relay in over {
+        let RelayRoute { over: relays, asks: is_lookup_due, waits } = self.route(datagram.node);
+        for relay in relays {
             self.send(relay, &datagram);
         }
-        if asks || waits {
-            self.look_up(datagram.node, waits.then_some(datagram), asks);
+        if is_lookup_due || waits {
+            self.look_up(datagram.node, waits.then_some(datagram), is_lookup_due);
         }
     }
 
@@ -291,7 +292,7 @@ impl Relay {
         }
         let sender = self.clone();
         let unsent = Box::new(move || sender.0.routes.lock().lost(TokioClock.now(), relay));
-        self.send_frame(relay, (CARRY, body), unsent);
+        self.send_frame(relay, CARRY, body, unsent);
     }
 
     /// Reads the record of a node if that is due, and then sends the datagrams that wait for it.
@@ -347,7 +348,7 @@ impl Relay {
     }
 
     /// Returns the relays that the access rules are known to allow.
-    pub(super) fn surely_entitled(&self, mut relays: Vec<NodeId>) -> Vec<NodeId> {
+    pub(super) fn known_entitled(&self, mut relays: Vec<NodeId>) -> Vec<NodeId> {
         let access = &self.0.access;
         relays.retain(|relay| access.judge(*relay, Action::Advertise, SERVICE) == Verdict::Allowed);
         relays

@@ -12,7 +12,7 @@ macula_core::metrics! {
     /// Connections of this node that go over relays.
     pub(super) Gauge RELAYED = "macula_relay_connections";
     /// Relays at which this node has a reservation.
-    pub(super) Gauge PLACES = "macula_relay_places";
+    pub(super) Gauge OWN_RESERVATIONS = "macula_relay_places";
     /// Datagrams of this node that relays did not forward, by reason.
     pub(super) Counter UNCARRIED = "macula_relay_uncarried_total";
 }

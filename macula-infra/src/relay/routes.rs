@@ -27,19 +27,19 @@ use super::bug::ForwardingDefect;
 const SILENCE_MAX: Duration = Duration::from_millis(700);
 
 /// Time for which a relay that does not lead to a node is avoided.
-const AVOIDED: Duration = Duration::from_secs(5);
+const AVOID_DURATION: Duration = Duration::from_secs(5);
 
 /// Minimum interval between look-ups of a node's record.
-const ASKED_EVERY: Duration = Duration::from_secs(1);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum interval between look-ups that only check whether the record names the relay in use.
-const DOUBTED_EVERY: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of known relays of one node.
 pub(super) const RELAYS_MAX: usize = 8;
 
 /// Maximum number of relays through which one datagram is sent.
-const AT_ONCE_MAX: usize = 4;
+const FANOUT_MAX: usize = 4;
 
 /// Maximum number of stored nodes. The least recently used ones are removed first.
 const NODES_MAX: usize = 16_384;
@@ -81,16 +81,16 @@ struct NodeRoutes {
     /// The first is in use.
     relays: Vec<KnownRelay>,
     /// Time of the first datagram to the node since the last one from it.
-    unheard_since: Option<Instant>,
+    silent_since: Option<Instant>,
     /// Time of the last look-up of its record.
-    asked_at: Option<Instant>,
+    looked_up_at: Option<Instant>,
     used: Instant,
 }
 
 impl NodeRoutes {
     /// Avoids a relay for a while.
     fn avoid(&mut self, now: Instant, over: NodeId) {
-        let avoided_until = Some(now + AVOIDED);
+        let avoided_until = Some(now + AVOID_DURATION);
         if let Some(relay) = self.relays.iter_mut().find(|relay| relay.node == over) {
             relay.avoided_until = avoided_until;
         } else if self.relays.len() < RELAYS_MAX {
@@ -123,39 +123,40 @@ impl RouteTable {
         self.bug = bug;
     }
 
-    /// Returns the route of a datagram to a node now. `places` are the relays at which this node has
+    /// Returns the route of a datagram to a node now. `reserved` are the relays at which this node has
     /// a reservation.
-    pub fn way(&mut self, now: Instant, node: NodeId, places: &BTreeSet<NodeId>) -> RelayRoute {
+    pub fn way(&mut self, now: Instant, node: NodeId, reserved: &BTreeSet<NodeId>) -> RelayRoute {
         let stays = planted!(self.bug, ForwardingDefect::StaysWithTheDead);
         let known = self.routes(now, node);
         known.used = now;
-        let is_over = |since: Instant| now.saturating_duration_since(since) >= SILENCE_MAX;
-        let is_silent = known.unheard_since.is_some_and(is_over) && !stays;
+        let has_elapsed = |since: Instant| now.saturating_duration_since(since) >= SILENCE_MAX;
+        let is_silent = known.silent_since.is_some_and(has_elapsed) && !stays;
         let usable = known.relays.iter().filter(|relay| relay.is_usable(now) || stays);
         let mut over: Vec<NodeId> = usable.map(|relay| relay.node).collect();
         if is_silent || over.is_empty() {
-            let others = places
+            let others = reserved
                 .iter()
-                .filter(|place| known.relays.iter().all(|relay| relay.node != **place))
+                .filter(|own| known.relays.iter().all(|relay| relay.node != **own))
                 .copied();
-            let others: Vec<NodeId> = others.take(AT_ONCE_MAX).collect();
+            let others: Vec<NodeId> = others.take(FANOUT_MAX).collect();
             // Use some relays of both kinds: a relay may forward datagrams in one direction only.
-            over.truncate(AT_ONCE_MAX - others.len().min(AT_ONCE_MAX / 2));
+            over.truncate(FANOUT_MAX - others.len().min(FANOUT_MAX / 2));
             over.extend(others);
-            over.truncate(AT_ONCE_MAX);
+            over.truncate(FANOUT_MAX);
         } else {
             over.truncate(1);
         }
         let usable = known.relays.iter().any(|relay| relay.is_usable(now));
-        let wants = is_silent || !usable;
-        let every = if wants { ASKED_EVERY } else { DOUBTED_EVERY };
-        let asked = |at: Instant| now.saturating_duration_since(at) < every;
-        let asks = (wants || !known.names_any()) && !known.asked_at.is_some_and(asked);
+        let needs_relay = is_silent || !usable;
+        let interval = if needs_relay { LOOKUP_INTERVAL } else { RECHECK_INTERVAL };
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < interval;
+        let asks =
+            (needs_relay || !known.names_any()) && !known.looked_up_at.is_some_and(is_recent);
         if asks {
-            known.asked_at = Some(now);
+            known.looked_up_at = Some(now);
         }
         if !over.is_empty() {
-            known.unheard_since.get_or_insert(now);
+            known.silent_since.get_or_insert(now);
         }
         RelayRoute { over, asks, waits: known.relays.is_empty() }
     }
@@ -170,7 +171,7 @@ impl RouteTable {
     /// of the node names other relays.
     pub fn heard(&mut self, now: Instant, node: NodeId, over: NodeId) {
         let known = self.routes(now, node);
-        (known.used, known.unheard_since) = (now, None);
+        (known.used, known.silent_since) = (now, None);
         let position = known.relays.iter().position(|relay| relay.node == over);
         let relay = position.and_then(|position| known.relays.get(position));
         if !relay.is_some_and(|relay| relay.is_named) && known.names_any() {
@@ -254,8 +255,8 @@ impl RouteTable {
         }
         self.nodes.entry(node).or_insert_with(|| NodeRoutes {
             relays: Vec::new(),
-            unheard_since: None,
-            asked_at: None,
+            silent_since: None,
+            looked_up_at: None,
             used: now,
         })
     }

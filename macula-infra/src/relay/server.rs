@@ -186,11 +186,11 @@ impl ReservationTable {
         let (pair, realm) = (pair(from, to), &self.realm_of(from, realm));
         match self.circuits.get_mut(&pair) {
             // The circuit may become idle, so that another one can follow after a pause.
-            Some(circuit) if self.config.is_over(now, circuit.since) => {
+            Some(circuit) if self.config.has_expired(now, circuit.since) => {
                 return Err(ForwardError::Time);
             }
             Some(circuit) => circuit.used = now,
-            None => self.open(now, (from, realm), to)?,
+            None => self.open(now, from, realm, to)?,
         }
         let (rate, rate_realm) = (self.config.rate(), self.config.rate_of_realm());
         let (sender, of_realm) = self.usage(from, realm);
@@ -213,7 +213,8 @@ impl ReservationTable {
     fn open(
         &mut self,
         now: Instant,
-        (from, realm): (NodeId, &RelayTenant),
+        from: NodeId,
+        realm: &RelayTenant,
         to: NodeId,
     ) -> Result<(), ForwardError> {
         let has_reservation = |usage: &RelayNodeUsage| usage.is_reserved && usage.realm == *realm;

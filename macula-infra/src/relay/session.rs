@@ -91,7 +91,7 @@ impl RelayConnection {
         drop(link.take_up_for_peer());
         if is_overlay(link.peer().address) {
             // A relayed connection inside a relayed connection would wait for itself.
-            return send(link, DENIED, id, &Denied { why: ReservationRefused::Relayed });
+            return send(link, DENIED, id, &Denied { reason: ReservationRefused::Relayed });
         }
         let (now, tenant) = (TokioClock.now(), tenant(link));
         let reserved = self.relay.0.reservations.lock().reserve(now, link.node(), &tenant);
@@ -101,14 +101,14 @@ impl RelayConnection {
                 let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
                 send(link, RESERVED, id, &Reserved { lifetime_ms });
             }
-            Err(why) => send(link, DENIED, id, &Denied { why }),
+            Err(reason) => send(link, DENIED, id, &Denied { reason }),
         }
     }
 
     /// Forwards a datagram of the peer.
     fn forward(&self, link: &Arc<PeerConnection>, body: &Bytes) {
         let _in_use = link.take_up_for_peer();
-        let Some(datagram) = decode(body) else { return refused("malformed") };
+        let Some(datagram) = decode(body) else { return count_refused("malformed") };
         let (now, from, tenant) = (TokioClock.now(), link.node(), tenant(link));
         let (to, shared) = (datagram.node, &self.relay.0);
         let allowed = shared.reservations.lock().carry(now, (from, &tenant), to, body.len());
@@ -121,25 +121,25 @@ impl RelayConnection {
                     ::metrics::counter!(metrics::CARRIED).increment(len);
                 }
                 // The queue is full: the datagram is lost, as on any network.
-                Err(_full) => refused("full"),
+                Err(_full) => count_refused("full"),
             }
             Ok(())
         });
-        let Err(why) = forwarded else { return };
-        refused(why.as_str());
+        let Err(reason) = forwarded else { return };
+        count_refused(reason.as_str());
         if self.notices.lock().take(now, NOTICES, 1).is_ok() {
             if shared.reservations.lock().crosses((from, &tenant), to) {
                 shared.access.refused(from, "relay", &to.to_string(), OTHER_REALM);
             }
-            send(link, UNCARRIED, 0, &Uncarried { node: to, why });
+            send(link, UNCARRIED, 0, &Uncarried { node: to, reason });
         }
     }
 
     /// Handles the report of a relay that it did not forward a datagram of this node.
-    fn not_forwarded(&self, relay: NodeId, Uncarried { node, why }: Uncarried) {
-        ::metrics::counter!(metrics::UNCARRIED, "reason" => why.as_str()).increment(1);
-        tracing::debug!(relay = relay.short(), node = node.short(), %why, "relay did not forward a datagram");
-        if !why.is_passing() {
+    fn not_forwarded(&self, relay: NodeId, Uncarried { node, reason }: Uncarried) {
+        ::metrics::counter!(metrics::UNCARRIED, "reason" => reason.as_str()).increment(1);
+        tracing::debug!(relay = relay.short(), node = node.short(), why = %reason, "relay did not forward a datagram");
+        if !reason.is_passing() {
             self.relay.0.routes.lock().refused(TokioClock.now(), node, relay);
         }
     }
@@ -147,12 +147,12 @@ impl RelayConnection {
     /// Receives a datagram for this node from a relay.
     fn receive(&self, relay: NodeId, body: &Bytes) {
         let shared = &self.relay.0;
-        let Some(datagram) = decode(body) else { return refused("malformed") };
+        let Some(datagram) = decode(body) else { return count_refused("malformed") };
         let has_reservation = shared.relays.lock().contains(&relay);
         let mut routes = shared.routes.lock();
         // No other relay may deliver datagrams, or it could flood this node with unwanted ones.
         if !has_reservation && !routes.leads(relay, datagram.node) {
-            return refused("stranger");
+            return count_refused("stranger");
         }
         routes.heard(TokioClock.now(), datagram.node, relay);
         drop(routes);
@@ -164,7 +164,7 @@ fn tenant(link: &PeerConnection) -> RelayTenant {
     RelayTenant::new(Arc::clone(&link.peer().realm), link.peer().uses_realm)
 }
 
-fn refused(reason: &'static str) {
+fn count_refused(reason: &'static str) {
     ::metrics::counter!(metrics::REFUSED, "reason" => reason).increment(1);
 }
 
@@ -182,13 +182,13 @@ impl ConnectionHandler for RelayConnection {
                 }
             }
             DENIED => {
-                let why = from_body(&frame.body, link.limits());
-                let why =
-                    why.map_or_else(|error| error.to_string(), |Denied { why }| why.to_string());
-                tracing::info!(relay = relay.short(), %why, "relay refused a reservation");
+                let reason = from_body(&frame.body, link.limits());
+                let reason = reason
+                    .map_or_else(|error| error.to_string(), |Denied { reason }| reason.to_string());
+                tracing::info!(relay = relay.short(), why = %reason, "relay refused a reservation");
                 shared.actor.send(Input::Denied { relay });
             }
-            CARRY | CARRIED if is_overlay(link.peer().address) => refused("nested"),
+            CARRY | CARRIED if is_overlay(link.peer().address) => count_refused("nested"),
             CARRY => self.forward(link, &frame.body),
             CARRIED => self.receive(relay, &frame.body),
             UNCARRIED => {
@@ -201,7 +201,7 @@ impl ConnectionHandler for RelayConnection {
                     && let Some(relays) = self.relay.learn(record)
                 {
                     // Without the others, the node's record is read again once it is needed.
-                    let relays = self.relay.surely_entitled(relays);
+                    let relays = self.relay.known_entitled(relays);
                     shared.routes.lock().resolved(TokioClock.now(), link.node(), &relays);
                 }
             }
@@ -229,7 +229,7 @@ impl ConnectionHandler for RelayConnection {
         if is_overlay(link.peer().address) {
             ::metrics::gauge!(metrics::RELAYED).decrement(1.0);
         }
-        let is_replaced = self.relay.is_linked(node);
+        let is_replaced = self.relay.is_connected(node);
         if !is_replaced {
             // If the node has only lost its connection, it reserves again over the next one.
             shared.reservations.lock().lapse(now, node);

@@ -61,7 +61,8 @@ pub(super) struct Reserved {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Denied {
     /// Reason of the refusal.
-    pub(super) why: ReservationRefused,
+    #[serde(rename = "why")]
+    pub(super) reason: ReservationRefused,
 }
 
 /// Datagram that was not forwarded.
@@ -70,7 +71,8 @@ pub(super) struct Uncarried {
     /// Receiver of the datagram.
     pub(super) node: NodeId,
     /// Reason of the failure.
-    pub(super) why: ForwardError,
+    #[serde(rename = "why")]
+    pub(super) reason: ForwardError,
 }
 
 /// Encodes a datagram, with the node that it is for or from.
@@ -127,10 +129,10 @@ mod tests {
 
     #[test]
     fn refusal_encodings_are_stable() {
-        let denied = to_body(&Denied { why: ReservationRefused::RealmFull }, 64).unwrap();
+        let denied = to_body(&Denied { reason: ReservationRefused::RealmFull }, 64).unwrap();
         assert_eq!(denied.as_ref(), b"\x81\xa3why\xaarealm_full");
         let node = Keypair::from_seed([7; 32]).node_id();
-        let uncarried = Uncarried { node, why: ForwardError::RealmQuota };
+        let uncarried = Uncarried { node, reason: ForwardError::RealmQuota };
         let bytes = to_body(&uncarried, 128).unwrap();
         assert_eq!(from_body::<Uncarried>(&bytes, &Limits::for_body(128)), Ok(uncarried));
         // A node that does not know a new reason still detects that there is one.

@@ -40,7 +40,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
             pool.book().set_verified(contact.node, verifies.then_some(&contact.addresses));
             pool.add_member(contact.node, &contact.addresses);
             dht.heard(vec![contact.without_relayed()]);
-            relay.changed();
+            relay.on_mesh_change();
             nat.forget_failures(contact.node);
             if matches!(event, Event::Returned { .. }) {
                 pubsub.returned(contact.node);

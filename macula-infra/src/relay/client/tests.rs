@@ -9,7 +9,7 @@ use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 
 use super::{
-    ANSWER_WITHIN, AVOIDED_MAX, AVOIDED_MIN, Input, Output, RENEW_MAX, ReservationManager,
+    BACKOFF_MAX, BACKOFF_MIN, Input, Output, RENEW_MAX, RESPONSE_TIMEOUT, ReservationManager,
 };
 
 const LIFETIME: Duration = Duration::from_secs(600);
@@ -88,14 +88,14 @@ fn silent_relay_is_skipped_for_a_while() {
     reserver.handle_timeout(now);
     reserver.handle(now, Input::Found(vec![node(1)]));
     assert_eq!(asked(&outputs(&mut reserver)), [node(1)]);
-    reserver.handle_timeout(now + ANSWER_WITHIN);
-    reserver.handle(now + ANSWER_WITHIN, Input::Found(vec![node(1)]));
+    reserver.handle_timeout(now + RESPONSE_TIMEOUT);
+    reserver.handle(now + RESPONSE_TIMEOUT, Input::Found(vec![node(1)]));
     assert_eq!(asked(&outputs(&mut reserver)), []);
     // A late response is ignored.
     let late = Input::Reserved { relay: node(1), lifetime: LIFETIME };
-    reserver.handle(now + ANSWER_WITHIN, late);
+    reserver.handle(now + RESPONSE_TIMEOUT, late);
     assert_eq!(reserver.held(), []);
-    let mut now = now + ANSWER_WITHIN + AVOIDED_MIN;
+    let mut now = now + RESPONSE_TIMEOUT + BACKOFF_MIN;
     // Twice as long each time, up to a bound.
     for wait in [2, 4, 8, 16, 30, 30] {
         reserver.handle_timeout(now);
@@ -106,7 +106,7 @@ fn silent_relay_is_skipped_for_a_while() {
         assert_eq!(asked(&outputs(&mut reserver)), []);
         now += Duration::from_millis(1);
     }
-    assert_eq!(AVOIDED_MAX, Duration::from_secs(30));
+    assert_eq!(BACKOFF_MAX, Duration::from_secs(30));
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn reservation_is_renewed_over_replacement_connection() {
     assert_eq!((outputs(&mut reserver), reserver.held().len()), (vec![], 3));
     reserver.handle(now, Input::Closed { relay });
     outputs(&mut reserver);
-    reserver.handle_timeout(now + ANSWER_WITHIN);
+    reserver.handle_timeout(now + RESPONSE_TIMEOUT);
     let said = outputs(&mut reserver);
     assert!(said.contains(&Output::LetGo(relay)) && asked(&said).len() == 1, "{said:?}");
 }
@@ -232,7 +232,7 @@ fn relay_reported_gone_is_asked_again_after_pause_or_network_change() {
     // The report may concern an earlier incarnation, and the DHT may not have the new one yet.
     reserver.handle(now, Input::Lost { relay });
     reserver.handle(now, Input::Found(Vec::new()));
-    let now = now + AVOIDED_MIN;
+    let now = now + BACKOFF_MIN;
     reserver.handle_timeout(now);
     assert_eq!(asked(&outputs(&mut reserver)), [relay]);
 

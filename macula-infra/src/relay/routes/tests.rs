@@ -8,8 +8,8 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::random::SeededRng;
 
 use super::{
-    ASKED_EVERY, AT_ONCE_MAX, AVOIDED, DOUBTED_EVERY, NODES_MAX, RELAYS_MAX, RouteTable,
-    SILENCE_MAX,
+    AVOID_DURATION, FANOUT_MAX, LOOKUP_INTERVAL, NODES_MAX, RECHECK_INTERVAL, RELAYS_MAX,
+    RouteTable, SILENCE_MAX,
 };
 
 fn node(number: u16) -> NodeId {
@@ -56,7 +56,7 @@ fn route_tries_all_relays_and_looks_up_record_after_silence() {
     let way = paths.way(now, peer, &places);
     assert_eq!((way.over.as_slice(), way.asks), (&[one, two, place][..], true));
     assert!(!paths.way(now, peer, &places).asks, "once in a while");
-    assert!(paths.way(now + ASKED_EVERY, peer, &places).asks);
+    assert!(paths.way(now + LOOKUP_INTERVAL, peer, &places).asks);
     // A new record does not show that datagrams arrive.
     paths.resolved(now, peer, &[one, two]);
     assert_eq!(paths.way(now, peer, &places).over, [one, two, place]);
@@ -69,7 +69,7 @@ fn route_tries_all_relays_and_looks_up_record_after_silence() {
     assert_eq!(paths.way(now, peer, &places).over, [two]);
     let many: Vec<NodeId> = (1..20).map(node).collect();
     paths.resolved(now, peer, &many);
-    assert_eq!(paths.way(now + SILENCE_MAX, peer, &places).over.len(), AT_ONCE_MAX);
+    assert_eq!(paths.way(now + SILENCE_MAX, peer, &places).over.len(), FANOUT_MAX);
 }
 
 /// The relay claims to forward datagrams of the peer, to attract all datagrams for it.
@@ -84,7 +84,7 @@ fn relay_not_named_by_peer_cannot_take_over_route() {
     let way = paths.way(now, peer, &places);
     assert_eq!((way.over.as_slice(), way.asks, way.waits), (&[liar][..], true, false));
     assert!(!paths.way(now, peer, &places).asks);
-    now += DOUBTED_EVERY;
+    now += RECHECK_INTERVAL;
     paths.heard(now, peer, liar);
     assert!(paths.way(now, peer, &places).asks);
     paths.resolved(now, peer, &[one, two]);
@@ -116,7 +116,7 @@ fn route_search_includes_relays_with_own_reservations() {
     paths.way(now, peer, &places);
     let way = paths.way(now + SILENCE_MAX, peer, &places).over;
     let of_places = way.iter().filter(|relay| places.contains(relay)).count();
-    assert_eq!((way.len(), of_places), (AT_ONCE_MAX, AT_ONCE_MAX / 2));
+    assert_eq!((way.len(), of_places), (FANOUT_MAX, FANOUT_MAX / 2));
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn relay_that_cannot_reach_peer_is_skipped_for_a_while() {
     assert_eq!(paths.way(now, peer, &places).over, [node(9)], "a place is tried");
     paths.refused(now, peer, node(9));
     assert_eq!(paths.way(now, peer, &places).over, [], "and not again");
-    let later = now + AVOIDED;
+    let later = now + AVOID_DURATION;
     assert_eq!(over(&mut paths, later, other), [two]);
 }
 

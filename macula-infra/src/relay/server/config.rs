@@ -59,9 +59,9 @@ impl Config {
     }
 
     /// Returns true if the lifetime of a circuit that was opened at `since` has ended.
-    pub(super) fn is_over(&self, now: Instant, since: Instant) -> bool {
-        let lived = now.saturating_duration_since(since);
-        self.circuit_lifetime.is_some_and(|lifetime| lived >= lifetime)
+    pub(super) fn has_expired(&self, now: Instant, since: Instant) -> bool {
+        let age = now.saturating_duration_since(since);
+        self.circuit_lifetime.is_some_and(|lifetime| age >= lifetime)
     }
 
     /// Returns the rate limit of one node, in bytes.

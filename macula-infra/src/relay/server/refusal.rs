@@ -30,13 +30,13 @@ pub enum ForwardError {
     /// Maximum number of circuits reached: in all, of one of both nodes, or of their realm.
     #[error("the maximum number of circuits is reached")]
     Circuits,
-    /// The two nodes have sent to each other for as long as they may. After a pause they may again.
+    /// The circuit has reached its maximum lifetime. After a pause, the two nodes can open another.
     #[error("the circuit has reached its maximum duration")]
     Time,
-    /// The sender has had its share of bytes.
+    /// The sender has used up its quota of bytes.
     #[error("the sender's byte quota is used up")]
     Quota,
-    /// The sender's realm has.
+    /// The sender's realm has used up its quota of bytes.
     #[error("the realm's byte quota is used up")]
     RealmQuota,
 }

@@ -15,8 +15,8 @@ async fn reservation_is_denied_by_node_that_is_no_relay() {
     let node = lone_node().await;
     let (mut peer, _link) = linked(&node, 2).await;
     peer.send(RESERVE, &Reserve {}).await;
-    let Denied { why } = message_of(&mut peer.lane(Lane::Relay).await, DENIED).await;
-    assert_eq!(why, ReservationRefused::Off);
+    let Denied { reason } = message_of(&mut peer.lane(Lane::Relay).await, DENIED).await;
+    assert_eq!(reason, ReservationRefused::Off);
     assert_eq!(format!("{:?}", node.infra.mesh.relay()), "Relay { relays: 0, .. }");
     node.root.stop().await;
 }

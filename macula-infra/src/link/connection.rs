@@ -210,7 +210,7 @@ impl PeerConnection {
         let is_acquired = self.in_flight.acquire();
         let guard = ConnectionGuard(Arc::clone(self));
         if is_acquired {
-            self.touch();
+            self.mark_used();
         }
         is_acquired.then_some(guard)
     }
@@ -219,11 +219,11 @@ impl PeerConnection {
     #[must_use]
     pub(crate) fn take_up_for_peer(self: &Arc<Self>) -> ConnectionGuard {
         self.in_flight.acquire();
-        self.touch();
+        self.mark_used();
         ConnectionGuard(Arc::clone(self))
     }
 
-    fn touch(&self) {
+    fn mark_used(&self) {
         let age = TokioClock.now().saturating_duration_since(self.created_at);
         let age_us = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
         self.last_used_us.store(age_us, Ordering::Relaxed);
@@ -259,27 +259,27 @@ impl PeerConnection {
     pub(crate) fn drain_if_idle(&self, unused_since: Instant) -> bool {
         let drains = self.in_flight.drain_if_idle(|| self.last_used() <= unused_since);
         if drains {
-            self.say_goodbye("idle");
+            self.send_goodbye("idle");
         }
         drains
     }
 
     /// Refuses new operations. The link is closed when it is quiet on both sides.
-    pub(crate) fn drain(&self, why: &str) {
+    pub(crate) fn drain(&self, reason: &str) {
         if !self.in_flight.drain() {
-            self.say_goodbye(why);
+            self.send_goodbye(reason);
         }
     }
 
-    fn say_goodbye(&self, why: &str) {
+    fn send_goodbye(&self, reason: &str) {
         self.draining.send_replace(true);
-        self.send_control(kind::GOODBYE, 0, &Goodbye { why: why.to_owned() });
+        self.send_control(kind::GOODBYE, 0, &Goodbye { why: reason.to_owned() });
         self.state_changed.notify_one();
     }
 
     /// Warns the peer, once, that an earlier process with its identity has dialled while this
     /// connection is in use.
-    pub(crate) fn tell_of_twin(&self, twin: &PeerHandle) {
+    pub(crate) fn warn_of_twin(&self, twin: &PeerHandle) {
         if twin.incarnation >= self.peer.incarnation
             || self.has_warned.swap(true, Ordering::Relaxed)
         {
@@ -291,7 +291,7 @@ impl PeerConnection {
     }
 
     /// Handles the peer's goodbye: begins to drain, and reports when the link is quiet.
-    pub(super) fn on_goaway(&self) {
+    pub(super) fn on_goodbye(&self) {
         if !self.in_flight.drain() {
             self.draining.send_replace(true);
             (self.on_peer_drain)();
@@ -304,13 +304,13 @@ impl PeerConnection {
         self.in_flight.is_quiet()
     }
 
-    /// Closes the connection at once. What is in flight ends with an error.
+    /// Closes the connection at once. Operations in flight end with an error.
     pub(crate) fn close(&self, code: CloseCode) {
         self.close_as(Closed::Here(code), code);
     }
 
     /// Closes the connection to a peer that is considered dead, as a long silence would.
-    pub(crate) fn lost(&self) {
+    pub(crate) fn close_as_lost(&self) {
         self.close_as(Closed::Silent, CloseCode::Dropped);
     }
 
@@ -326,7 +326,7 @@ impl PeerConnection {
     }
 
     /// Ends the link, and notifies all its handlers. Called once.
-    pub(crate) fn over(self: &Arc<Self>, closed: &Closed) -> Closed {
+    pub(crate) fn finish(self: &Arc<Self>, closed: &Closed) -> Closed {
         let closed = self.set_closed(closed.clone());
         self.in_flight.drain();
         self.draining.send_replace(true);

@@ -45,19 +45,19 @@ impl ConnectionReader {
             tokio::select! {
                 // The branch that a peer can keep ready forever comes last.
                 biased;
-                () = self.link.state_changed.notified() => self.state_changed()?,
+                () = self.link.state_changed.notified() => self.on_state_change()?,
                 stream = streams.next(), if self.streams.len() < STREAMS_MAX => {
                     self.streams.spawn(read_stream(Arc::clone(&self.link), stream?));
                 }
                 Some(read) = self.streams.join_next() => match read {
                     Ok(Ok(()) | Err(ReadError::Reset | ReadError::Silent | ReadError::Closed(_))) => {}
-                    Ok(Err(error)) => return Err(self.failed(error)),
+                    Ok(Err(error)) => return Err(self.on_read_error(error)),
                     Err(panicked) => return Err(Closed::Other(panicked.to_string())),
                 },
                 frame = control.next() => match frame {
-                    Ok(Some(frame)) => self.control(frame)?,
+                    Ok(Some(frame)) => self.on_control_frame(frame)?,
                     Ok(None) => return Err(Closed::There(CloseCode::Dropped)),
-                    Err(error) => return Err(self.failed(error)),
+                    Err(error) => return Err(self.on_read_error(error)),
                 },
             }
         }
@@ -65,7 +65,7 @@ impl ConnectionReader {
 
     /// Returns the reason of the end after a failed read. Closes the connection to a peer that has
     /// violated the protocol.
-    fn failed(&self, error: ReadError) -> Closed {
+    fn on_read_error(&self, error: ReadError) -> Closed {
         if let ReadError::Closed(closed) = error {
             return closed;
         }
@@ -76,7 +76,7 @@ impl ConnectionReader {
     }
 
     /// Handles a link that drains, is quiet, or was closed.
-    fn state_changed(&mut self) -> Result<(), Closed> {
+    fn on_state_change(&mut self) -> Result<(), Closed> {
         if let Some(closed) = self.link.ended() {
             return Err(closed);
         }
@@ -93,20 +93,20 @@ impl ConnectionReader {
         Ok(())
     }
 
-    fn control(&mut self, frame: Frame) -> Result<(), Closed> {
+    fn on_control_frame(&mut self, frame: Frame) -> Result<(), Closed> {
         let link = &self.link;
         match frame.kind {
             kind::GOODBYE => {
                 let goodbye: Result<Goodbye, _> = from_body(&frame.body, link.limits());
-                let why = goodbye.map(|goodbye| goodbye.why).unwrap_or_default();
+                let reason = goodbye.map(|goodbye| goodbye.why).unwrap_or_default();
                 let node = link.node().short();
-                tracing::debug!(node, why, "peer began to drain the connection");
+                tracing::debug!(node, why = reason, "peer began to drain the connection");
                 self.is_peer_draining = true;
-                link.on_goaway();
+                link.on_goodbye();
             }
             kind::QUIET => {
                 self.is_peer_quiet = true;
-                return self.state_changed();
+                return self.on_state_change();
             }
             kind::PING => link.send_control(kind::PONG, frame.id, &EmptyBody {}),
             kind::TWIN => {

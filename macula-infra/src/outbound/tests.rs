@@ -173,7 +173,7 @@ async fn long_frame_is_reported_unsent_on_closed_connection() {
     let node = lone_node().await;
     let (mut peer, link) = linked(&node, 2).await;
     let in_flight = link.acquire().unwrap();
-    link.lost();
+    link.close_as_lost();
     peer.closed().await;
     let (report, reported) = tokio::sync::oneshot::channel();
     let (body, unsent) = (vec![0; 100_000].into(), Box::new(move || report.send(()).unwrap()));

@@ -166,7 +166,7 @@ impl PoolEffects {
             let used = &self.pool.0.used;
             used.remove_if(&link.node(), |_, link| link.id == conn);
             if let (CloseReason::Stale, Some(current)) = (reason, used.get(&link.node())) {
-                current.tell_of_twin(link.peer());
+                current.warn_of_twin(link.peer());
             }
             link.close(match reason {
                 CloseReason::Duplicate | CloseReason::Stale => CloseCode::Duplicate,

@@ -137,7 +137,7 @@ impl Pool {
         let is_lost = |link: &&Arc<PeerConnection>| {
             link.node() == peer && link.peer().incarnation <= incarnation
         };
-        self.links().iter().filter(is_lost).for_each(|link| link.lost());
+        self.links().iter().filter(is_lost).for_each(|link| link.close_as_lost());
     }
 
     /// Acquires the connection to a peer, and dials if there is none. The wait is bounded, even if
@@ -391,7 +391,7 @@ impl Drop for UnstartedConnection {
     fn drop(&mut self) {
         if let Some(link) = self.link.take() {
             link.close(CloseCode::Unread);
-            let closed = link.over(&Closed::Here(CloseCode::Unread));
+            let closed = link.finish(&Closed::Here(CloseCode::Unread));
             self.pool.remove(&link, &closed);
         }
     }

@@ -66,8 +66,7 @@ impl EndpointSlot {
         self.0.live.load().as_ref().map(|live| (live.endpoint.clone(), live.gone.clone()))
     }
 
-    /// Has the peer of a connection verified again whenever trust changes or its certificate
-    /// expires.
+    /// Registers a connection, whose peer is verified again whenever trust changes or its certificate expires.
     pub(crate) fn watch(&self, peer: &Arc<PeerHandle>) {
         let mut watched = self.0.watched.lock();
         if watched.all.len() == watched.all.capacity() {
@@ -126,7 +125,7 @@ pub fn worker(parts: EndpointParts) -> Result<Worker<EndpointActor>, macula_core
     Ok(Worker::with("endpoint", make)?.shutdown(Shutdown::Timeout(Duration::from_secs(2))))
 }
 
-/// Holds the endpoint.
+/// Actor that owns the endpoint.
 #[derive(Debug)]
 pub struct EndpointActor;
 
@@ -198,10 +197,10 @@ impl Actor for EndpointActor {
     async fn handle(
         &self,
         _myself: ActorRef<EndpointFailed>,
-        EndpointFailed(what): EndpointFailed,
+        EndpointFailed(task): EndpointFailed,
         _state: &mut EndpointActorState,
     ) -> Result<(), ActorProcessingErr> {
-        Err(format!("the endpoint failed: {what} has ended").into())
+        Err(format!("the endpoint failed: {task} has ended").into())
     }
 
     async fn post_stop(
@@ -227,13 +226,13 @@ impl Actor for EndpointActor {
 
 /// Notifies the actor when one of its tasks has ended for any reason.
 async fn report_first_end(mut tasks: JoinSet<&'static str>, actor: ActorRef<EndpointFailed>) {
-    let what = match tasks.join_next().await {
-        Some(Ok(what)) => what.to_owned(),
+    let task = match tasks.join_next().await {
+        Some(Ok(task)) => task.to_owned(),
         Some(Err(panicked)) => panicked.to_string(),
         None => return,
     };
     // An actor that has already ended needs no message.
-    drop(actor.send_message(EndpointFailed(what)));
+    drop(actor.send_message(EndpointFailed(task)));
 }
 
 /// Closes the connections of peers that are no longer trusted.

@@ -19,13 +19,13 @@ impl Default for TaskClock {
 }
 
 /// Returns the time at which the library's clocks begin.
-fn beginning() -> Timestamp {
+fn epoch() -> Timestamp {
     NoopClock.get_time()
 }
 
 impl Clock for TaskClock {
     fn get_time(&self) -> Timestamp {
-        beginning() + self.0.elapsed()
+        epoch() + self.0.elapsed()
     }
 }
 
@@ -56,7 +56,7 @@ impl Timer for TaskTimer {
     }
 
     fn update(&mut self, at: Timestamp) {
-        let target = self.base + at.saturating_duration_since(beginning());
+        let target = self.base + at.saturating_duration_since(epoch());
         if Some(target) != self.target {
             self.sleep.as_mut().reset(target);
             self.target = Some(target);

@@ -13,9 +13,9 @@ pub(super) const ALERT_BASE: u64 = 0x100;
 /// Side of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Side {
-    /// The one that dialled.
+    /// The side that dialled.
     Dialler,
-    /// The one that accepted.
+    /// The side that accepted.
     Acceptor,
 }
 
@@ -106,7 +106,7 @@ pub enum Closed {
     Reset,
     /// A side refused in the TLS handshake, with this alert (RFC 8446, section 6).
     Alert(u8),
-    /// Anything else, in words.
+    /// Any other reason, as text.
     Other(String),
 }
 
@@ -174,7 +174,7 @@ impl Display for Closed {
             Self::Silent => f.write_str("idle timeout: no packet from the peer"),
             Self::Reset => f.write_str("the peer no longer knows the connection"),
             Self::Alert(alert) => {
-                let means = match alert {
+                let meaning = match alert {
                     42..=46 | 48 | 49 => {
                         "the peer does not trust this node; see the log of the peer"
                     }
@@ -184,7 +184,7 @@ impl Display for Closed {
                     120 => "the peer does not support macula/1",
                     _ => "see RFC 8446, section 6",
                 };
-                write!(f, "TLS alert {alert}: {means}")
+                write!(f, "TLS alert {alert}: {meaning}")
             }
             Self::Other(text) => f.write_str(text),
         }

@@ -40,7 +40,8 @@ impl Connection {
     pub(super) fn new(
         peer: PeerHandle,
         streams: IncomingStreams,
-        (control, control_out): (FrameReader, SendStream),
+        control: FrameReader,
+        control_out: SendStream,
     ) -> Self {
         let opener = Arc::new(peer);
         let unaccepted = UnacceptedGuard(Some(Arc::clone(&opener)));

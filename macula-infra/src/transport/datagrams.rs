@@ -64,7 +64,7 @@ pub(super) trait DatagramSocket: Send + Sync + 'static {
     }
 
     /// Sends one datagram that passes fewer than `hops` routers, or loses it.
-    fn send_near(&self, envelope: DatagramAddresses, payload: &[u8], _hops: u8) {
+    fn send_with_hop_limit(&self, envelope: DatagramAddresses, payload: &[u8], _hops: u8) {
         self.send_one(envelope, payload);
     }
 

@@ -66,7 +66,7 @@ pub(super) struct DialCloseSender(pub(super) mpsc::Sender<QuicError>);
 pub(super) struct HandshakeSubscriber(pub(super) Credentials, pub(super) Option<ListenerAdmission>);
 
 /// Properties of one connection, as far as events have reported them.
-pub(super) struct ConnectionFacts {
+pub(super) struct ConnectionProperties {
     /// Certificate chain of the peer, after the TLS handshake.
     pub(super) chain: Option<Arc<[Vec<u8>]>>,
     /// Channel binding, after the TLS handshake.
@@ -86,16 +86,16 @@ pub(super) struct ConnectionFacts {
 }
 
 impl Subscriber for HandshakeSubscriber {
-    type ConnectionContext = ConnectionFacts;
+    type ConnectionContext = ConnectionProperties;
 
     fn create_connection_context(
         &mut self,
         _: &ConnectionMeta,
         info: &ConnectionInfo<'_>,
-    ) -> ConnectionFacts {
+    ) -> ConnectionProperties {
         let unfinished = self.1.as_ref().map(ListenerAdmission::begin_handshake);
         let dial = info.application.and_then(|context| context.downcast_ref()).cloned();
-        ConnectionFacts {
+        ConnectionProperties {
             chain: None,
             binding: None,
             address: None,
@@ -110,38 +110,38 @@ impl Subscriber for HandshakeSubscriber {
 
     fn on_connection_started(
         &mut self,
-        facts: &mut ConnectionFacts,
+        properties: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
         event: &ConnectionStarted<'_>,
     ) {
-        facts.address = Some(canonical((&event.path.remote_addr).into()));
+        properties.address = Some(canonical((&event.path.remote_addr).into()));
     }
 
     fn on_tls_exporter_ready(
         &mut self,
-        facts: &mut ConnectionFacts,
+        properties: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
         event: &TlsExporterReady<'_>,
     ) {
-        facts.unfinished = None;
-        facts.dial = None;
-        facts.chain = Some(event.session.peer_cert_chain_der().unwrap_or_default().into());
+        properties.unfinished = None;
+        properties.dial = None;
+        properties.chain = Some(event.session.peer_cert_chain_der().unwrap_or_default().into());
         let mut binding = ChannelBinding::default();
         let exported = event.session.tls_exporter(CHANNEL_BINDING, b"", &mut binding);
-        facts.binding = exported.is_ok().then_some(binding);
+        properties.binding = exported.is_ok().then_some(binding);
     }
 
     fn on_recovery_metrics(
         &mut self,
-        facts: &mut ConnectionFacts,
+        properties: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
         event: &RecoveryMetrics<'_>,
     ) {
-        facts.round_trip = Some(event.smoothed_rtt);
+        properties.round_trip = Some(event.smoothed_rtt);
         if event.pto_count == 0 {
-            facts.stalls.reset();
-        } else if let Some(on_event) = &facts.on_path_event
-            && facts.stalls.retransmitted(TokioClock.now(), facts.received_at)
+            properties.stalls.reset();
+        } else if let Some(on_event) = &properties.on_path_event
+            && properties.stalls.on_retransmission(TokioClock.now(), properties.received_at)
         {
             on_event(PathEvent::Stalled);
         }
@@ -149,30 +149,30 @@ impl Subscriber for HandshakeSubscriber {
 
     fn on_active_path_updated(
         &mut self,
-        facts: &mut ConnectionFacts,
+        properties: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
         event: &ActivePathUpdated<'_>,
     ) {
-        if let Some(on_event) = &facts.on_path_event {
+        if let Some(on_event) = &properties.on_path_event {
             on_event(PathEvent::Migrated(canonical((&event.active.remote_addr).into())));
         }
     }
 
     fn on_packet_received(
         &mut self,
-        facts: &mut ConnectionFacts,
+        properties: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
         event: &PacketReceived,
     ) {
         // The library reports some other types of packets without decrypting them.
         if matches!(event.packet_header, PacketHeader::OneRtt { .. }) {
-            facts.received_at = Some(TokioClock.now());
+            properties.received_at = Some(TokioClock.now());
         }
     }
 
     fn on_packet_lost(
         &mut self,
-        _facts: &mut ConnectionFacts,
+        _facts: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
         _event: &PacketLost<'_>,
     ) {
@@ -181,17 +181,18 @@ impl Subscriber for HandshakeSubscriber {
 
     fn on_connection_closed(
         &mut self,
-        facts: &mut ConnectionFacts,
+        properties: &mut ConnectionProperties,
         meta: &ConnectionMeta,
         event: &ConnectionClosed,
     ) {
         // The verifiers have already counted the refusals that they decided.
         let is_dialler = matches!(meta.endpoint_type, EndpointType::Client { .. });
         if let Some(refusal) = refused_by_library(&event.error, is_dialler) {
-            let address = facts.address.map_or_else(|| "unknown".to_owned(), |at| at.to_string());
+            let address =
+                properties.address.map_or_else(|| "unknown".to_owned(), |at| at.to_string());
             self.0.refuse_always(&refusal, address);
         }
-        if let Some(DialCloseSender(dial)) = facts.dial.take() {
+        if let Some(DialCloseSender(dial)) = properties.dial.take() {
             // The dial may have been aborted.
             dial.try_send(event.error).ok();
         }

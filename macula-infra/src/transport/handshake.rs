@@ -19,7 +19,7 @@ use zeroize::Zeroize as _;
 use super::admission::ConnectionPermit;
 use super::close::{CloseCode, Closed, Side};
 use super::connection::{Connection, IncomingStreams, TypedStream};
-use super::events::ConnectionFacts;
+use super::events::ConnectionProperties;
 use super::lane::{FrameReader, ReadError};
 use super::path::ConnectionPath;
 use super::peer::PeerHandle;
@@ -33,7 +33,7 @@ use super::wire::{HandshakeRejected, Hello, LISTEN_MAX, Lane, Welcome, kind};
 const WITHHELD_HINT: &str = "; the peer cannot verify a proof of the join token: update it, or add it to `tls.allow`, or set `tls.reveal_join_token = true` until all nodes are updated";
 
 /// Maximum time until a rejected dialler has read the reason.
-const REASON_WITHIN: Duration = Duration::from_secs(1);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Identity of this node, as its hellos announce it.
 #[derive(Debug, Clone)]
@@ -55,7 +55,7 @@ pub struct LocalNode {
 pub(super) enum HelloError {
     #[error(transparent)]
     Refused(#[from] PeerVerifyError),
-    #[error("rejected by the peer: {}", .0.why)]
+    #[error("rejected by the peer: {}", .0.reason)]
     Rejected(HandshakeRejected),
     #[error(transparent)]
     Closed(#[from] Closed),
@@ -126,7 +126,7 @@ pub(super) async fn dial(
     if frame.kind == kind::TURNED_AWAY {
         let mut rejected: HandshakeRejected = decode(&frame, &limits)?;
         if is_withheld && !rejected.busy {
-            rejected.why.push_str(WITHHELD_HINT);
+            rejected.reason.push_str(WITHHELD_HINT);
         }
         return Err(HelloError::Rejected(rejected));
     }
@@ -134,7 +134,7 @@ pub(super) async fn dial(
     let Welcome { node, incarnation, listen, realm } = decode(&frame, &limits)?;
     handshake.check_claim(node)?;
     let hello = Hello { node, incarnation, listen, token: None, proof: None, realm };
-    Ok(handshake.finish(hello, None, None, (control, control_out)))
+    Ok(handshake.finish(hello, None, None, control, control_out))
 }
 
 /// Runs the acceptor's half.
@@ -155,11 +155,11 @@ pub(super) async fn accept(
     let join_token = match checked {
         Ok(token) => token,
         Err(refusal) => {
-            let why = HandshakeRejected { busy: false, why: refusal.to_string() };
-            reject(&handshake.handle, &why, &limits).await;
+            let rejection = HandshakeRejected { busy: false, reason: refusal.to_string() };
+            reject(&handshake.handle, &rejection, &limits).await;
             // The dialler closes the connection when it has read the reason. If this side closed it first, the
             // library could drop the reason unread.
-            drop(tokio::time::timeout(REASON_WITHIN, handshake.streams.next()).await);
+            drop(tokio::time::timeout(REJECTION_TIMEOUT, handshake.streams.next()).await);
             return Err(refusal.into());
         }
     };
@@ -171,20 +171,20 @@ pub(super) async fn accept(
         realm: me.realm.into(),
     };
     let control_out = send(&handshake.handle, kind::WELCOME, &welcome, &limits).await?;
-    Ok(handshake.finish(hello, join_token, Some(permit), (control, control_out)))
+    Ok(handshake.finish(hello, join_token, Some(permit), control, control_out))
 }
 
 /// Rejects a connection for lack of capacity.
-pub(super) async fn reject_busy(mut quic: Quic, why: &str, limits: &Limits) {
-    let why = HandshakeRejected { busy: true, why: why.to_owned() };
+pub(super) async fn reject_busy(mut quic: Quic, reason: &str, limits: &Limits) {
+    let rejection = HandshakeRejected { busy: true, reason: reason.to_owned() };
     // The hello is not read, since there is no capacity for it.
     quic.keep_alive(false).ok();
-    reject(&quic.handle(), &why, limits).await;
+    reject(&quic.handle(), &rejection, limits).await;
 }
 
 /// Sends the reason of a rejection, and waits until the peer has acknowledged it.
-async fn reject(handle: &Handle, why: &HandshakeRejected, limits: &Limits) {
-    if let Ok(mut stream) = send(handle, kind::TURNED_AWAY, why, limits).await {
+async fn reject(handle: &Handle, rejection: &HandshakeRejected, limits: &Limits) {
+    if let Ok(mut stream) = send(handle, kind::TURNED_AWAY, rejection, limits).await {
         // The connection is closed next, whether the reason arrived or not.
         stream.flush().await.ok();
     }
@@ -201,8 +201,9 @@ impl<'a> Handshake<'a> {
         expected: Option<NodeId>,
     ) -> Result<Self, HelloError> {
         let generation = credentials.generation();
-        let facts = |facts: &ConnectionFacts| (facts.chain.clone(), facts.binding);
-        let (chain, binding) = quic.query_event_context(facts).unwrap_or_default();
+        let properties =
+            |properties: &ConnectionProperties| (properties.chain.clone(), properties.binding);
+        let (chain, binding) = quic.query_event_context(properties).unwrap_or_default();
         let chain = chain.unwrap_or_default();
         let (mut handle, acceptor) = quic.split();
         handle.keep_alive(true).map_err(|error| Closed::from_quic(&error))?;
@@ -305,7 +306,8 @@ impl<'a> Handshake<'a> {
         mut hello: Hello,
         join_token: Option<JoinToken>,
         permit: Option<ConnectionPermit>,
-        control: (FrameReader, SendStream),
+        control: FrameReader,
+        control_out: SendStream,
     ) -> Connection {
         hello.listen.truncate(LISTEN_MAX);
         if self.proved.is_none() {
@@ -339,7 +341,7 @@ impl<'a> Handshake<'a> {
             _permit: permit,
         };
         ::metrics::counter!(super::metrics::OPENED, "side" => self.side.as_str()).increment(1);
-        Connection::new(peer, self.streams, control)
+        Connection::new(peer, self.streams, control, control_out)
     }
 }
 

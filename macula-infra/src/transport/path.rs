@@ -66,7 +66,7 @@ impl PathStallDetector {
     }
 
     /// Records a retransmission. Returns true if the path is stalled.
-    pub(super) fn retransmitted(&mut self, now: Instant, received_at: Option<Instant>) -> bool {
+    pub(super) fn on_retransmission(&mut self, now: Instant, received_at: Option<Instant>) -> bool {
         let since = *self.since.get_or_insert(now);
         let limit = if received_at > Some(since) { ONE_WAY_MAX } else { SILENT_MAX };
         now.saturating_duration_since(since) >= limit
@@ -82,13 +82,13 @@ mod tests {
     #[test]
     fn path_is_stalled_without_acknowledgements_and_later_if_packets_arrive() {
         let (start, mut stalls) = (TokioClock.now(), PathStallDetector::default());
-        assert!(!stalls.retransmitted(start, Some(start)));
-        assert!(stalls.retransmitted(start + SILENT_MAX, Some(start)));
-        assert!(!stalls.retransmitted(start + SILENT_MAX * 2, Some(start + SILENT_MAX)));
-        assert!(stalls.retransmitted(start + ONE_WAY_MAX, Some(start + ONE_WAY_MAX)));
+        assert!(!stalls.on_retransmission(start, Some(start)));
+        assert!(stalls.on_retransmission(start + SILENT_MAX, Some(start)));
+        assert!(!stalls.on_retransmission(start + SILENT_MAX * 2, Some(start + SILENT_MAX)));
+        assert!(stalls.on_retransmission(start + ONE_WAY_MAX, Some(start + ONE_WAY_MAX)));
         stalls.reset();
         assert!(
-            !stalls.retransmitted(start + ONE_WAY_MAX * 2, None),
+            !stalls.on_retransmission(start + ONE_WAY_MAX * 2, None),
             "an acknowledgement was ignored"
         );
     }

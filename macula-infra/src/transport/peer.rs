@@ -11,7 +11,7 @@ use s2n_quic::stream::SendStream;
 
 use super::admission::ConnectionPermit;
 use super::close::{CloseCode, Closed, Side};
-use super::events::ConnectionFacts;
+use super::events::ConnectionProperties;
 use super::path::{ConnectionPath, OnPathEvent};
 use super::sockets::canonical;
 use super::tls::{CertificateChain, Credentials, JoinToken, PeerVerifyError};
@@ -77,12 +77,18 @@ impl PeerHandle {
     /// Returns the smoothed round-trip time to the peer. `None` before the first measurement.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
-        self.handle.query_event_context(|facts: &ConnectionFacts| facts.round_trip).ok().flatten()
+        self.handle
+            .query_event_context(|properties: &ConnectionProperties| properties.round_trip)
+            .ok()
+            .flatten()
     }
 
     /// Returns the time at which the last packet of the peer has arrived.
     pub(crate) fn received_at(&self) -> Option<Instant> {
-        self.handle.query_event_context(|facts: &ConnectionFacts| facts.received_at).ok().flatten()
+        self.handle
+            .query_event_context(|properties: &ConnectionProperties| properties.received_at)
+            .ok()
+            .flatten()
     }
 
     /// Returns the current address of the peer, which differs from the first one after a migration.
@@ -98,7 +104,8 @@ impl PeerHandle {
 
     /// Sets the callback for changes of the path.
     pub(crate) fn watch_path(&self, on_event: OnPathEvent) {
-        let watch = |facts: &mut ConnectionFacts| facts.on_path_event = Some(on_event);
+        let watch =
+            |properties: &mut ConnectionProperties| properties.on_path_event = Some(on_event);
         // The path of a closed connection does not change.
         self.handle.clone().query_event_context_mut(watch).ok();
     }

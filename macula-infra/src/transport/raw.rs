@@ -29,13 +29,13 @@ use super::event_loop::{EventLoop, EventLoopHandle};
 use super::sockets;
 use super::tls::{Credentials, DialName, client_config, server_config};
 
-/// Error of a baseline, in words.
+/// Error of a baseline, as text.
 #[derive(Debug, thiserror::Error)]
 #[error("raw QUIC: {0}")]
 #[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]
 pub struct RawError(String);
 
-fn wrong(error: impl std::fmt::Display) -> RawError {
+fn raw_error(error: impl std::fmt::Display) -> RawError {
     RawError(error.to_string())
 }
 
@@ -56,12 +56,12 @@ const STREAMS_MAX: u64 = 1_000;
 fn limits(config: &Config) -> Result<Limits, RawError> {
     let (streams, window) = (STREAMS_MAX, config.stream_window.into());
     quic_limits(config)
-        .map_err(wrong)?
+        .map_err(raw_error)?
         .with_max_open_local_bidirectional_streams(streams)
         .and_then(|limits| limits.with_max_open_remote_bidirectional_streams(streams))
         .and_then(|limits| limits.with_bidirectional_local_data_window(window))
         .and_then(|limits| limits.with_bidirectional_remote_data_window(window))
-        .map_err(wrong)
+        .map_err(raw_error)
 }
 
 /// The library's own IO provider on a loopback socket, with the handle of its event loop.
@@ -69,11 +69,11 @@ struct LibraryIo(quic_io::tokio::Provider, EventLoopHandle);
 
 impl LibraryIo {
     fn bind(config: &Config) -> Result<(Self, EventLoop), RawError> {
-        let socket = sockets::bind((Ipv4Addr::LOCALHOST, 0).into(), false).map_err(wrong)?;
+        let socket = sockets::bind((Ipv4Addr::LOCALHOST, 0).into(), false).map_err(raw_error)?;
         let builder = quic_io::tokio::Provider::builder().with_rx_socket(socket);
         let provider = builder.and_then(|builder| builder.with_max_mtu(config.mtu_max)?.build());
         let event_loop = EventLoopHandle::default();
-        Ok((Self(provider.map_err(wrong)?, event_loop.clone()), event_loop.owner()))
+        Ok((Self(provider.map_err(raw_error)?, event_loop.clone()), event_loop.owner()))
     }
 }
 
@@ -104,11 +104,12 @@ impl QuicBaseline {
         Box::pin(async move {
             let config = Config::default();
             let (io, server_loop) = LibraryIo::bind(&config)?;
-            let tls = server_config(server).map_err(wrong)?;
-            let server = Server::builder().with_tls(quic_tls::Server::from(tls)).map_err(wrong)?;
-            let server = server.with_limits(limits(&config)?).map_err(wrong)?;
-            let mut server = server.with_io(io).map_err(wrong)?.start().map_err(wrong)?;
-            let address = server.local_addr().map_err(wrong)?;
+            let tls = server_config(server).map_err(raw_error)?;
+            let server =
+                Server::builder().with_tls(quic_tls::Server::from(tls)).map_err(raw_error)?;
+            let server = server.with_limits(limits(&config)?).map_err(raw_error)?;
+            let mut server = server.with_io(io).map_err(raw_error)?.start().map_err(raw_error)?;
+            let address = server.local_addr().map_err(raw_error)?;
             let mut serving = JoinSet::new();
             serving.spawn(async move {
                 let mut connections = JoinSet::new();
@@ -117,12 +118,13 @@ impl QuicBaseline {
                 }
             });
             let (io, client_loop) = LibraryIo::bind(&config)?;
-            let tls = client_config(client).map_err(wrong)?;
-            let client = Client::builder().with_tls(quic_tls::Client::from(tls)).map_err(wrong)?;
-            let client = client.with_limits(limits(&config)?).map_err(wrong)?;
-            let client = client.with_io(io).map_err(wrong)?.start().map_err(wrong)?;
+            let tls = client_config(client).map_err(raw_error)?;
+            let client =
+                Client::builder().with_tls(quic_tls::Client::from(tls)).map_err(raw_error)?;
+            let client = client.with_limits(limits(&config)?).map_err(raw_error)?;
+            let client = client.with_io(io).map_err(raw_error)?.start().map_err(raw_error)?;
             let mut connection = dial(&client, address).await?;
-            connection.keep_alive(true).map_err(wrong)?;
+            connection.keep_alive(true).map_err(raw_error)?;
             let _event_loops = [server_loop, client_loop];
             Ok(Self { client, address, connection, _server: serving, _event_loops })
         })
@@ -139,16 +141,17 @@ impl QuicBaseline {
         len: usize,
     ) -> BoxFuture<'_, Result<Vec<Duration>, RawError>> {
         Box::pin(async move {
-            let mut stream = self.connection.open_bidirectional_stream().await.map_err(wrong)?;
+            let mut stream =
+                self.connection.open_bidirectional_stream().await.map_err(raw_error)?;
             let message = Bytes::from(vec![7_u8; len]);
             let mut times = Vec::with_capacity(rounds);
             for _ in 0..rounds {
                 let begin = TokioClock.now();
-                stream.send(message.clone()).await.map_err(wrong)?;
+                stream.send(message.clone()).await.map_err(raw_error)?;
                 receive(&mut stream, len).await?;
                 times.push(elapsed(begin));
             }
-            stream.finish().map_err(wrong)?;
+            stream.finish().map_err(raw_error)?;
             Ok(times)
         })
     }
@@ -172,9 +175,10 @@ impl QuicBaseline {
                 tasks.spawn(async move {
                     let message = Bytes::from(vec![7_u8; len]);
                     for _ in 0..each {
-                        let mut stream = handle.open_bidirectional_stream().await.map_err(wrong)?;
-                        stream.send(message.clone()).await.map_err(wrong)?;
-                        stream.finish().map_err(wrong)?;
+                        let mut stream =
+                            handle.open_bidirectional_stream().await.map_err(raw_error)?;
+                        stream.send(message.clone()).await.map_err(raw_error)?;
+                        stream.finish().map_err(raw_error)?;
                         receive(&mut stream, len).await?;
                     }
                     Ok(())
@@ -202,15 +206,15 @@ impl QuicBaseline {
             for _ in 0..streams {
                 let mut handle: Handle = self.connection.handle();
                 tasks.spawn(async move {
-                    let mut stream = handle.open_send_stream().await.map_err(wrong)?;
+                    let mut stream = handle.open_send_stream().await.map_err(raw_error)?;
                     let bytes = Bytes::from(vec![7_u8; piece]);
                     let mut left = len;
                     while left > 0 {
                         let now = piece.min(left);
-                        stream.send(bytes.slice(..now)).await.map_err(wrong)?;
+                        stream.send(bytes.slice(..now)).await.map_err(raw_error)?;
                         left -= now;
                     }
-                    stream.close().await.map_err(wrong)
+                    stream.close().await.map_err(raw_error)
                 });
             }
             join(tasks, begin).await
@@ -232,15 +236,15 @@ impl QuicBaseline {
         Box::pin(async move {
             let begin = TokioClock.now();
             let mut handle: Handle = self.connection.handle();
-            let mut stream = handle.open_send_stream().await.map_err(wrong)?;
+            let mut stream = handle.open_send_stream().await.map_err(raw_error)?;
             let (body, limits) = (vec![7_u8; body_len], WireLimits::default());
             for id in (0..).take(count) {
                 let mut frame = BytesMut::with_capacity(HEADER_LEN + body_len);
                 encode_raw(&mut frame, MessageKind(0), HeaderFlags::default(), id, &body, &limits)
-                    .map_err(wrong)?;
-                stream.send(frame.freeze()).await.map_err(wrong)?;
+                    .map_err(raw_error)?;
+                stream.send(frame.freeze()).await.map_err(raw_error)?;
             }
-            stream.close().await.map_err(wrong)?;
+            stream.close().await.map_err(raw_error)?;
             Ok(elapsed(begin))
         })
     }
@@ -259,9 +263,9 @@ impl QuicBaseline {
             let begin = TokioClock.now();
             for _ in 0..calls {
                 let mut connection = dial(&self.client, self.address).await?;
-                let mut stream = connection.open_bidirectional_stream().await.map_err(wrong)?;
-                stream.send(Bytes::from(vec![7_u8; len])).await.map_err(wrong)?;
-                stream.finish().map_err(wrong)?;
+                let mut stream = connection.open_bidirectional_stream().await.map_err(raw_error)?;
+                stream.send(Bytes::from(vec![7_u8; len])).await.map_err(raw_error)?;
+                stream.finish().map_err(raw_error)?;
                 receive(&mut stream, len).await?;
             }
             Ok(elapsed(begin))
@@ -278,7 +282,7 @@ impl QuicBaseline {
             let mut idle = Vec::with_capacity(connections);
             for _ in 0..connections {
                 let mut connection = dial(&self.client, self.address).await?;
-                connection.keep_alive(true).map_err(wrong)?;
+                connection.keep_alive(true).map_err(raw_error)?;
                 idle.push(connection);
             }
             Ok(IdleQuicConnections { _connections: idle })
@@ -302,21 +306,21 @@ async fn join(
     begin: Instant,
 ) -> Result<Duration, RawError> {
     while let Some(result) = tasks.join_next().await {
-        result.map_err(wrong)??;
+        result.map_err(raw_error)??;
     }
     Ok(elapsed(begin))
 }
 
 async fn dial(client: &Client, address: SocketAddr) -> Result<Connection, RawError> {
     let name = DialName { number: 0, expected: None }.encode();
-    client.connect(Connect::new(address).with_server_name(name.as_str())).await.map_err(wrong)
+    client.connect(Connect::new(address).with_server_name(name.as_str())).await.map_err(raw_error)
 }
 
 async fn receive(stream: &mut BidirectionalStream, len: usize) -> Result<(), RawError> {
     let mut got = 0;
     while got < len {
-        let chunk = stream.receive().await.map_err(wrong)?;
-        got += chunk.ok_or_else(|| wrong("the stream ended"))?.len();
+        let chunk = stream.receive().await.map_err(raw_error)?;
+        got += chunk.ok_or_else(|| raw_error("the stream ended"))?.len();
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 const RECEIVES_MAX: usize = 16;
 
 /// Time for which a peer may dial after its probe.
-const INVITED_FOR: Duration = Duration::from_secs(30);
+const INVITATION_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum number of addresses that may dial after their probes.
 const INVITED_MAX: usize = 1_024;
@@ -93,7 +93,7 @@ impl SharedSocket {
         let (now, mut invited) = (TokioClock.now(), self.invited.lock());
         invited.retain(|_, until| *until > now);
         if invited.len() < INVITED_MAX {
-            invited.insert(address, now + INVITED_FOR);
+            invited.insert(address, now + INVITATION_TTL);
         }
     }
 

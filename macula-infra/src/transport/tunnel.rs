@@ -30,7 +30,7 @@ use crate::os::{allow_rebind, minimise_delay};
 const UNSENT_MAX: usize = 128;
 
 /// Time after which a packet that waits is dropped. The loss slows QUIC down to the rate of the link.
-const UNSENT_FOR: Duration = Duration::from_millis(250);
+const UNSENT_TTL: Duration = Duration::from_millis(250);
 
 /// Maximum number of TCP connections that wait to be accepted.
 const BACKLOG: i32 = 1_024;
@@ -142,7 +142,7 @@ async fn write(
     unsent: &mut mpsc::Receiver<(Instant, Vec<u8>)>,
 ) -> io::Result<()> {
     while let Some((queued_at, frame)) = unsent.recv().await {
-        if TokioClock.now() < queued_at + UNSENT_FOR || unsent.is_empty() {
+        if TokioClock.now() < queued_at + UNSENT_TTL || unsent.is_empty() {
             writer.write_all(&frame).await?;
             writer.flush().await?;
         }

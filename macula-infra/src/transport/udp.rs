@@ -130,7 +130,7 @@ impl DatagramSocket for SystemSocket {
 
     /// Lowers the limit of the whole socket for one system call, since no portable call limits one datagram. A QUIC
     /// packet of that moment is lost, and sent again.
-    fn send_near(&self, envelope: DatagramAddresses, payload: &[u8], hops: u8) {
+    fn send_with_hop_limit(&self, envelope: DatagramAddresses, payload: &[u8], hops: u8) {
         let (socket, _lowered) = (SockRef::from(&self.socket), self.hop_limit.lock());
         let is_v4 = envelope.remote.is_ipv4();
         let usual = if is_v4 { socket.ttl_v4() } else { socket.unicast_hops_v6() };

@@ -84,7 +84,7 @@ pub(super) struct Hello {
     pub(super) node: NodeId,
     /// Incarnation of the node. Grows with each start of its process.
     pub(super) incarnation: u64,
-    /// Addresses at which the node believes that it can be dialled.
+    /// Addresses at which the node expects to be dialled.
     #[serde(default)]
     pub(super) listen: Vec<SocketAddr>,
     /// Join token, for acceptors of release 546fc10.
@@ -115,7 +115,8 @@ pub(super) struct HandshakeRejected {
     /// True if a later attempt may succeed.
     #[serde(default)]
     pub(super) busy: bool,
-    pub(super) why: String,
+    #[serde(rename = "why")]
+    pub(super) reason: String,
 }
 
 /// Notice that the connection is going to be closed.
@@ -179,7 +180,7 @@ mod tests {
         let all = [
             golden(&hello()),
             golden(&Welcome { node, incarnation, listen, realm }),
-            golden(&HandshakeRejected { busy: true, why: "full".to_owned() }),
+            golden(&HandshakeRejected { busy: true, reason: "full".to_owned() }),
             golden(&Goodbye { why: "idle".to_owned() }),
             golden(&EmptyBody {}),
             golden(&Unsupported { kind: 0x10 }),

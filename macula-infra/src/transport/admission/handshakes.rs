@@ -1,7 +1,7 @@
 //! Shares of the unfinished handshakes.
 //!
-//! Whoever begins handshakes and does not end them uses up places until they time out. So one address
-//! has a limited part of them. IPv6 addresses cost nothing: a host has a network of 64 bits, and a
+//! Unfinished handshakes count against a limit until they time out. So one address
+//! has a limited part of that limit. IPv6 addresses cost nothing: a host has a network of 64 bits, and a
 //! customer of a provider usually one of 48 bits. Both are counted.
 
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ fn prefix(ip: Ipv6Addr) -> u64 {
 pub(super) struct HandshakeAttempt {
     pub(super) address: IpAddr,
     /// True if the client has proved its address. Other addresses may be forged, and are counted apart,
-    /// so that nobody can use up the share of a victim.
+    /// so that an attacker cannot use up the share of a victim.
     pub(super) is_validated: bool,
 }
 

@@ -51,15 +51,15 @@ impl Acceptor {
         let (shared, incoming) = (Arc::clone(&self.shared), self.shared.incoming.clone());
         handshakes.spawn(async move {
             let _hello = hello;
-            let (handle, within) = (quic.handle(), shared.config.handshake_timeout);
+            let (handle, timeout) = (quic.handle(), shared.config.handshake_timeout);
             if incoming.capacity() == 0 {
-                let why = "too many connections wait to be accepted";
-                let rejected = handshake::reject_busy(quic, why, &shared.limits);
-                drop(tokio::time::timeout(within, rejected).await);
+                let reason = "too many connections wait to be accepted";
+                let rejected = handshake::reject_busy(quic, reason, &shared.limits);
+                drop(tokio::time::timeout(timeout, rejected).await);
                 return handle.close(CloseCode::Overloaded.to_quic());
             }
             let accepted = handshake::accept(quic, path, &shared.me, shared.limits, permit);
-            let code = match tokio::time::timeout(within, accepted).await {
+            let code = match tokio::time::timeout(timeout, accepted).await {
                 Ok(Ok(connection)) => {
                     // Dropping the connection tells the peer that nothing on it was read.
                     if incoming.try_send(connection).is_err() {

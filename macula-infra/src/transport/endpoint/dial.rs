@@ -38,9 +38,9 @@ pub(super) struct OutgoingDial<'a> {
 impl OutgoingDial<'_> {
     /// Makes a connection within the handshake timeout.
     pub(super) async fn run(self, path: ConnectionPath) -> Result<Connection, DialError> {
-        let (address, within) = (path.remote, self.binding.shared.config.handshake_timeout);
-        let result = tokio::time::timeout(within, Box::pin(self.connect(path))).await;
-        result.unwrap_or(Err(DialError::TimedOut { address, within }))
+        let (address, timeout) = (path.remote, self.binding.shared.config.handshake_timeout);
+        let result = tokio::time::timeout(timeout, Box::pin(self.connect(path))).await;
+        result.unwrap_or(Err(DialError::TimedOut { address, within: timeout }))
     }
 
     async fn connect(&self, mut path: ConnectionPath) -> Result<Connection, DialError> {
@@ -96,8 +96,8 @@ impl OutgoingDial<'_> {
             QuicError::Transport { code, initiator: Location::Remote, .. }
                 if code.as_u64() == CONNECTION_REFUSED =>
             {
-                let why = "no capacity for another connection".to_owned();
-                DialError::Busy { address, why }
+                let reason = "no capacity for another connection".to_owned();
+                DialError::Busy { address, why: reason }
             }
             error => {
                 let refusal = shared.me.credentials.take_refusal(dial);
@@ -111,14 +111,14 @@ impl OutgoingDial<'_> {
 }
 
 fn dial_error(failed: HelloError, address: SocketAddr) -> DialError {
-    let refused = |why| DialError::RefusedByPeer { address, why };
+    let refused = |reason| DialError::RefusedByPeer { address, why: reason };
     match failed {
         HelloError::Refused(refusal) => DialError::Refused { address, refusal },
         HelloError::Rejected(rejected) if rejected.busy => {
-            DialError::Busy { address, why: rejected.why }
+            DialError::Busy { address, why: rejected.reason }
         }
-        HelloError::Rejected(rejected) => refused(rejected.why),
-        HelloError::Protocol(what) => DialError::Protocol { address, what },
+        HelloError::Rejected(rejected) => refused(rejected.reason),
+        HelloError::Protocol(violation) => DialError::Protocol { address, what: violation },
         HelloError::Closed(closed) => match closed {
             Closed::Alert(_) => refused(closed.to_string()),
             Closed::There(code @ (CloseCode::Overloaded | CloseCode::Unread)) => {

@@ -49,7 +49,7 @@ impl ProbeSockets<'_> {
         let Some(socket) = binding.as_deref().and_then(Binding::udp_socket) else { return };
         let envelope = DatagramAddresses { local, ..DatagramAddresses::of(remote) };
         match hops {
-            Some(hops) => socket.inner().send_near(envelope, payload, hops),
+            Some(hops) => socket.inner().send_with_hop_limit(envelope, payload, hops),
             None => socket.inner().send_one(envelope, payload),
         }
     }

@@ -43,7 +43,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const HANDSHAKES_MAX: usize = 256;
 
 /// Interval of the attempts to listen on a port that is in use.
-const LISTEN_EVERY: Duration = Duration::from_secs(1);
+const LISTEN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Ports that a dial tries over TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ async fn listen(address: SocketAddr, is_dual_stack: bool) -> TcpListener {
             Err(_) => {}
         }
         failures = failures.saturating_add(1);
-        tokio::time::sleep(LISTEN_EVERY).await;
+        tokio::time::sleep(LISTEN_INTERVAL).await;
     }
 }
 

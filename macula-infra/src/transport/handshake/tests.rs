@@ -62,7 +62,7 @@ fn rejecting_acceptor(is_older: bool) -> (SocketAddr, JoinHandle<Hello>) {
         let stream = streams.next().await.unwrap().named(limits).await.unwrap();
         let TypedStream::Lane(Lane::Control, mut control) = stream else { panic!("{stream:?}") };
         let frame = control.next().await.unwrap().unwrap();
-        let why = HandshakeRejected { busy: false, why: "no join token".to_owned() };
+        let why = HandshakeRejected { busy: false, reason: "no join token".to_owned() };
         reject(&connection, &why, &limits).await;
         from_body(&frame.body, &limits).unwrap()
     });

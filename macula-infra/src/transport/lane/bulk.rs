@@ -202,7 +202,7 @@ impl BulkReader {
         let mut bytes = BytesMut::new();
         while bytes.len() < len {
             if self.chunk.is_empty() {
-                let chunk = or_silent(receive(&mut self.stream)).await?;
+                let chunk = with_read_timeout(receive(&mut self.stream)).await?;
                 self.chunk = chunk.ok_or(ReadError::Truncated)?;
             }
             let part = self.chunk.split_to(self.chunk.len().min(len - bytes.len()));
@@ -252,7 +252,8 @@ impl BodyReader {
         body.extend_from_slice(&self.chunk);
         let mut chunks = [const { Bytes::new() }; CHUNKS_MAX];
         loop {
-            let (count, is_open) = or_silent(receive_some(&mut self.stream, &mut chunks)).await?;
+            let (count, is_open) =
+                with_read_timeout(receive_some(&mut self.stream, &mut chunks)).await?;
             for chunk in chunks.iter_mut().take(count).map(std::mem::take) {
                 if body.len() + chunk.len() > expected {
                     return Err(ReadError::TooLong { len: max.saturating_add(1), max });
@@ -274,6 +275,8 @@ impl BodyReader {
 }
 
 /// Limits the time of a read.
-async fn or_silent<T>(read: impl Future<Output = Result<T, ReadError>>) -> Result<T, ReadError> {
+async fn with_read_timeout<T>(
+    read: impl Future<Output = Result<T, ReadError>>,
+) -> Result<T, ReadError> {
     tokio::time::timeout(READ_TIMEOUT, read).await.unwrap_or(Err(ReadError::Silent))
 }

@@ -25,7 +25,7 @@ use crate::transport::peer::PeerHandle;
 use crate::transport::wire::Lane;
 
 /// Maximum time since the last write for which a lane counts as under load.
-const LOADED_WITHIN: Duration = Duration::from_micros(25);
+const LOAD_WINDOW: Duration = Duration::from_micros(25);
 
 /// Number of pending bytes from which a write does not wait for further frames.
 const WRITE_LEN: usize = 8 * 1024;
@@ -193,7 +193,7 @@ impl Shared {
                 let now = TokioClock.now();
                 let last_write = queue.last_write.replace(now);
                 let is_loaded = queue.pending.len() < WRITE_LEN
-                    && last_write.is_some_and(|at| now.duration_since(at) < LOADED_WITHIN);
+                    && last_write.is_some_and(|at| now.duration_since(at) < LOAD_WINDOW);
                 let written =
                     if is_loaded { Ok(false) } else { write(&mut stream, &mut queue.pending) };
                 match written {

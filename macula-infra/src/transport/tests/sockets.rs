@@ -70,7 +70,7 @@ async fn tunnel_drops_stale_packets_except_the_last() {
         let tunnel = tunnels.add(to.remote).unwrap();
         tunnels.send_one(to, b"a");
         // A tunnel has no hop limit.
-        tunnels.send_near(to, b"b", 1);
+        tunnels.send_with_hop_limit(to, b"b", 1);
         tokio::time::advance(Duration::from_millis(age_ms)).await;
         let ((near, mut far), mut written) = (tokio::io::duplex(64), Vec::new());
         tunnel.run(near, Duration::from_secs(1)).await;

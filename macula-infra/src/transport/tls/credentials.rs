@@ -245,7 +245,7 @@ impl Credentials {
         Some(earliest_end(state.trust.realm()?.authorities.iter().map(Certificate::der)))
     }
 
-    /// Logs what operators should know of the certificate and the revocation lists.
+    /// Logs problems of the certificate and of the revocation lists.
     fn log_problems(&self) {
         if let Some(refusal) = self.check_own_certificate() {
             let here = self.0.node.short();
@@ -386,8 +386,8 @@ impl Credentials {
     }
 
     fn audit_refusal(&self, refusal: &PeerVerifyError, peer: &impl Display) {
-        let why = format!("{}: {refusal}", refusal.kind());
-        self.put_into_audit(None, "connect", &peer.to_string(), &why);
+        let reason = format!("{}: {refusal}", refusal.kind());
+        self.put_into_audit(None, "connect", &peer.to_string(), &reason);
     }
 
     /// Records in the audit which action was refused, to which node, and why.
@@ -396,10 +396,16 @@ impl Credentials {
         node: Option<NodeId>,
         action: &'static str,
         name: &str,
-        why: &str,
+        reason: &str,
     ) {
-        let (name, why) = (name.to_owned(), why.to_owned());
-        self.0.audit.record_denial(DenialRecord { at: self.now(), node, action, name, why });
+        let (name, reason) = (name.to_owned(), reason.to_owned());
+        self.0.audit.record_denial(DenialRecord {
+            at: self.now(),
+            node,
+            action,
+            name,
+            why: reason,
+        });
     }
 
     pub(crate) fn next_dial(&self) -> u64 {

@@ -76,7 +76,7 @@ impl Expiring {
     pub(super) fn message(&self, now: Duration) -> String {
         let Self { role, subject, not_after } = self;
         let date = macula_core::clock::format_date(not_after.as_secs());
-        let whose = match role {
+        let certificate = match role {
             CertificateRole::Node => "the certificate of this node".to_owned(),
             CertificateRole::Issuing => {
                 format!("the certificate of the issuing authority {subject}")
@@ -87,7 +87,7 @@ impl Expiring {
             Some(left) => format!("expires in {} days, on {date}", left.as_secs() / DAY.as_secs()),
             None => format!("expired on {date}"),
         };
-        let means = match (role, *not_after < now) {
+        let consequence = match (role, *not_after < now) {
             (CertificateRole::Node, false) => "other nodes will then refuse this node",
             (CertificateRole::Node, true) => {
                 "other nodes refuse this node; its actors, files and admin socket still work"
@@ -105,7 +105,7 @@ impl Expiring {
                 "nodes still trust each other, and the authority still issues certificates; other tools, such as `openssl verify`, refuse them"
             }
         };
-        let next = match role {
+        let advice = match role {
             CertificateRole::Node => {
                 "Renew the certificate with `macula identity rotate` and send the node SIGHUP"
             }
@@ -116,7 +116,7 @@ impl Expiring {
                 "Renew the certificate, add it to realm.pem on all nodes and send them SIGHUP"
             }
         };
-        format!("{whose} {when}: {means}. {next}")
+        format!("{certificate} {when}: {consequence}. {advice}")
     }
 }
 

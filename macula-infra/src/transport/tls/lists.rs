@@ -52,7 +52,7 @@ pub enum UnusableList {
 /// Checks that each list is usable.
 pub(super) fn check(realm: &RealmAuthorities) -> Result<(), UnusableList> {
     for (index, der) in (1..).zip(&realm.revocation_lists) {
-        let malformed = |why: String| UnusableList::Malformed { index, why };
+        let malformed = |reason: String| UnusableList::Malformed { index, why: reason };
         let list = match CertificateRevocationList::from_der(der) {
             Ok(([], list)) => list,
             Ok((rest, _)) => return Err(malformed(format!("{} trailing bytes", rest.len()))),

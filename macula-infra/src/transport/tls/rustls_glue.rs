@@ -64,8 +64,11 @@ fn label(leaf: &[u8]) -> String {
 }
 
 impl Verifier {
-    fn chain<'a>(leaf: &'a CertificateDer<'_>, above: &'a [CertificateDer<'_>]) -> Vec<&'a [u8]> {
-        std::iter::once(leaf).chain(above).map(AsRef::as_ref).collect()
+    fn chain<'a>(
+        leaf: &'a CertificateDer<'_>,
+        intermediates: &'a [CertificateDer<'_>],
+    ) -> Vec<&'a [u8]> {
+        std::iter::once(leaf).chain(intermediates).map(AsRef::as_ref).collect()
     }
 
     /// Verifies that the peer owns the key in its certificate. A failure is always enforced: an
@@ -126,14 +129,14 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        above: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let dial = DialName::decode(&name.to_str());
         let expected = dial.and_then(|dial| dial.expected);
-        let chain = Self::chain(leaf, above);
+        let chain = Self::chain(leaf, intermediates);
         if let Err(refusal) = self.credentials.judge(Side::Dialler, expected, &chain) {
             self.credentials.refuse(refusal, label(leaf)).map_err(|refusal| {
                 if let Some(dial) = dial {
@@ -160,10 +163,10 @@ impl ClientCertVerifier for Verifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        above: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let chain = Self::chain(leaf, above);
+        let chain = Self::chain(leaf, intermediates);
         if let Err(refusal) = self.credentials.judge(Side::Acceptor, None, &chain) {
             self.credentials.refuse(refusal, label(leaf)).map_err(tls_error)?;
         }

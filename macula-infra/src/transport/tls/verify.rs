@@ -37,38 +37,40 @@ pub struct VerifiedPeer {
 /// Verifies the chain that a peer has presented, its own certificate first, at the time `now` since
 /// the Unix epoch.
 ///
-/// `judging` is the verifying side: a dialler expects a certain node, an acceptor any trusted one.
+/// `side` is the verifying side: a dialler expects a certain node, an acceptor any trusted one.
 ///
 /// # Errors
 ///
 /// The first [`PeerVerifyError`] that applies.
 pub fn verify_peer(
     trust: &Trust,
-    judging: Side,
+    side: Side,
     expected: Option<NodeId>,
     chain: &[impl AsRef<[u8]>],
     now: Duration,
 ) -> Result<VerifiedPeer, PeerVerifyError> {
-    let (leaf, above) = chain.split_first().ok_or(PeerVerifyError::NoCertificate)?;
+    let (leaf, intermediates) = chain.split_first().ok_or(PeerVerifyError::NoCertificate)?;
     check_len(chain.len(), "certificates", CHAIN_LEN_MAX)?;
     let bytes = chain.iter().map(|der| der.as_ref().len()).sum();
     check_len(bytes, "bytes", CHAIN_BYTES_MAX)?;
     let certificate = Certificate::from_der(leaf.as_ref().to_vec())
         .map_err(|error| PeerVerifyError::Malformed(error.to_string()))?;
-    let facts = certificate.parse().map_err(|error| match error {
+    let fields = certificate.parse().map_err(|error| match error {
         MalformedCertificate::WrongKeyType { .. } => PeerVerifyError::WrongKeyType,
         error => PeerVerifyError::Malformed(error.to_string()),
     })?;
-    if facts.is_ca {
+    if fields.is_ca {
         return Err(PeerVerifyError::Authority);
     }
-    check_validity(&facts, now)?;
-    if !facts.may_sign {
+    check_validity(&fields, now)?;
+    if !fields.may_sign {
         return Err(PeerVerifyError::WrongKeyUsage("digital signatures"));
     }
     let mut token_due = false;
     match trust {
-        Trust::Realm(realm) => check_issuer(realm, judging, leaf.as_ref(), above, (&facts, now))?,
+        Trust::Realm(realm) => {
+            check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?;
+        }
         Trust::Pin { pins, realm } => {
             let pin =
                 certificate.spki_sha256().map_err(|e| PeerVerifyError::Malformed(e.to_string()))?;
@@ -76,25 +78,25 @@ pub fn verify_peer(
                 return Err(PeerVerifyError::NotPinned);
             }
             if let Some(realm) = realm {
-                check_issuer(realm, judging, leaf.as_ref(), above, (&facts, now))?;
+                check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?;
             }
         }
-        Trust::NodeId { allow, token } => match judging {
+        Trust::NodeId { allow, token } => match side {
             Side::Dialler if expected.is_none() => return Err(PeerVerifyError::Anonymous),
             Side::Dialler => {}
-            Side::Acceptor if allow.contains(&facts.node_id) => {}
+            Side::Acceptor if allow.contains(&fields.node_id) => {}
             Side::Acceptor if token.is_some() => token_due = true,
-            Side::Acceptor => return Err(PeerVerifyError::NotAllowed(facts.node_id)),
+            Side::Acceptor => return Err(PeerVerifyError::NotAllowed(fields.node_id)),
         },
     }
-    let found = facts.node_id;
+    let found = fields.node_id;
     match expected {
         Some(expected) if expected != found => Err(PeerVerifyError::WrongNode { expected, found }),
         Some(_) | None => Ok(VerifiedPeer {
             node: found,
-            not_after: facts.validity.not_after,
-            roles: if trust.realm().is_some() { facts.roles } else { Vec::new() },
-            realm: if facts.issuer == facts.subject { String::new() } else { facts.issuer },
+            not_after: fields.validity.not_after,
+            roles: if trust.realm().is_some() { fields.roles } else { Vec::new() },
+            realm: if fields.issuer == fields.subject { String::new() } else { fields.issuer },
             token_due,
         }),
     }
@@ -119,8 +121,8 @@ const fn check_len(len: usize, unit: &'static str, max: usize) -> Result<(), Pee
     if len > max { Err(PeerVerifyError::TooLong { len, unit, max }) } else { Ok(()) }
 }
 
-fn check_validity(facts: &X509Fields, now: Duration) -> Result<(), PeerVerifyError> {
-    let (begin, end) = (facts.validity.not_before, facts.validity.not_after);
+fn check_validity(fields: &X509Fields, now: Duration) -> Result<(), PeerVerifyError> {
+    let (begin, end) = (fields.validity.not_before, fields.validity.not_after);
     if now < begin {
         return Err(PeerVerifyError::NotYetValid {
             not_before: begin.as_secs(),
@@ -137,28 +139,29 @@ fn check_validity(facts: &X509Fields, now: Duration) -> Result<(), PeerVerifyErr
 /// certificate nor an authority in between may be revoked.
 fn check_issuer(
     realm: &RealmAuthorities,
-    judging: Side,
+    side: Side,
     leaf: &[u8],
-    above: &[impl AsRef<[u8]>],
-    (facts, now): (&X509Fields, Duration),
+    intermediates: &[impl AsRef<[u8]>],
+    fields: &X509Fields,
+    now: Duration,
 ) -> Result<(), PeerVerifyError> {
     let leaf = CertificateDer::from(leaf);
-    let above: Vec<CertificateDer<'_>> =
-        above.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
+    let intermediates: Vec<CertificateDer<'_>> =
+        intermediates.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
     let authorities: Vec<CertificateDer<'_>> =
         realm.authorities.iter().map(|authority| CertificateDer::from(authority.der())).collect();
     let anchors: Vec<TrustAnchor<'_>> =
         authorities.iter().filter_map(|der| webpki::anchor_from_trusted_cert(der).ok()).collect();
-    let usage = match judging {
+    let usage = match side {
         Side::Dialler => KeyUsage::server_auth(),
         Side::Acceptor => KeyUsage::client_auth(),
     };
     let revocations = Revocations::parse(&realm.revocation_lists, &authorities)?;
-    let parsed = EndEntityCert::try_from(&leaf).map_err(|error| refusal(&error, facts))?;
+    let parsed = EndEntityCert::try_from(&leaf).map_err(|error| refusal(&error, fields))?;
     let verified = parsed.verify_for_usage(
         algorithms(),
         &anchors,
-        &above,
+        &intermediates,
         UnixTime::since_unix_epoch(now),
         usage,
         None,
@@ -167,8 +170,8 @@ fn check_issuer(
             revocations.check(&leaf, path)
         }),
     );
-    verified.map_err(|error| refusal(&error, facts))?;
-    if facts.common_name != facts.node_id.to_string() {
+    verified.map_err(|error| refusal(&error, fields))?;
+    if fields.common_name != fields.node_id.to_string() {
         return Err(PeerVerifyError::NameMismatch);
     }
     Ok(())
@@ -201,10 +204,10 @@ fn check_path_len(
 }
 
 /// Converts an error of the chain verification to a refusal.
-fn refusal(error: &webpki::Error, facts: &X509Fields) -> PeerVerifyError {
+fn refusal(error: &webpki::Error, fields: &X509Fields) -> PeerVerifyError {
     use webpki::Error as E;
     match error {
-        E::UnknownIssuer if facts.issuer == facts.subject => PeerVerifyError::SelfSigned,
+        E::UnknownIssuer if fields.issuer == fields.subject => PeerVerifyError::SelfSigned,
         E::UnknownIssuer => PeerVerifyError::UnknownIssuer,
         E::CertExpired { time, not_after } => {
             PeerVerifyError::Expired { not_after: not_after.as_secs(), now: time.as_secs() }

@@ -1,4 +1,4 @@
-//! Standing of a node that other nodes report, before this node has a connection to it.
+//! Trust status of a node that other nodes report, before this node has a connection to it.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::transport::tls::trust::Trust;
 /// Certificates that a node presents, in DER: its own, and those of its issuers.
 pub(crate) type CertificateChain = Arc<[Vec<u8>]>;
 
-/// Standing of a reported node.
+/// Trust status of a reported node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TrustStatus {
     /// A certificate or a configured list proves that the node is trusted.
@@ -35,7 +35,7 @@ impl Credentials {
         Some(state.certified_key.cert.iter().map(|der| der.to_vec()).collect())
     }
 
-    /// Returns the standing of a node whose certificates a third node may have sent.
+    /// Returns the trust status of a node whose certificates a third node may have sent.
     ///
     /// While refusals are only reported, all nodes are accepted, here too.
     pub(crate) fn trust_status(

@@ -1,4 +1,4 @@
-//! Audit: denied actions, failed handshakes, and changes of what the nodes of a mesh share.
+//! Audit: denied actions, failed handshakes, and changes of the shared state of a mesh.
 
 pub(crate) mod metrics;
 mod ring;
@@ -108,8 +108,8 @@ struct AuditLine<'a> {
     action: &'a str,
     name: &'a str,
     allowed: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    why: Option<&'a str>,
+    #[serde(rename = "why", skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a str>,
 }
 
 fn shorten(text: &mut String) {
@@ -184,13 +184,19 @@ impl Audit {
         if !is_logged {
             return;
         }
-        let DenialRecord { at, node, action, name, why } = entry;
-        let (at, why_shown, allowed) = (time(at), Some(why.as_str()), false);
-        let line =
-            AuditLine { at, node, operator: None, action, name: &name, allowed, why: why_shown };
+        let DenialRecord { at, node, action, name, why: reason } = entry;
+        let line = AuditLine {
+            at: time(at),
+            node,
+            operator: None,
+            action,
+            name: &name,
+            allowed: false,
+            reason: Some(&reason),
+        };
         self.write(file, &line);
         let node = node.map(|node| node.to_string()).unwrap_or_default();
-        tracing::warn!(target: TARGET, node, action, name, why, "denied a request");
+        tracing::warn!(target: TARGET, node, action, name, why = reason, "denied a request");
     }
 }
 
@@ -216,12 +222,14 @@ impl ChangeRecorder for Audit {
             RequestOrigin::Node(node) => (Some(*node), None, node.to_string()),
             RequestOrigin::Operator(operator) => (None, Some(operator.as_str()), operator.clone()),
         };
-        let (allowed, why) = (refusal.is_none(), refusal.as_deref());
-        let line = AuditLine { at: time(at), node, operator, action, name: &name, allowed, why };
+        let (allowed, reason) = (refusal.is_none(), refusal.as_deref());
+        let line = AuditLine { at: time(at), node, operator, action, name: &name, allowed, reason };
         self.write("changes.jsonl", &line);
-        match why {
+        match reason {
             None => tracing::info!(target: TARGET, by, action, name, "carried out a change"),
-            Some(why) => tracing::warn!(target: TARGET, by, action, name, why, "refused a change"),
+            Some(reason) => {
+                tracing::warn!(target: TARGET, by, action, name, why = reason, "refused a change");
+            }
         }
     }
 }

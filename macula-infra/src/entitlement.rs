@@ -19,7 +19,7 @@ use crate::access::{Action, Authorizer, ProtectedResource, Verdict};
 use crate::pool::Pool;
 
 /// Time limit of a connection that only proves roles.
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns true if a node may provide a service. Connects to the node if that depends on its roles; a
 /// node that cannot be reached does not count.
@@ -31,13 +31,13 @@ pub(crate) async fn may_provide(
 ) -> bool {
     let mut verdict = access.judge(node, Action::Advertise, name);
     if verdict == Verdict::Unknown
-        && let Ok(Ok(link)) = tokio::time::timeout(CONNECT_WITHIN, pool.link(node)).await
+        && let Ok(Ok(link)) = tokio::time::timeout(CONNECT_TIMEOUT, pool.link(node)).await
     {
         access.remember(link.link().peer());
         verdict = access.judge(node, Action::Advertise, name);
     }
-    if let Verdict::Denied(why) = &verdict {
-        access.report(node, Action::Advertise, name, why);
+    if let Verdict::Denied(reason) = &verdict {
+        access.report(node, Action::Advertise, name, reason);
     }
     verdict == Verdict::Allowed
 }
@@ -79,10 +79,10 @@ impl NameStore for EntitledDirectory {
     ) -> BoxedFuture<'a, Result<(), NameStoreError>> {
         let resource = ProtectedResource::Path(name);
         match self.access.judge(self.access.node(), Action::Advertise, resource) {
-            Verdict::Denied(why) => {
-                self.access.report(self.access.node(), Action::Advertise, resource, &why);
-                let why = format!("this node may not advertise {name:?}: {why}");
-                Box::pin(std::future::ready(Err(NameStoreError::Refused(why))))
+            Verdict::Denied(reason) => {
+                self.access.report(self.access.node(), Action::Advertise, resource, &reason);
+                let reason = format!("this node may not advertise {name:?}: {reason}");
+                Box::pin(std::future::ready(Err(NameStoreError::Refused(reason))))
             }
             Verdict::Allowed | Verdict::Unknown => self.directory.announce(name, metadata),
         }

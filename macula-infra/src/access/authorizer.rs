@@ -10,19 +10,19 @@ use macula_core::topic::Pattern;
 
 use super::principal::{Principal, ProtectedResource};
 use super::rules::{Action, DenyReason, RuleSet, names_part_of};
-use super::verdict::NodeMemory;
+use super::verdict::NodeCache;
 use crate::audit::Audit;
 use crate::transport::PeerHandle;
 use crate::transport::tls::Credentials;
 
 /// Denial of an action, with the reason as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{} may not {action} {name:?}: {why}", node.short())]
+#[error("{} may not {action} {name:?}: {reason}", node.short())]
 pub(crate) struct Forbidden {
     node: NodeId,
     action: Action,
     name: String,
-    why: String,
+    reason: String,
 }
 
 /// Current access rules, and the audit of denials. Clones share them.
@@ -36,7 +36,7 @@ pub(super) struct Shared {
     rules: ArcSwap<RuleSet>,
     /// Patterns of the rules that can name a part of a service.
     part_patterns: ArcSwap<Vec<Pattern>>,
-    pub(super) memory: NodeMemory,
+    pub(super) cache: NodeCache,
 }
 
 impl Debug for Authorizer {
@@ -48,8 +48,8 @@ impl Debug for Authorizer {
 impl Authorizer {
     pub(crate) fn new(credentials: Credentials, realm: [u8; 32], rules: RuleSet) -> Self {
         let part_patterns = ArcSwap::from_pointee(rules.part_patterns());
-        let (rules, memory) = (ArcSwap::from_pointee(rules), NodeMemory::default());
-        Self(Arc::new(Shared { credentials, realm, rules, part_patterns, memory }))
+        let (rules, cache) = (ArcSwap::from_pointee(rules), NodeCache::default());
+        Self(Arc::new(Shared { credentials, realm, rules, part_patterns, cache }))
     }
 
     /// Returns the current rules.
@@ -88,7 +88,7 @@ impl Authorizer {
     pub fn check_roles(&self, roles: &[String], action: Action, name: &str) -> Result<(), String> {
         let decided =
             self.0.rules.load().decide_for_roles(roles, action, ProtectedResource::Dotted(name));
-        decided.map_err(|why| why.to_string())
+        decided.map_err(|reason| reason.to_string())
     }
 
     /// Returns true if a rule names a [part of a service](crate::access#parts-of-a-service), such as `macula.kv`.
@@ -135,21 +135,22 @@ impl Authorizer {
     /// [`Forbidden`], which is audited.
     pub(crate) fn authorize(
         &self,
-        subject: Principal<'_>,
+        principal: Principal<'_>,
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), Forbidden> {
-        let decided = if subject.realm != self.0.realm {
+        let decided = if principal.realm != self.0.realm {
             Err(DenyReason::Realm)
-        } else if !subject.is_trusted && name.is_internal() {
+        } else if !principal.is_trusted && name.is_internal() {
             Err(DenyReason::Unauthenticated)
         } else {
-            self.0.rules.load().decide(subject, action, name)
+            self.0.rules.load().decide(principal, action, name)
         };
-        decided.map_err(|why| {
-            let (node, why, name) = (subject.node, why.to_string(), name.parts().0.to_owned());
-            self.refused(node, action, &name, &why);
-            Forbidden { node, action, name, why }
+        decided.map_err(|reason| {
+            let (node, reason, name) =
+                (principal.node, reason.to_string(), name.parts().0.to_owned());
+            self.refused(node, action, &name, &reason);
+            Forbidden { node, action, name, reason }
         })
     }
 
@@ -159,9 +160,9 @@ impl Authorizer {
         node: NodeId,
         action: impl Into<&'static str>,
         name: &str,
-        why: &str,
+        reason: &str,
     ) {
-        self.0.credentials.put_into_audit(Some(node), action.into(), name, why);
+        self.0.credentials.put_into_audit(Some(node), action.into(), name, reason);
     }
 
     /// Checks whether this node itself may perform an action.

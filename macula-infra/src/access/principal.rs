@@ -21,9 +21,9 @@ pub(crate) struct Principal<'a> {
 }
 
 impl<'a> Principal<'a> {
-    pub(crate) fn peer(opener: &'a PeerHandle) -> Self {
-        let roles = if opener.trusted { opener.roles.as_slice() } else { &[] };
-        let (node, realm, is_trusted) = (opener.node, opener.uses_realm, opener.trusted);
+    pub(crate) fn peer(peer: &'a PeerHandle) -> Self {
+        let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
+        let (node, realm, is_trusted) = (peer.node, peer.uses_realm, peer.trusted);
         Self { node, roles, realm, is_trusted }
     }
 }

@@ -133,30 +133,35 @@ pub(super) fn names_part_of(pattern: &Pattern, service: ProtectedResource<'_>) -
 }
 
 impl PermissionRule {
-    fn is_about_calls(&self) -> bool {
+    fn matches_calls(&self) -> bool {
         self.actions.is_empty() || self.actions.contains(&Action::Call)
     }
 
-    fn fits(&self, subject: Principal<'_>, action: Action, name: ProtectedResource<'_>) -> bool {
-        self.is_about(action, name) && self.is_for(subject.node, subject.roles)
+    fn matches(
+        &self,
+        principal: Principal<'_>,
+        action: Action,
+        name: ProtectedResource<'_>,
+    ) -> bool {
+        self.matches_request(action, name) && self.matches_node(principal.node, principal.roles)
     }
 
     /// Returns true if the rule applies to an action and a name.
-    pub(super) fn is_about(&self, action: Action, name: ProtectedResource<'_>) -> bool {
-        let fits_name = |pattern: &Pattern| match self.effect {
+    pub(super) fn matches_request(&self, action: Action, name: ProtectedResource<'_>) -> bool {
+        let matches_name = |pattern: &Pattern| match self.effect {
             RuleEffect::Allow => pattern.covers_all(name.segments()),
             RuleEffect::Deny => pattern.meets(name.segments()),
         };
         (self.actions.is_empty() || self.actions.contains(&action))
-            && (self.names.is_empty() || self.names.iter().any(fits_name))
+            && (self.names.is_empty() || self.names.iter().any(matches_name))
     }
 
     /// Returns true if the rule applies to a node with these roles.
-    pub(super) fn is_for(&self, node: NodeId, roles: &[String]) -> bool {
-        self.nodes.contains(&node) || self.is_for_roles(roles)
+    pub(super) fn matches_node(&self, node: NodeId, roles: &[String]) -> bool {
+        self.nodes.contains(&node) || self.matches_roles(roles)
     }
 
-    fn is_for_roles(&self, roles: &[String]) -> bool {
+    fn matches_roles(&self, roles: &[String]) -> bool {
         self.nodes.is_empty() && self.roles.is_empty()
             || self.roles.iter().any(|role| roles.contains(role))
     }
@@ -181,11 +186,11 @@ impl RuleSet {
     /// Checks whether a node may perform an action.
     pub(super) fn decide(
         &self,
-        subject: Principal<'_>,
+        principal: Principal<'_>,
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), DenyReason> {
-        self.first_decision(|rule| rule.fits(subject, action, name))
+        self.first_decision(|rule| rule.matches(principal, action, name))
             .unwrap_or_else(|| self.default_decision())
     }
 
@@ -196,8 +201,9 @@ impl RuleSet {
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), DenyReason> {
-        let fits = |rule: &PermissionRule| rule.is_about(action, name) && rule.is_for_roles(roles);
-        self.first_decision(fits).unwrap_or_else(|| self.default_decision())
+        let matches =
+            |rule: &PermissionRule| rule.matches_request(action, name) && rule.matches_roles(roles);
+        self.first_decision(matches).unwrap_or_else(|| self.default_decision())
     }
 
     const fn default_decision(&self) -> Result<(), DenyReason> {
@@ -210,18 +216,18 @@ impl RuleSet {
     /// Returns the decision of the first matching rule, or `None` if no rule matches.
     pub(super) fn decide_by_rule(
         &self,
-        subject: Principal<'_>,
+        principal: Principal<'_>,
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Option<Result<(), DenyReason>> {
-        self.first_decision(|rule| rule.fits(subject, action, name))
+        self.first_decision(|rule| rule.matches(principal, action, name))
     }
 
     fn first_decision(
         &self,
-        fits: impl Fn(&PermissionRule) -> bool,
+        matches: impl Fn(&PermissionRule) -> bool,
     ) -> Option<Result<(), DenyReason>> {
-        let (index, rule) = self.rules.iter().enumerate().find(|(_, rule)| fits(rule))?;
+        let (index, rule) = self.rules.iter().enumerate().find(|(_, rule)| matches(rule))?;
         Some(match rule.effect {
             RuleEffect::Allow => Ok(()),
             RuleEffect::Deny => Err(DenyReason::Rule(index + 1)),
@@ -232,7 +238,7 @@ impl RuleSet {
     pub(super) fn restricts_calls_of(&self, name: ProtectedResource<'_>) -> bool {
         let denies = |rule: &PermissionRule| {
             rule.effect == RuleEffect::Deny
-                && rule.is_about_calls()
+                && rule.matches_calls()
                 && (rule.names.is_empty()
                     || rule.names.iter().any(|pattern| pattern.meets(name.segments())))
         };
@@ -242,7 +248,7 @@ impl RuleSet {
     /// Returns the patterns of the rules for calls that can name a part of a service: a segment below
     /// `macula.kv`, for example.
     pub(super) fn part_patterns(&self) -> Vec<Pattern> {
-        let of_calls = self.rules.iter().filter(|rule| rule.is_about_calls());
+        let of_calls = self.rules.iter().filter(|rule| rule.matches_calls());
         let names = of_calls.flat_map(|rule| &rule.names);
         let is_part = |pattern: &&Pattern| {
             pattern.segments().take_while(|segment| *segment != Segment::Rest).count() >= PART_DEPTH

@@ -51,12 +51,12 @@ impl CallerRights for ServiceRights {
     fn check_part(&self, part: &str) -> Result<(), String> {
         let name = format!("{}.{part}", self.service.replace('/', "."));
         let rules = self.access.rules();
-        self.with_principal(|subject| {
-            let decided = rules.decide(subject, Action::Call, ProtectedResource::Dotted(&name));
-            decided.map_err(|why| {
-                let (shown, why) = (shortened(&name), why.to_string());
-                self.access.refused(subject.node, Action::Call, shown, &why);
-                format!("{} may not call {shown:?}: {why}", subject.node.short())
+        self.with_principal(|principal| {
+            let decided = rules.decide(principal, Action::Call, ProtectedResource::Dotted(&name));
+            decided.map_err(|reason| {
+                let (shown, reason) = (shortened(&name), reason.to_string());
+                self.access.refused(principal.node, Action::Call, shown, &reason);
+                format!("{} may not call {shown:?}: {reason}", principal.node.short())
             })
         })
     }
@@ -64,12 +64,12 @@ impl CallerRights for ServiceRights {
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
         let name = ProtectedResource::Dotted(operation.name);
         let rules = self.access.rules();
-        self.with_principal(|subject| {
-            if let Some(decided) = rules.decide_by_rule(subject, Action::Call, name) {
-                return decided.err().map(|why| why.to_string());
+        self.with_principal(|principal| {
+            if let Some(decided) = rules.decide_by_rule(principal, Action::Call, name) {
+                return decided.err().map(|reason| reason.to_string());
             }
             let has_role =
-                || operation.roles.iter().any(|role| subject.roles.iter().any(|own| own == role));
+                || operation.roles.iter().any(|role| principal.roles.iter().any(|own| own == role));
             let is_allowed = !self.access.0.credentials.reserves_operations()
                 || operation.is_exempt
                 || has_role();
@@ -82,9 +82,9 @@ impl CallerRights for ServiceRights {
         })
     }
 
-    fn report(&self, operation: &str, why: &str) {
+    fn report(&self, operation: &str, reason: &str) {
         let node = self.peer.as_ref().map_or_else(|| self.access.node(), |peer| peer.node);
-        self.access.refused(node, Action::Call, operation, why);
+        self.access.refused(node, Action::Call, operation, reason);
     }
 }
 
@@ -204,8 +204,8 @@ mod tests {
         let access = access(false, &[], RuleSet::default());
         let node = Keypair::from_seed([2; 32]).node_id();
         let may = |is_trusted, path| {
-            let subject = Principal { node, roles: &[], realm: [0; 32], is_trusted };
-            access.authorize(subject, Action::Call, ProtectedResource::Path(path)).is_ok()
+            let principal = Principal { node, roles: &[], realm: [0; 32], is_trusted };
+            access.authorize(principal, Action::Call, ProtectedResource::Path(path)).is_ok()
         };
         for path in ["macula/kv", "macula/raft/change", "macula/crdt", "macula"] {
             assert!(may(true, path) && !may(false, path), "{path}");

@@ -23,7 +23,7 @@ use crate::transport::PeerHandle;
 const NODES_MAX: usize = 65_536;
 
 /// Minimum interval between audit entries about the same node.
-const REPORT_EVERY: Duration = Duration::from_secs(600);
+const REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum number of audit entries about different nodes in that time.
 const REPORTED_MAX: usize = 256;
@@ -41,7 +41,7 @@ pub(crate) enum Verdict {
 
 /// Nodes that were connected, and nodes that were reported.
 #[derive(Debug, Default)]
-pub(super) struct NodeMemory {
+pub(super) struct NodeCache {
     roles: Mutex<BTreeMap<NodeId, Arc<[String]>>>,
     /// Time of the last audit entry about each node.
     reported: Mutex<BTreeMap<NodeId, Instant>>,
@@ -52,7 +52,7 @@ impl Authorizer {
     pub(crate) fn remember(&self, peer: &PeerHandle) {
         // A peer that failed verification and was only reported has no roles.
         let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
-        let mut known = self.0.memory.roles.lock();
+        let mut known = self.0.cache.roles.lock();
         if known.len() >= NODES_MAX && !known.contains_key(&peer.node) {
             known.pop_first();
         }
@@ -61,7 +61,7 @@ impl Authorizer {
 
     /// Forgets the roles of unknown nodes, and returns the number of the remaining nodes.
     pub(crate) fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
-        let mut roles = self.0.memory.roles.lock();
+        let mut roles = self.0.cache.roles.lock();
         roles.retain(|node, _| is_known(*node));
         roles.len()
     }
@@ -80,9 +80,9 @@ impl Authorizer {
         let roles = if node == self.node() {
             Some(self.0.credentials.own_roles())
         } else {
-            self.0.memory.roles.lock().get(&node).cloned()
+            self.0.cache.roles.lock().get(&node).cloned()
         };
-        rules.judge((node, roles.as_deref()), action, name)
+        rules.verdict(node, roles.as_deref(), action, name)
     }
 
     /// Adds a denial to the audit, unless there was an entry about the same node lately.
@@ -91,37 +91,38 @@ impl Authorizer {
         node: NodeId,
         action: Action,
         name: ProtectedResource<'_>,
-        why: &str,
+        reason: &str,
     ) {
-        let (now, mut reported) = (TokioClock.now(), self.0.memory.reported.lock());
-        reported.retain(|_, at| now.saturating_duration_since(*at) < REPORT_EVERY);
+        let (now, mut reported) = (TokioClock.now(), self.0.cache.reported.lock());
+        reported.retain(|_, at| now.saturating_duration_since(*at) < REPORT_INTERVAL);
         if reported.len() < REPORTED_MAX && !reported.contains_key(&node) {
             reported.insert(node, now);
             drop(reported);
-            self.refused(node, action, name.parts().0, why);
+            self.refused(node, action, name.parts().0, reason);
         }
     }
 }
 
 impl RuleSet {
     /// Decides on an action of a node whose roles may be unknown.
-    fn judge(
+    fn verdict(
         &self,
-        (node, roles): (NodeId, Option<&[String]>),
+        node: NodeId,
+        roles: Option<&[String]>,
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Verdict {
         let (mut may_allow, mut may_deny) = (false, false);
-        let concerns = |rule: &PermissionRule| {
+        let applies = |rule: &PermissionRule| {
             let is_specific = match action {
                 // No rule of an earlier release has meant this action.
                 Action::Store => rule.actions.contains(&action),
                 _ => !(rule.nodes.is_empty() && rule.roles.is_empty() && rule.names.is_empty()),
             };
-            is_specific && rule.is_about(action, name)
+            is_specific && rule.matches_request(action, name)
         };
-        for (index, rule) in self.rules.iter().enumerate().filter(|(_, rule)| concerns(rule)) {
-            if rule.is_for(node, roles.unwrap_or_default()) {
+        for (index, rule) in self.rules.iter().enumerate().filter(|(_, rule)| applies(rule)) {
+            if rule.matches_node(node, roles.unwrap_or_default()) {
                 return match rule.effect {
                     RuleEffect::Allow if !may_deny => Verdict::Allowed,
                     RuleEffect::Deny if !may_allow => {
@@ -175,14 +176,14 @@ mod tests {
         let judge = |number, roles: Option<&[&str]>| {
             let roles: Option<Vec<String>> =
                 roles.map(|roles| roles.iter().map(|role| (*role).to_owned()).collect());
-            rules.judge((node(number), roles.as_deref()), Action::Advertise, RELAY)
+            rules.verdict(node(number), roles.as_deref(), Action::Advertise, RELAY)
         };
         assert_eq!(judge(7, None), Verdict::Denied("denied by rule 1".to_owned()));
         assert_eq!(judge(1, None), Verdict::Unknown);
         assert_eq!(judge(1, Some(&["relay"])), Verdict::Allowed);
         assert_eq!(judge(1, Some(&[])), Verdict::Denied("denied by rule 3".to_owned()));
         let other = ProtectedResource::Dotted("macula.consensus");
-        assert_eq!(rules.judge((node(1), None), Action::Advertise, other), Verdict::Allowed);
+        assert_eq!(rules.verdict(node(1), None, Action::Advertise, other), Verdict::Allowed);
     }
 
     #[test]
@@ -195,7 +196,7 @@ mod tests {
             ],
         });
         for rules in closed {
-            let judge = |action, name| rules.judge((node(1), Some(&[])), action, name);
+            let judge = |action, name| rules.verdict(node(1), Some(&[]), action, name);
             assert_eq!(judge(Action::Advertise, RELAY), Verdict::Allowed);
             let name = ProtectedResource::Dotted("bank.rates");
             assert_eq!(judge(Action::Store, name), Verdict::Allowed);
@@ -205,7 +206,7 @@ mod tests {
             rules: vec![rule(RuleEffect::Deny, &[Action::Store], "", "")],
         };
         let name = ProtectedResource::Dotted("bank.rates");
-        let denied = rules.judge((node(1), Some(&[])), Action::Store, name);
+        let denied = rules.verdict(node(1), Some(&[]), Action::Store, name);
         assert_eq!(denied, Verdict::Denied("denied by rule 1".to_owned()));
     }
 }

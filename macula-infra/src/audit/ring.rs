@@ -89,11 +89,10 @@ impl<T> AuditRing<T> {
     /// Drops the oldest entry of the source with the most entries, if that source exceeds its share.
     /// Otherwise drops the oldest entry.
     fn drop_one(&mut self) {
-        let greediest = self.sources.iter().max_by_key(|(_, state)| state.entries);
-        let greediest = greediest.filter(|(_, state)| state.entries > SHARE_MAX);
-        let at = greediest.and_then(|(greediest, _)| {
-            self.entries.iter().position(|(source, _)| source == greediest)
-        });
+        let largest = self.sources.iter().max_by_key(|(_, state)| state.entries);
+        let largest = largest.filter(|(_, state)| state.entries > SHARE_MAX);
+        let at = largest
+            .and_then(|(largest, _)| self.entries.iter().position(|(source, _)| source == largest));
         let Some((source, _)) = self.entries.remove(at.unwrap_or(0)) else { return };
         if let Some(state) = self.sources.get_mut(&source) {
             state.entries -= 1;

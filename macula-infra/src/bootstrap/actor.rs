@@ -17,7 +17,7 @@ use super::round::{BootstrapParts, SeedState};
 #[derive(Debug)]
 pub(crate) struct RoundEnded(Option<u32>);
 
-/// The actor.
+/// Actor that runs the discovery rounds.
 #[derive(Debug)]
 pub(crate) struct Bootstrap;
 

@@ -23,7 +23,7 @@ use crate::membership::Membership;
 use crate::pool::Pool;
 
 /// Interval at which a node with members checks that it still has some.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of addresses whose nodes are remembered.
 const NODES_MAX: usize = 4_096;
@@ -32,7 +32,7 @@ const NODES_MAX: usize = 4_096;
 const ADDRESSES_MAX: usize = 16;
 
 /// Time limit for the names of a round that has other seeds to dial again.
-const NAMES_WAIT: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay between the dials of two hosts of a service that have the same priority.
 const HOST_DELAY: Duration = Duration::from_millis(250);
@@ -61,7 +61,7 @@ pub(super) struct SeedState {
 type Dialled = (SocketAddr, Result<NodeId, Box<dyn Error + Send + Sync>>);
 
 /// State of one round.
-struct Attempt<'a> {
+struct DiscoveryRound<'a> {
     parts: &'a BootstrapParts,
     seeds: &'a Mutex<SeedState>,
     has_members: bool,
@@ -78,7 +78,7 @@ impl BootstrapParts {
     /// `0.0..1.0`.
     pub(super) fn wait(&self, failures: u32, jitter: f64) -> Duration {
         if !self.membership.members().is_empty() {
-            return CHECK_EVERY;
+            return CHECK_INTERVAL;
         }
         let Config { retry_initial, retry_max, .. } = self.config;
         let wait = exponential_delay(retry_initial, retry_max, failures.saturating_add(1));
@@ -104,7 +104,7 @@ impl BootstrapParts {
         seeds.lock().nodes.retain(|_, node| self.membership.is_member(*node));
         let mut lookups = std::mem::take(&mut seeds.lock().lookups);
         lookups.begin(&self.config.seeds, self.config.nameserver);
-        let mut round = Attempt {
+        let mut round = DiscoveryRound {
             parts: self,
             seeds,
             has_members,
@@ -113,20 +113,20 @@ impl BootstrapParts {
             dials: JoinSet::new(),
             has_joined: false,
         };
-        let names_wait = tokio::time::sleep(NAMES_WAIT);
-        tokio::pin!(names_wait);
+        let lookup_timeout = tokio::time::sleep(LOOKUP_TIMEOUT);
+        tokio::pin!(lookup_timeout);
         loop {
-            let is_late = names_wait.is_elapsed();
+            let is_late = lookup_timeout.is_elapsed();
             let has_pending = lookups.pending().next().is_some();
             tokio::select! {
                 Some((seed, hosts)) = lookups.next(), if !is_late || !round.has_others() => {
                     round.dial(&seed, hosts, &mut entropy);
                 }
                 Some(dialled) = round.dials.join_next() => match dialled {
-                    Ok(dialled) => dialled.into_iter().for_each(|dialled| round.dialled(dialled)),
+                    Ok(dialled) => dialled.into_iter().for_each(|dialled| round.on_dialled(dialled)),
                     Err(error) => tracing::error!(%error, "seed dial task failed"),
                 },
-                () = &mut names_wait, if has_pending && !is_late => {
+                () = &mut lookup_timeout, if has_pending && !is_late => {
                     for seed in lookups.pending() {
                         tracing::info!(%seed, "no name server has responded yet, still trying");
                     }
@@ -143,15 +143,15 @@ impl BootstrapParts {
     }
 }
 
-impl Attempt<'_> {
+impl DiscoveryRound<'_> {
     /// Dials a seed that was looked up.
     fn dial(&mut self, seed: &Seed, hosts: Vec<Host>, entropy: &mut SeededRng) {
         let node = match seed {
             Seed::Node { node, .. } => Some(*node),
             _ => None,
         };
-        let (nodes, known) = self.present();
-        let is_present = |address: &SocketAddr| {
+        let (nodes, known) = self.known_targets();
+        let is_known = |address: &SocketAddr| {
             known.contains(address) || node.is_some_and(|node| nodes.contains(&node))
         };
         let mut left = ADDRESSES_MAX;
@@ -162,7 +162,7 @@ impl Attempt<'_> {
             left -= addresses.len();
             addresses.retain(|address| self.targets.insert((*address, node)));
             self.own += addresses.iter().filter(|at| self.parts.own.contains(at)).count();
-            addresses.retain(|address| !is_present(address));
+            addresses.retain(|address| !is_known(address));
             tiers.push(addresses);
         }
         let pool = &self.parts.pool;
@@ -178,7 +178,7 @@ impl Attempt<'_> {
     }
 
     /// Returns the nodes and addresses that need not be dialled: those of members and of this node.
-    fn present(&self) -> (BTreeSet<NodeId>, BTreeSet<SocketAddr>) {
+    fn known_targets(&self) -> (BTreeSet<NodeId>, BTreeSet<SocketAddr>) {
         let members = self.parts.membership.members();
         let nodes: BTreeSet<NodeId> = members.iter().map(|member| member.contact.node).collect();
         let announced = members.into_iter().flat_map(|member| member.contact.addresses);
@@ -190,7 +190,7 @@ impl Attempt<'_> {
     }
 
     /// Joins the mesh of a node that responded.
-    fn dialled(&mut self, (address, dialled): Dialled) {
+    fn on_dialled(&mut self, (address, dialled): Dialled) {
         match dialled {
             Ok(node) if node == self.parts.pool.node() => self.own += 1,
             Ok(node) => {

@@ -23,16 +23,16 @@ const LABEL_LEN_MAX: usize = 63;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Seed {
-    /// At this address.
+    /// Node at this address.
     Address(SocketAddr),
-    /// At any of the addresses that the name has (A and AAAA records).
+    /// Node at any of the addresses that the name has (A and AAAA records).
     Host {
         /// The name.
         name: String,
         /// The port.
         port: u16,
     },
-    /// At any of the hosts and ports that the service has (SRV records, RFC 2782).
+    /// Node at any of the hosts and ports that the service has (SRV records, RFC 2782).
     Service {
         /// The name, such as `_macula._udp.example.org`.
         name: String,
@@ -81,9 +81,9 @@ impl FromStr for Seed {
             };
         }
         if let Ok(address) = text.parse::<SocketAddr>() {
-            let is_place =
+            let is_dialable =
                 address.port() != 0 && !address.ip().is_unspecified() && !needs_zone(address);
-            return if is_place { Ok(Self::Address(address)) } else { Err(invalid()) };
+            return if is_dialable { Ok(Self::Address(address)) } else { Err(invalid()) };
         }
         if text.starts_with('_') {
             let labels = text.split('.').take_while(|label| label.starts_with('_')).count();

@@ -22,7 +22,7 @@ const NAME_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 
 /// Interval at which a query without a response is sent again.
-const RESEND_EVERY: Duration = Duration::from_secs(1);
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest response over UDP, in bytes.
 const DATAGRAM_LEN_MAX: usize = 4_096;
@@ -53,7 +53,7 @@ pub(super) enum DnsError {
 #[derive(Debug)]
 pub(super) struct StubResolver {
     servers: Vec<SocketAddr>,
-    within: Duration,
+    timeout: Duration,
     /// Domains that are appended to a relative name.
     search: Vec<String>,
     /// Number of dots from which on a name is tried as it is before the search list.
@@ -95,7 +95,7 @@ impl StubResolver {
         let domains = config.get_last_search_or_domain().map(|domain| domain.trim_matches('.'));
         Ok(Self {
             servers,
-            within: Duration::from_secs(seconds.into()),
+            timeout: Duration::from_secs(seconds.into()),
             search: domains.filter(|domain| !domain.is_empty()).map(str::to_owned).collect(),
             ndots: config.ndots.min(NDOTS_MAX) as usize,
         })
@@ -145,10 +145,10 @@ impl StubResolver {
         name: &str,
         port: u16,
     ) -> Result<Vec<SocketAddr>, DnsError> {
-        let (four, six) = join(self.records(name, TYPE::A), self.records(name, TYPE::AAAA)).await;
-        let records = match (four, six) {
+        let (ipv4, ipv6) = join(self.records(name, TYPE::A), self.records(name, TYPE::AAAA)).await;
+        let records = match (ipv4, ipv6) {
             (Err(error), Err(_)) => return Err(error),
-            (four, six) => four.into_iter().chain(six).flatten(),
+            (ipv4, ipv6) => ipv4.into_iter().chain(ipv6).flatten(),
         };
         let address = |record| match record {
             RData::A(host) => Some(SocketAddr::new(Ipv4Addr::from(host.address).into(), port)),
@@ -174,14 +174,16 @@ impl StubResolver {
         query.questions.push(Question::new(Name::new(name)?, of.into(), CLASS::IN.into(), false));
         let bytes = query.build_bytes_vec()?;
         // A negative response does not count while another server may know the name.
-        let asked = self.servers.iter().map(|server| Box::pin(ask(*server, &query, &bytes, of)));
-        let found = timeout(self.within, select_ok(asked)).await;
-        found.map_or(Err(DnsError::Timeout(self.within)), |found| found.map(|(records, _)| records))
+        let queries =
+            self.servers.iter().map(|server| Box::pin(query_server(*server, &query, &bytes, of)));
+        let found = timeout(self.timeout, select_ok(queries)).await;
+        found
+            .map_or(Err(DnsError::Timeout(self.timeout)), |found| found.map(|(records, _)| records))
     }
 }
 
 /// Queries one name server until it responds.
-async fn ask(
+async fn query_server(
     server: SocketAddr,
     query: &Packet<'_>,
     bytes: &[u8],
@@ -195,7 +197,7 @@ async fn ask(
     let response = loop {
         socket.send(bytes).await?;
         let received = receive(&socket, query, &mut buffer);
-        if let Ok(response) = timeout(RESEND_EVERY, received).await {
+        if let Ok(response) = timeout(RESEND_INTERVAL, received).await {
             break response?;
         }
     };

@@ -6,8 +6,7 @@
 //! mesh. [`dht`] finds nodes, records and providers, and [`names`] the nodes that serve an actor.
 //! [`port`] carries requests of the tier above. [`rpc`] calls procedures by name, [`pubsub`]
 //! publishes and subscribes, and [`relay`] forwards to nodes that cannot be dialled. [`nat`] connects these
-//! directly. [`mesh`] is
-//! the interface for the stacks above, and [`stack`] the supervision subtree that runs it all.
+//! directly. [`mesh`] is the interface for the stacks above, and [`stack`] the supervision subtree that runs it all.
 
 /// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::BothLetGo)`.
 ///

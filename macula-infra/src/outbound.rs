@@ -37,7 +37,7 @@ const WAITING_MAX: usize = 64;
 const LONG_MAX: usize = 256;
 
 /// Maximum time that frames wait for a connection, and that the transfer of a long body takes.
-const WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A frame for a peer.
 pub(crate) struct OutgoingFrame {
@@ -86,7 +86,7 @@ impl OutgoingFrame {
                 let stream = link.bulks().open().await.ok()?;
                 stream.send(head, &header, self.body, link.limits()).await.ok()
             };
-            if !matches!(tokio::time::timeout(WITHIN, sending).await, Ok(Some(()))) {
+            if !matches!(tokio::time::timeout(SEND_TIMEOUT, sending).await, Ok(Some(()))) {
                 (self.unsent)();
             }
             drop((in_flight, permit));
@@ -110,7 +110,7 @@ impl FrameSender {
         Self { pool, waiting: Arc::default(), long_bodies, pacer: None }
     }
 
-    /// Creates a sender whose dials give way to others while the machine lacks CPU.
+    /// Creates a sender whose dials are paced while the machine lacks CPU.
     pub(crate) fn paced(pool: Pool) -> Self {
         Self { pacer: Some(Arc::default()), ..Self::new(pool) }
     }
@@ -158,7 +158,7 @@ impl FrameSender {
             }
             self.pool.link(peer).await
         };
-        let linked = tokio::time::timeout(WITHIN, linking).await;
+        let linked = tokio::time::timeout(SEND_TIMEOUT, linking).await;
         let frames = queue.take();
         match linked {
             Ok(Ok(in_flight)) => {

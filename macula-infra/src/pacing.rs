@@ -16,7 +16,7 @@ const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Time for which dials begin at once after a timer without a delay.
-const MEASUREMENT_LASTS: Duration = Duration::from_millis(5);
+const MEASUREMENT_TTL: Duration = Duration::from_millis(5);
 
 /// Queue of dials that can wait.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ impl DialPacer {
         if delay >= DELAY_MIN {
             tokio::time::sleep((delay * PAUSE_FACTOR).min(PAUSE_MAX)).await;
         } else {
-            *open_until = Some(TokioClock.now() + MEASUREMENT_LASTS);
+            *open_until = Some(TokioClock.now() + MEASUREMENT_TTL);
         }
     }
 }

@@ -10,19 +10,19 @@ const RETRY: u32 = 1000;
 #[derive(Debug)]
 pub(crate) struct RetryThrottle {
     left: u32,
-    most: u32,
+    max: u32,
     deposit: u32,
 }
 
 impl RetryThrottle {
     /// Creates a full budget of `burst` retries.
     pub(crate) const fn new(per_mille: u32, burst: u32) -> Self {
-        let most = burst.saturating_mul(RETRY);
-        Self { left: most, most, deposit: per_mille }
+        let max = burst.saturating_mul(RETRY);
+        Self { left: max, max, deposit: per_mille }
     }
 
     pub(crate) fn deposit(&mut self) {
-        self.left = self.left.saturating_add(self.deposit).min(self.most);
+        self.left = self.left.saturating_add(self.deposit).min(self.max);
     }
 
     /// Returns true if at least one retry is left.

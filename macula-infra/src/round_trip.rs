@@ -8,12 +8,12 @@ pub(crate) struct RttEstimator(Option<(Duration, Duration)>);
 
 impl RttEstimator {
     /// Adds a measurement.
-    pub(crate) fn sample(&mut self, took: Duration) {
+    pub(crate) fn sample(&mut self, round_trip: Duration) {
         self.0 = Some(match self.0 {
-            None => (took, took / 2),
+            None => (round_trip, round_trip / 2),
             Some((mean, deviation)) => {
-                let off = mean.abs_diff(took);
-                ((mean * 7 + took) / 8, (deviation * 3 + off) / 4)
+                let error = mean.abs_diff(round_trip);
+                ((mean * 7 + round_trip) / 8, (deviation * 3 + error) / 4)
             }
         });
     }

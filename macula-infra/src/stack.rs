@@ -1,4 +1,4 @@
-//! The infrastructure's part of a node's tree.
+//! Supervision subtree of the infrastructure tier.
 //!
 //! ```text
 //! infrastructure    rest_for_one    in the order of dependencies
@@ -6,14 +6,14 @@
 //! │  └─ endpoint                    accepts and dials
 //! ├─ pool           one_for_one
 //! │  └─ policy                      decides about connections
-//! ├─ services       one_for_one     what the mesh offers
-//! │  ├─ membership                  who is there
+//! ├─ services       one_for_one     services of the mesh
+//! │  ├─ membership                  tracks the members
 //! │  ├─ dht                         finds nodes, records and providers
 //! │  ├─ names                       announces the actors and procedures that are served
 //! │  ├─ handlers    dynamic         a task for each call of a procedure
-//! │  ├─ topics                      announces what is subscribed to
+//! │  ├─ topics                      announces the subscriptions
 //! │  ├─ pubsub                      publishes and subscribes
-//! │  ├─ relay                       keeps this node in reach, and others, if it is to
+//! │  ├─ relay                       reserves at relays, and relays for others if configured
 //! │  ├─ nat                         replaces relayed connections with direct ones
 //! │  └─ bootstrap                   finds the mesh
 //! ├─ peers          dynamic         an actor for each live connection
@@ -116,7 +116,7 @@ pub struct Config {
     pub credentials: Credentials,
     /// Incarnation of the node, which has to grow with each start of its process.
     pub incarnation: u64,
-    /// The numbers of the node that grow over restarts.
+    /// Counters of the node that grow across restarts.
     pub counters: Counters,
     /// The endpoint's configuration.
     pub transport: transport::Config,
@@ -124,7 +124,7 @@ pub struct Config {
     pub pool: pool::Config,
     /// Addresses of other nodes.
     pub book: AddressBook,
-    /// The sockets, if the node is not to make its own.
+    /// Sockets to use. `None` makes the node bind its own.
     pub sockets: Option<Sockets>,
     /// Seed that replays the node's RNG, and with simulated sockets that of the QUIC stack.
     pub seed: Option<u64>,
@@ -154,13 +154,13 @@ pub struct Discovery {
     pub bootstrap: bootstrap::Config,
     /// The membership's configuration.
     pub membership: membership::config::Config,
-    /// The table's configuration.
+    /// The DHT's configuration.
     pub dht: dht::proto::node::Config,
     /// Configuration for using relays, and for being one.
     pub relay: relay::Config,
     /// The settings of pub/sub.
     pub pubsub: pubsub::Config,
-    /// The bounds of what the table believes: the same in all of the mesh.
+    /// Limits of the records that the DHT accepts. All nodes of the mesh need the same.
     pub limits: dht::validation::Limits,
     /// Routing table of an earlier incarnation.
     pub saved: dht::proto::table::RoutingSnapshot,
@@ -185,7 +185,7 @@ impl Default for Discovery {
 }
 
 impl Config {
-    /// The defaults, for a node with these credentials.
+    /// Creates the default configuration of a node with these credentials.
     #[must_use]
     pub fn new(credentials: Credentials, incarnation: u64) -> Self {
         Self {
@@ -206,7 +206,7 @@ impl Config {
     }
 }
 
-/// Handles to the parts of the tier. They are good before the start and across restarts.
+/// Handles to the parts of the tier. They are valid before the start and across restarts.
 #[derive(Debug, Clone)]
 pub struct Infrastructure {
     /// The mesh.
@@ -215,7 +215,7 @@ pub struct Infrastructure {
     pub endpoint: Handle<EndpointFailed>,
     /// The actor that decides about connections.
     pub policy: Handle<Wake>,
-    /// The actor that knows who is in the mesh.
+    /// The actor that tracks the members of the mesh.
     pub membership: Handle<Wake>,
     /// The actor of the distributed hash table.
     pub dht: Handle<Wake>,
@@ -231,7 +231,7 @@ pub struct Infrastructure {
     pub services: SupervisorHandle,
     /// Actors of the live connections, one for each and at most [`PEERS_MAX`].
     pub peers: SupervisorHandle,
-    /// Counters and traces on their way out.
+    /// Exporters of metrics and traces.
     pub telemetry: SupervisorHandle,
 }
 
@@ -265,19 +265,20 @@ pub fn spec_with(
     config.access.check().map_err(Error::Access)?;
     config.discovery.limits.check().map_err(Error::Dht)?;
     let exporters = std::mem::take(&mut config.telemetry);
-    let (peers, peers_handle) = limited(Supervisor::dynamic("peers", PEERS_MAX)?).split();
+    let (peers, peers_handle) =
+        with_restart_limits(Supervisor::dynamic("peers", PEERS_MAX)?).split();
     let (mesh, endpoint, policy, services) = build(config, nat, &peers_handle)?;
     let (endpoint, endpoint_handle) = endpoint.split();
     let policy_handle = mesh.calling.policy.clone();
     let (transport, transport_handle) =
-        limited(Supervisor::new("transport")?).child(endpoint).split();
-    let (pool, pool_handle) = limited(Supervisor::new("pool")?).child(policy).split();
+        with_restart_limits(Supervisor::new("transport")?).child(endpoint).split();
+    let (pool, pool_handle) = with_restart_limits(Supervisor::new("pool")?).child(policy).split();
     let MeshServices { services, membership, dht, pubsub, relay } = services;
     let (services, services_handle) = services.split();
-    let telemetry = limited(Supervisor::new("telemetry")?);
+    let telemetry = with_restart_limits(Supervisor::new("telemetry")?);
     let (telemetry, telemetry_handle) =
         exporters.into_iter().fold(telemetry, Supervisor::child).split();
-    let infrastructure = limited(Supervisor::new("infrastructure")?)
+    let infrastructure = with_restart_limits(Supervisor::new("infrastructure")?)
         .strategy(Strategy::RestForOne)
         .child(transport)
         .child(pool)
@@ -420,8 +421,8 @@ fn dht_handle(
     let realm = RealmId::named(&discovery.realm);
     let validators = Validators::default().with_access(Arc::new(access.clone()));
     let rules = RecordPolicy { realm, limits: discovery.limits, validators };
-    let (saved, within) = (discovery.saved.clone(), discovery.dht.query_timeout);
-    let dht = Dht::new(credentials.clone(), own.clone(), rules, saved, book.clone(), within);
+    let (saved, timeout) = (discovery.saved.clone(), discovery.dht.query_timeout);
+    let dht = Dht::new(credentials.clone(), own.clone(), rules, saved, book.clone(), timeout);
     let limits = &discovery.dht;
     dht.quota().set_max(limits.published.count_max.min(limits.providers.node_count_max));
     dht
@@ -477,7 +478,7 @@ fn listening(
 }
 
 /// Sets the restart strategy and limits that all supervisors share.
-fn limited(supervisor: Supervisor) -> Supervisor {
+fn with_restart_limits(supervisor: Supervisor) -> Supervisor {
     supervisor.strategy(Strategy::OneForOne).intensity(INTENSITY, PERIOD)
 }
 

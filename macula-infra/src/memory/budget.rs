@@ -25,8 +25,8 @@ pub(crate) enum MemoryPurpose {
 }
 
 impl MemoryPurpose {
-    /// Returns how many parts of a node's budget it has. What a node sends unasked has eight together.
-    /// What this node has asked for, or has made itself, has more.
+    /// Returns the number of parts of a node's budget for this purpose. Unsolicited data has eight together.
+    /// Responses to and from this node have more.
     const fn parts(self) -> usize {
         match self {
             Self::Body => 4,
@@ -37,7 +37,7 @@ impl MemoryPurpose {
         }
     }
 
-    /// Returns whose part is used once the own one is full.
+    /// Returns the purpose whose part is used once the part of this one is full.
     const fn overflow(self) -> Option<Self> {
         match self {
             Self::Call | Self::Port => Some(Self::Body),

@@ -7,7 +7,7 @@ use macula_core::driver::Wake;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Handle, Supervisor, Worker};
 
-use super::{Discovery, Error, limited};
+use super::{Discovery, Error, with_restart_limits};
 use crate::contact::Contact;
 use crate::dht::proto::node::DhtMode;
 use crate::membership::event::{DepartureKind, Event};
@@ -129,7 +129,7 @@ pub(super) fn build(
     let (dht, dht_handle) = dht::worker(dht_parts, entropy)?.split();
     let (pubsub_worker, pubsub_handle) = pubsub::worker(pubsub_parts, entropy)?.split();
     let (relay, relay_handle) = relay.transpose()?.map(Worker::split).unzip();
-    let services = limited(Supervisor::new("services")?)
+    let services = with_restart_limits(Supervisor::new("services")?)
         .child(membership)
         .child(dht)
         .child(registration::worker("names", names.announced_names().clone())?)

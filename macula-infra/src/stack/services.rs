@@ -7,7 +7,7 @@ use macula_core::driver::Wake;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Handle, Supervisor, Worker};
 
-use super::{Discovery, Error, limited};
+use super::{Discovery, Error, with_restart_limits};
 use crate::contact::Contact;
 use crate::dht::proto::node::DhtMode;
 use crate::membership::event::{DepartureKind, Event};
@@ -40,23 +40,24 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
             pool.book().set_verified(contact.node, verifies.then_some(&contact.addresses));
             pool.add_member(contact.node, &contact.addresses);
             dht.heard(vec![contact.without_relayed()]);
-            relay.changed();
+            relay.on_mesh_change();
             nat.forget_failures(contact.node);
             if matches!(event, Event::Returned { .. }) {
                 pubsub.returned(contact.node);
             }
         }
-        (Event::Gone { node, life, how }, _) => {
+        (Event::Gone { node, life: incarnation, how }, _) => {
             if *how == DepartureKind::Crashed {
                 // Pending calls fail now, and not when the connections time out.
-                pool.lost(*node, *life);
+                pool.close_incarnation(*node, *incarnation);
             } else {
                 pubsub.left(*node);
             }
             // After a quick restart, a later incarnation can be connected already.
             let links = pool.links();
-            let has_restarted =
-                links.iter().any(|link| link.node() == *node && link.peer().incarnation > *life);
+            let has_restarted = links
+                .iter()
+                .any(|link| link.node() == *node && link.peer().incarnation > *incarnation);
             if !has_restarted {
                 dht.gone(*node);
             }
@@ -97,7 +98,7 @@ pub(super) fn build(
         frames: frames.clone(),
         contact: own.clone(),
         incarnation,
-        exceeded: Arc::new(exceeded),
+        on_exceeded: Arc::new(exceeded),
         role: discovery.role,
         name: discovery.name,
         config: discovery.membership,
@@ -128,7 +129,7 @@ pub(super) fn build(
     let (dht, dht_handle) = dht::worker(dht_parts, entropy)?.split();
     let (pubsub_worker, pubsub_handle) = pubsub::worker(pubsub_parts, entropy)?.split();
     let (relay, relay_handle) = relay.transpose()?.map(Worker::split).unzip();
-    let services = limited(Supervisor::new("services")?)
+    let services = with_restart_limits(Supervisor::new("services")?)
         .child(membership)
         .child(dht)
         .child(registration::worker("names", names.announced_names().clone())?)

@@ -299,6 +299,32 @@ fn create_private_folder_restricts_only_new_folder() {
     assert!(create_private_folder(&folder.0.join("taken")).is_err());
 }
 
+#[cfg(unix)]
+#[test]
+fn new_files_and_folders_are_not_writable_for_others_with_umask_zero() {
+    const VARIABLE: &str = "MACULA_TEST_UMASK_FOLDER";
+    if let Some(folder) = std::env::var_os(VARIABLE).map(PathBuf::from) {
+        create_private_folder(&folder.join("a/b/c")).unwrap();
+        write_key(&folder.join("key"), &key(1)).unwrap();
+        write_private(&folder.join("private"), b"").unwrap();
+        write_public(&folder.join("public"), b"").unwrap();
+        return;
+    }
+    // All threads share the umask, so a child process runs this test again and writes the files.
+    let folder = Folder::new();
+    let child = std::process::Command::new("sh")
+        .args(["-c", "umask 0 && exec \"$@\"", "sh"])
+        .arg(std::env::current_exe().unwrap())
+        .arg("new_files_and_folders_are_not_writable_for_others_with_umask_zero")
+        .env(VARIABLE, &folder.0)
+        .output()
+        .unwrap();
+    assert!(child.status.success(), "{child:?}");
+    let names = ["a", "a/b", "a/b/c", "key", "private", "public"];
+    let modes = names.map(|name| format!("{:o}", mode(&folder.0.join(name))));
+    assert_eq!(modes, ["755", "755", "700", "600", "600", "644"]);
+}
+
 #[test]
 fn write_public_replaces_temporary_files_of_killed_process() {
     let folder = Folder::new();

@@ -53,6 +53,11 @@ pub fn create_private_dir_all(path: &Path) -> io::Result<()> {
     native::create_private_dir_all(path)
 }
 
+/// Creates a folder and its parents, unless they exist. Other users may list them, but not change them.
+pub(crate) fn create_public_dir_all(path: &Path) -> io::Result<()> {
+    native::create_public_dir_all(path)
+}
+
 /// Renames a file, which is open for writing, and keeps the time at which it was `created`.
 pub fn rename_keeping_creation_time(
     file: &File,

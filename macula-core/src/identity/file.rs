@@ -193,8 +193,8 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     replace(path, bytes, mode.map_or(KEY_MODE, |mode| mode & 0o777))
 }
 
-/// Creates a folder that only its owner may list. Missing parents get the usual mode. Returns false
-/// if the folder exists, which keeps its mode.
+/// Creates a folder that only its owner may list. Others may list missing parents, but not change
+/// them. Returns false if the folder exists, which keeps its mode.
 ///
 /// # Errors
 ///
@@ -203,7 +203,7 @@ pub fn create_private_folder(path: &Path) -> Result<bool, FileError> {
     if path.is_dir() {
         return Ok(false);
     }
-    let parent = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let parent = path.parent().map_or(Ok(()), os::create_public_dir_all);
     parent.and_then(|()| os::create_private_dir(path)).map_err(io(path, "create the folder"))?;
     Ok(true)
 }

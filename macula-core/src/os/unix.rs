@@ -12,6 +12,8 @@ use super::FileVersion;
 
 /// Mode of a folder that only its owner may list.
 const FOLDER_MODE: u32 = 0o700;
+/// Mode of a folder that everyone may list, and only its owner may change.
+const PUBLIC_FOLDER_MODE: u32 = 0o755;
 
 pub(super) fn create_file(mut options: OpenOptions, path: &Path, mode: u32) -> io::Result<File> {
     options.mode(mode).open(path)
@@ -35,6 +37,10 @@ pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
 
 pub(super) fn create_private_dir_all(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(FOLDER_MODE).recursive(true).create(path)
+}
+
+pub(super) fn create_public_dir_all(path: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(PUBLIC_FOLDER_MODE).recursive(true).create(path)
 }
 
 pub(super) fn rename_keeping_creation_time(

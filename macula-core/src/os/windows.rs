@@ -102,6 +102,11 @@ pub(super) fn create_private_dir_all(path: &Path) -> io::Result<()> {
     create_private_dir(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
 }
 
+/// Creates folders that inherit the list of their parent.
+pub(super) fn create_public_dir_all(path: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(path)
+}
+
 /// Undoes the tunnelling of NTFS, by which a file gets the creation time of the last file with its new name.
 pub(super) fn rename_keeping_creation_time(
     file: &File,

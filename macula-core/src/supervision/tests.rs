@@ -20,6 +20,13 @@ use super::{
     Supervisor, TaskSupervisor, TreeOptions, WhileRestarting, Worker, WorkerPool,
 };
 
+/// Runs the other tasks until a condition holds. Paused time does not advance meanwhile.
+pub(super) async fn yield_until(holds: impl Fn() -> bool) {
+    while !holds() {
+        tokio::task::yield_now().await;
+    }
+}
+
 #[derive(Debug)]
 struct Counter;
 
@@ -178,9 +185,7 @@ async fn sender_waiting_for_full_stash_yields_to_other_tasks() {
     let root = root.start(TreeOptions::default()).await.unwrap();
     let life = handle.incarnation();
     handle.cast(Msg::Panic).unwrap();
-    while handle.presence() == Availability::Up {
-        tokio::task::yield_now().await;
-    }
+    yield_until(|| handle.presence() != Availability::Up).await;
     for _ in 0..3 {
         handle.send(Msg::Add(1)).await.unwrap();
     }

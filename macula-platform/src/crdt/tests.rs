@@ -135,7 +135,7 @@ impl Mesh {
     }
 }
 
-/// Waits for something to be so.
+/// Waits until a condition holds, for at most a minute.
 pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
     let all = async {
         while !holds().await {

@@ -42,9 +42,8 @@ impl Shared {
 async fn kill(registers: &Registers) {
     let life = registers.handle().incarnation();
     registers.handle().actor_ref().unwrap().kill();
-    while registers.handle().incarnation() == life || registers.stats().await.is_err() {
-        tokio::task::yield_now().await;
-    }
+    until(async || registers.handle().incarnation() != life && registers.stats().await.is_ok())
+        .await;
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

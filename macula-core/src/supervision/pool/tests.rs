@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 
 use crate::clock::{Clock as _, TokioClock};
+use crate::supervision::tests::yield_until;
 use crate::supervision::{
     Backoff, ExitReason, PoolError, PoolHandle, RunningTree, Supervisor, TreeOptions, WorkerPool,
 };
@@ -70,9 +71,7 @@ impl Stage {
 
     /// Waits until `count` jobs have begun.
     async fn begun(&self, count: u32) {
-        while self.begun.load(Ordering::Relaxed) < count {
-            tokio::task::yield_now().await;
-        }
+        yield_until(|| self.begun.load(Ordering::Relaxed) >= count).await;
     }
 }
 

@@ -12,10 +12,10 @@ pub use wall_clock::RuntimeClock;
 
 /// Source of monotonic time and of wall-clock time.
 pub trait Clock: Debug + Clone + Send + Sync + 'static {
-    /// Monotonic time. It never goes back.
+    /// Returns the monotonic time, which never goes back.
     fn now(&self) -> Instant;
 
-    /// Time since the Unix epoch, as the operating system believes it. It can jump both ways.
+    /// Returns the wall-clock time since the Unix epoch, which can jump both ways.
     fn since_epoch(&self) -> Duration;
 }
 
@@ -28,7 +28,7 @@ pub fn deadline_after(now: Instant, wait: Duration) -> Instant {
     now + wait.min(WAIT_MAX)
 }
 
-/// A time for people: whole milliseconds, unless it is less than one.
+/// Formats a duration for people: whole milliseconds, unless it is less than one.
 #[must_use]
 pub fn format_duration(time: Duration) -> humantime::FormattedDuration {
     let whole = Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
@@ -38,7 +38,7 @@ pub fn format_duration(time: Duration) -> humantime::FormattedDuration {
 /// The last second that has a date with four digits for its year.
 const DATE_MAX_S: u64 = 253_402_300_799;
 
-/// A date for people, from the seconds since the Unix epoch: `2026-11-05T12:00:00Z`.
+/// Formats a date for people, from the seconds since the Unix epoch: `2026-11-05T12:00:00Z`.
 #[must_use]
 pub fn format_date(since_epoch_s: u64) -> humantime::Rfc3339Timestamp {
     let since_epoch = Duration::from_secs(since_epoch_s.min(DATE_MAX_S));

@@ -61,7 +61,7 @@ struct FileWriteState {
 }
 
 impl Counters {
-    /// Counters that end with the process.
+    /// Creates counters that end with the process.
     #[must_use]
     pub fn in_memory() -> Self {
         Self::default()
@@ -78,7 +78,7 @@ impl Counters {
         Self(Arc::new(Inner { path: Some(path), counters, file: Mutex::default() }))
     }
 
-    /// Gives the next number, `max(now, last + 1)`, and stores it first.
+    /// Returns the next number, `max(now, last + 1)`, and stores it first.
     ///
     /// `now` is the wall clock, in the unit of this counter. Waits for the disk: for starts and other
     /// rare events.
@@ -87,10 +87,11 @@ impl Counters {
         self.next_reserving(name, now, 0)
     }
 
-    /// Gives the next number as [`next`](Self::next) does, and reserves the `ahead` numbers after it.
+    /// Returns the next number as [`next`](Self::next) does, and reserves the `ahead` numbers after
+    /// it.
     ///
-    /// Reserved numbers are given without a write. After a restart the counter goes on behind the
-    /// reserved ones. For a counter of milliseconds, `ahead` is the shortest time between two writes.
+    /// Reserved numbers are returned without a write. After a restart the counter continues after
+    /// them. For a counter of milliseconds, `ahead` is the shortest time between two writes.
     #[must_use]
     pub fn next_reserving(&self, name: &str, now: u64, ahead: u64) -> u64 {
         let (number, is_stored) = {
@@ -109,10 +110,10 @@ impl Counters {
         number
     }
 
-    /// Takes in a number that a peer has seen of this node: the next one is greater.
+    /// Records a number that a peer has seen of this node, so that the next one is greater.
     ///
-    /// Never waits for the disk; the next write stores it. A number above [`OBSERVED_MAX`] is ignored,
-    /// so that no peer can bring a counter to its end.
+    /// Never waits for the disk; the next write stores it. A number above [`OBSERVED_MAX`] is
+    /// ignored, so that no peer can exhaust a counter.
     pub fn observe(&self, name: &str, seen: u64) {
         if seen > OBSERVED_MAX {
             return;
@@ -122,7 +123,7 @@ impl Counters {
         counter.last = counter.last.max(seen);
     }
 
-    /// The last number that was given or observed, or 0.
+    /// Returns the last number that was given or observed, or 0.
     #[must_use]
     pub fn last(&self, name: &str) -> u64 {
         self.0.counters.lock().get(name).map_or(0, |counter| counter.last)

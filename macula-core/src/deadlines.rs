@@ -17,7 +17,7 @@ impl<T> Default for TimerQueue<T> {
 }
 
 impl<T> TimerQueue<T> {
-    /// None yet.
+    /// Creates an empty queue.
     #[must_use]
     pub const fn new() -> Self {
         Self { at: BTreeMap::new(), order: BTreeSet::new() }
@@ -45,13 +45,13 @@ impl<T: Ord + Clone> TimerQueue<T> {
         *self = Self::new();
     }
 
-    /// The deadline of a timer.
+    /// Returns the deadline of a timer.
     #[must_use]
     pub fn get(&self, timer: T) -> Option<Instant> {
         self.at.get(&timer).copied()
     }
 
-    /// Takes out one timer whose deadline has come: the one that has been due for longest.
+    /// Removes and returns the timer that has been due for longest.
     pub fn due(&mut self, now: Instant) -> Option<T> {
         if self.order.first()?.0 > now {
             return None;
@@ -61,7 +61,7 @@ impl<T: Ord + Clone> TimerQueue<T> {
         Some(timer)
     }
 
-    /// The nearest deadline, and whose it is.
+    /// Returns the nearest deadline with its timer.
     #[must_use]
     pub fn next(&self) -> Option<(Instant, T)> {
         self.order.first().cloned()

@@ -27,13 +27,13 @@ const TURN_STEPS_MAX: usize = 256;
 
 /// Executor of a machine's outputs.
 pub trait Effects<M: Machine>: Send + 'static {
-    /// Carries out one output. Whatever follows from it goes into `inbox`; this never waits.
+    /// Carries out one output. Resulting inputs go into `inbox`. The method never waits.
     fn apply(&mut self, now: Instant, output: M::Output, inbox: &InputQueue<M::Input>);
 
-    /// Looks at the machine when a turn is over: for figures that others read.
+    /// Inspects the machine after each turn, for example to publish statistics.
     fn observe(&mut self, _machine: &M) {}
 
-    /// The input with which the machine learns that it has to end, if it can.
+    /// Returns the input that begins the machine's orderly stop, if it has one.
     fn shutdown_input(&mut self) -> Option<M::Input> {
         None
     }
@@ -48,7 +48,7 @@ pub trait Effects<M: Machine>: Send + 'static {
 #[derive(Debug, Clone, Copy)]
 pub struct Wake;
 
-/// An actor that drives one machine. See the [module](self) for how.
+/// Actor that drives one machine, as the [module](self) describes.
 pub struct MachineActor<M, E, C>(MachineActorTypes<M, E, C>);
 
 /// Names the types without holding any of them.
@@ -72,7 +72,7 @@ pub struct MachineParts<M: Machine, E, C> {
     effects: E,
     clock: C,
     inbox: InputQueue<M::Input>,
-    alarm: Option<DeadlineTimer>,
+    timer: Option<DeadlineTimer>,
 }
 
 impl<M: Machine + Debug, E, C: Debug> Debug for MachineParts<M, E, C> {
@@ -100,47 +100,50 @@ where
     E: Effects<M>,
     C: Clock,
 {
-    /// Puts the parts together. The inbox may already hold inputs: they are handled first.
+    /// Combines the parts. The inbox may already hold inputs: they are handled first.
     pub fn new(machine: M, effects: E, clock: C, inbox: InputQueue<M::Input>) -> Self {
-        Self { machine, effects, clock, inbox, alarm: None }
+        Self { machine, effects, clock, inbox, timer: None }
     }
 
-    /// Handles what is there, up to the bound of a turn, and sets the alarm for the rest.
+    /// Handles queued inputs and due deadlines, up to the limit of a turn, and schedules the next
+    /// turn.
     fn turn(&mut self) {
-        // A machine may want something done from its first moment on.
-        self.carry_out(self.clock.now());
+        // A new machine may already have outputs.
+        self.apply_outputs(self.clock.now());
         for _ in 0..TURN_STEPS_MAX {
             let now = self.clock.now();
             if let Some(input) = self.inbox.pop() {
                 self.machine.handle(now, input);
-            } else if self.inbox.answer_bell() {
-                // Inputs that came during the turn have sent no wake-up, so this looks once more.
+            } else if self.inbox.take_wake_pending() {
+                // Inputs that came during the turn have sent no wake-up, so the queue is checked
+                // again.
                 continue;
             } else {
                 let deadline = self.machine.poll_timeout().map(|(at, _reason)| at);
                 if deadline.is_none_or(|at| at > now) {
-                    self.set_alarm(now, deadline);
+                    self.set_timer(now, deadline);
                     return self.effects.observe(&self.machine);
                 }
                 self.machine.handle_timeout(now);
             }
-            self.carry_out(now);
+            self.apply_outputs(now);
         }
         self.effects.observe(&self.machine);
-        self.inbox.answer_bell();
+        self.inbox.take_wake_pending();
         self.inbox.wake();
     }
 
-    fn carry_out(&mut self, now: Instant) {
+    fn apply_outputs(&mut self, now: Instant) {
         while let Some(output) = self.machine.poll_output() {
             self.effects.apply(now, output, &self.inbox);
         }
     }
 
-    /// An alarm that is too early is left alone: it costs one idle turn and no new task.
-    fn set_alarm(&mut self, now: Instant, deadline: Option<Instant>) {
+    /// Sets the timer for a deadline. A timer that is too early stays: it costs one idle turn and
+    /// no new task.
+    fn set_timer(&mut self, now: Instant, deadline: Option<Instant>) {
         let Some(at) = deadline else { return };
-        if self.alarm.as_ref().is_some_and(|alarm| alarm.at <= at && alarm.at > now) {
+        if self.timer.as_ref().is_some_and(|timer| timer.at <= at && timer.at > now) {
             return;
         }
         let inbox = self.inbox.clone();
@@ -149,7 +152,7 @@ where
             sleep.await;
             inbox.wake();
         });
-        self.alarm = Some(DeadlineTimer { at, task: task.abort_handle() });
+        self.timer = Some(DeadlineTimer { at, task: task.abort_handle() });
     }
 }
 
@@ -178,7 +181,7 @@ where
     async fn handle(
         &self,
         myself: ActorRef<Wake>,
-        _bell: Wake,
+        _wake: Wake,
         driver: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         driver.turn();
@@ -202,7 +205,7 @@ where
         driver.inbox.push_unbounded(input);
         while !driver.effects.finished() {
             let inbox = driver.inbox.clone();
-            inbox.rung().await;
+            inbox.woken().await;
             driver.turn();
         }
         Ok(())

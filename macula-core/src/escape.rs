@@ -48,14 +48,14 @@ pub fn is_hidden(c: char) -> bool {
 /// Escapes all hidden characters, so that the text has one line.
 #[must_use]
 pub fn line(text: &str) -> Cow<'_, str> {
-    replaced(text, is_hidden, |c, all| all.extend(c.escape_default()))
+    replace(text, is_hidden, |c, all| all.extend(c.escape_default()))
 }
 
 /// Escapes hidden characters other than line feeds and tabs.
 #[must_use]
 pub fn lines(text: &str) -> Cow<'_, str> {
     let is_escaped = |c| is_hidden(c) && !matches!(c, '\n' | '\t');
-    replaced(text, is_escaped, |c, all| all.extend(c.escape_default()))
+    replace(text, is_escaped, |c, all| all.extend(c.escape_default()))
 }
 
 /// Escapes the hidden characters in a JSON text that encoders leave as they are: those from U+007F on.
@@ -63,14 +63,14 @@ pub fn lines(text: &str) -> Cow<'_, str> {
 #[must_use]
 pub fn json(text: &str) -> Cow<'_, str> {
     let is_escaped = |c| c >= '\u{7f}' && is_hidden(c);
-    replaced(text, is_escaped, |c, all| {
+    replace(text, is_escaped, |c, all| {
         for unit in c.encode_utf16(&mut [0; 2]) {
             all.push_str(&format!("\\u{unit:04x}"));
         }
     })
 }
 
-fn replaced(
+fn replace(
     text: &str,
     is_escaped: impl Fn(char) -> bool,
     escape: impl Fn(char, &mut String),

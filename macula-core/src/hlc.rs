@@ -14,9 +14,9 @@
 //!
 //! let mut clock = Hlc::default();
 //! let first = clock.tick(Duration::from_secs(100));
-//! // The calendar steps back by a minute; the clock does not.
+//! // The wall clock steps back by a minute; the hybrid clock does not.
 //! assert!(clock.tick(Duration::from_secs(40)) > first);
-//! // A peer lives in the next hour.
+//! // The clock of a peer is an hour ahead.
 //! let ahead = Timestamp { wall_ms: 3_700_000, counter: 0 };
 //! let refused = clock.observe(ahead, Duration::from_secs(100)).unwrap_err();
 //! assert_eq!(refused.ahead_ms, 3_600_000);
@@ -38,7 +38,7 @@ pub const SKEW_MAX_DEFAULT: Duration = Duration::from_secs(60);
 /// counters.
 const WALL_MS_MAX: u64 = u64::MAX >> 1;
 
-/// A moment of a hybrid logical clock. The order is by `wall_ms`, then by `counter`.
+/// Timestamp of a hybrid logical clock. The order is by `wall_ms`, then by `counter`.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -50,7 +50,8 @@ pub struct Timestamp {
 }
 
 impl Timestamp {
-    /// The next moment: of the same millisecond, or of the next one if its counter is used up.
+    /// Returns the next timestamp: of the same millisecond, or of the next one if its counter is
+    /// used up.
     const fn successor(self) -> Self {
         match self.counter.checked_add(1) {
             Some(counter) => Self { wall_ms: self.wall_ms, counter },
@@ -65,7 +66,7 @@ impl Display for Timestamp {
     }
 }
 
-/// A timestamp and who gave it: no two events in a mesh have the same.
+/// Timestamp with the replica that created it, unique in a mesh.
 ///
 /// The order is by timestamp, then by replica. It prints as `wall_ms+counter@node.incarnation`.
 #[derive(
@@ -94,7 +95,7 @@ pub struct Skewed {
     pub remote: Timestamp,
     /// Local wall-clock time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// By how many milliseconds it was ahead.
+    /// Lead of the timestamp, in milliseconds.
     pub ahead_ms: u64,
     /// Maximum lead that is accepted, in milliseconds.
     pub skew_ms_max: u64,
@@ -108,7 +109,7 @@ pub struct Hlc {
 }
 
 impl Default for Hlc {
-    /// A clock that accepts [`SKEW_MAX_DEFAULT`].
+    /// Creates a clock that accepts [`SKEW_MAX_DEFAULT`].
     fn default() -> Self {
         Self::new(SKEW_MAX_DEFAULT)
     }
@@ -131,8 +132,8 @@ impl Hlc {
     ///
     /// `now` is the wall-clock time since the Unix epoch.
     pub fn tick(&mut self, now: Duration) -> Timestamp {
-        let calendar = Timestamp { wall_ms: millis(now), counter: 0 };
-        self.last = self.last.successor().max(calendar);
+        let wall = Timestamp { wall_ms: millis(now), counter: 0 };
+        self.last = self.last.successor().max(wall);
         self.last
     }
 
@@ -249,7 +250,7 @@ mod tests {
         /// event that overflowed a counter.
         #[test]
         fn hlc_drift_stays_within_limit(steps in prop::collection::vec(step(), 0..100)) {
-            let (mut clock, mut calendar, mut events) = (Hlc::default(), 0, 0);
+            let (mut clock, mut wall, mut events) = (Hlc::default(), 0, 0);
             for step in steps {
                 let now = match step {
                     Step::Tick(now) => {
@@ -263,9 +264,9 @@ mod tests {
                         now
                     }
                 };
-                calendar = calendar.max(now);
+                wall = wall.max(now);
                 let bound = u64::try_from(SKEW_MAX_DEFAULT.as_millis()).unwrap();
-                prop_assert!(clock.last().wall_ms <= calendar + bound + events);
+                prop_assert!(clock.last().wall_ms <= wall + bound + events);
             }
         }
     }

@@ -1,8 +1,9 @@
 //! The contract of every protocol in Macula: a state machine without I/O, clock or randomness.
 //!
 //! A machine receives events and the current time. It returns outputs, and the next time at which
-//! it must be called. It never reads a clock, waits or fails. A [`Shell`](crate::driver::MachineActor)
-//! drives one in production; a simulator drives thousands in virtual time.
+//! it must be called. It never reads a clock, waits or fails. A
+//! [`MachineActor`](crate::driver::MachineActor) drives one in production; a simulator drives
+//! thousands in virtual time.
 //!
 //! The design is that of the sans-IO protocol cores of QUIC and WebRTC libraries.
 
@@ -12,7 +13,7 @@ use std::time::Instant;
 ///
 /// # Laws
 ///
-/// 1. [`handle`](Self::handle) never fails. Nonsense from outside becomes an output or a counter.
+/// 1. [`handle`](Self::handle) never fails. Invalid input becomes an output or a counter.
 /// 2. An early [`handle_timeout`](Self::handle_timeout) does nothing; `now` never goes back.
 /// 3. The outputs for one input are bounded.
 /// 4. Entropy is a seeded argument of the constructor, and whatever is iterated has an order.
@@ -23,13 +24,13 @@ pub trait Machine {
     /// Action that the driver executes.
     type Output;
 
-    /// Takes one input at the time `now`.
+    /// Handles one input at the time `now`.
     fn handle(&mut self, now: Instant, input: Self::Input);
 
-    /// Does whatever was due at or before `now`, and nothing if nothing was.
+    /// Fires all timers that are due at `now`.
     fn handle_timeout(&mut self, now: Instant);
 
-    /// Gives the next output, oldest first.
+    /// Returns the next output, oldest first.
     fn poll_output(&mut self) -> Option<Self::Output>;
 
     /// Returns the time of the next [`handle_timeout`](Self::handle_timeout), with its reason.

@@ -17,7 +17,7 @@ use crate::identity::NodeId;
 
 pub use caller::{Caller, CallerRights, OPERATOR, ReservedOperation, VOTER};
 
-/// A future that a port gives.
+/// Boxed future that the traits of this module return.
 pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Store for values and providers by name, in the node's own realm.
@@ -52,7 +52,7 @@ pub trait NameStore: Debug + Send + Sync {
     /// Withdraws the announcement of a name.
     fn withdraw<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<(), NameStoreError>>;
 
-    /// The nodes that provide what has the name, at most `max` of them.
+    /// Returns at most `max` providers of a name.
     fn find<'a>(
         &'a self,
         name: &'a str,
@@ -91,13 +91,13 @@ pub enum NameStoreError {
     /// Invalid request. No node was contacted.
     #[error("refused: {0}")]
     Refused(String),
-    /// Another value was there than was expected. Nothing changed.
+    /// The stored value is not the expected one. Nothing changed.
     #[error("the stored value has the unexpected sequence number {sequence}")]
     Conflict {
-        /// The sequence number that is there.
+        /// Current sequence number.
         sequence: u64,
     },
-    /// Fewer nodes than are needed took it. Those that did may keep it.
+    /// Too few nodes stored the value. These nodes may keep it.
     #[error("{reached} nodes stored the value, {wanted} are required: {why}")]
     NotReached {
         /// Number of nodes that accepted the value.
@@ -116,7 +116,7 @@ pub enum NameStoreError {
 ///
 /// The receiver knows the authenticated identity of the caller.
 pub trait RequestClient: Debug + Send + Sync {
-    /// Sends a request to a node, and waits for the response for at most `within`.
+    /// Sends a request to a node, and waits for the response for at most `timeout`.
     ///
     /// # Errors
     ///
@@ -129,7 +129,7 @@ pub trait RequestClient: Debug + Send + Sync {
         &'a self,
         node: NodeId,
         request: Bytes,
-        within: Duration,
+        timeout: Duration,
     ) -> BoxedFuture<'a, Result<Bytes, RequestClientError>>;
 
     /// Returns the time that is left for the call that the current task answers, or `None` if it answers none.

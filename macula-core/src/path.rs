@@ -11,7 +11,7 @@ pub const ID_LEN_MAX: usize = 128;
 /// Error for an invalid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidId {
-    /// Nothing was given.
+    /// The text is empty.
     #[error("an id must not be empty")]
     Empty,
     /// Too many bytes.
@@ -32,8 +32,7 @@ impl ChildId {
     ///
     /// # Errors
     ///
-    /// [`InvalidId`] if it is empty, longer than [`ID_LEN_MAX`] bytes, or has a character that
-    /// does not belong.
+    /// [`InvalidId`] if it is empty, longer than [`ID_LEN_MAX`] bytes, or has an invalid character.
     pub fn new(text: impl Into<Arc<str>>) -> Result<Self, InvalidId> {
         let text = text.into();
         let legal = |c: char| c.is_alphanumeric() || "_-.:#@".contains(c);
@@ -54,7 +53,7 @@ impl ChildId {
         Self(text.into())
     }
 
-    /// The id that a dynamic supervisor gives to a child that brings none.
+    /// Returns the id that a dynamic supervisor gives to a child without one.
     #[must_use]
     pub fn numbered(number: u64) -> Self {
         Self(format!("#{number}").into())
@@ -65,7 +64,7 @@ impl ChildId {
         self.0.strip_prefix('#')?.parse().ok()
     }
 
-    /// The id as text.
+    /// Returns the id as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -121,7 +120,7 @@ const ANY: &str = "*";
 pub struct Path(Arc<str>);
 
 impl Path {
-    /// The root of a tree.
+    /// Returns the root of a tree.
     #[must_use]
     pub fn root() -> Self {
         Self::default()
@@ -172,7 +171,7 @@ impl Path {
             && ids.next().is_none()
     }
 
-    /// The path of a child.
+    /// Returns the path of a child.
     #[must_use]
     pub fn join(&self, id: &ChildId) -> Self {
         if self.0.is_empty() {
@@ -182,7 +181,7 @@ impl Path {
         }
     }
 
-    /// The path as text; empty for the root.
+    /// Returns the path as text; empty for the root.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -198,7 +197,7 @@ impl Path {
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// The last id, or `root`.
+    /// Returns the last id, or `root`.
     #[must_use]
     pub fn name(&self) -> &str {
         match self.0.rsplit('/').next() {

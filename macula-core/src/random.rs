@@ -1,4 +1,5 @@
-//! Seeded randomness. A machine is given one at birth, so that a seed replays a run.
+//! Seeded randomness. Each machine gets a generator when it is created, so that a seed replays a
+//! run.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -10,7 +11,7 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 pub struct SeededRng(ChaCha8Rng);
 
 impl SeededRng {
-    /// The stream that belongs to `seed`: the same on every machine and in every version.
+    /// Creates the stream of a seed, which is the same on every machine and in every version.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         Self(ChaCha8Rng::seed_from_u64(seed))
@@ -23,12 +24,12 @@ impl SeededRng {
         Self::from_seed(RandomState::new().hash_one("macula"))
     }
 
-    /// The next 64 random bits.
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// A number in `0..bound`, without modulo bias; 0 if `bound` is 0.
+    /// Returns a number in `0..bound`, without modulo bias; 0 if `bound` is 0.
     pub fn gen_range(&mut self, bound: u64) -> u64 {
         // Lemire's multiplication: the high word of a 128-bit product is uniform if the few biased
         // low words are drawn again.
@@ -45,18 +46,18 @@ impl SeededRng {
         }
     }
 
-    /// A number in `0.0..1.0`.
+    /// Returns a number in `0.0..1.0`.
     pub fn gen_f64(&mut self) -> f64 {
         let bits = u32::try_from(self.next_u64() >> 32).unwrap_or(0);
         f64::from(bits) / (f64::from(u32::MAX) + 1.0)
     }
 
-    /// True with the given probability; never for 0, always for 1.
+    /// Returns `true` with the given probability: never for 0, always for 1.
     pub fn gen_bool(&mut self, probability: f64) -> bool {
         self.gen_f64() < probability
     }
 
-    /// A stream of its own for one part of a whole, so that parts do not disturb one another.
+    /// Derives an independent stream, so that one component's draws do not affect those of another.
     #[must_use]
     pub fn split(&mut self) -> Self {
         Self::from_seed(self.next_u64())

@@ -42,7 +42,7 @@ const OUTPUTS_MAX: usize = 100_000;
 const MOMENT_EVENTS_MAX: u64 = 1_000_000;
 
 /// Interval at which a condition is checked, in virtual time.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Address of a machine. The first one is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,7 +62,7 @@ pub struct NodeTime {
 pub enum OutputEffect<M, S> {
     /// A message goes to another node.
     Send(Address, M),
-    /// Something happened that a test wants to know of.
+    /// An event is recorded for the test.
     Seen(S),
     /// Nothing.
     Nothing,
@@ -77,7 +77,7 @@ pub trait MachineAdapter {
     /// Event that is recorded for the test.
     type Seen: Hash + Debug;
 
-    /// A message has arrived.
+    /// Converts a received message to an input.
     fn received(
         from: Address,
         message: Self::Message,
@@ -89,7 +89,7 @@ pub trait MachineAdapter {
         0
     }
 
-    /// The machine wants something done.
+    /// Converts an output to its effect.
     fn effect(
         output: <Self::Machine as Machine>::Output,
     ) -> OutputEffect<Self::Message, Self::Seen>;
@@ -120,7 +120,7 @@ pub struct Sent {
     pub bytes: u64,
 }
 
-/// Something that a test sees.
+/// Event that is recorded for a test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedEvent<S> {
     /// Time since the start of the run.
@@ -148,14 +148,14 @@ enum Event<M> {
     Wake(Address),
     Start(Address),
     Crash,
-    Sever,
-    Mend,
+    Partition,
+    Heal,
 }
 
 impl<M> Event<M> {
     /// Returns `true` for injected faults, which end when a run heals.
-    const fn is_weather(&self) -> bool {
-        matches!(self, Self::Start(_) | Self::Crash | Self::Sever | Self::Mend)
+    const fn is_fault(&self) -> bool {
+        matches!(self, Self::Start(_) | Self::Crash | Self::Partition | Self::Heal)
     }
 }
 
@@ -165,27 +165,27 @@ struct MachineSlot<M> {
     incarnation: u64,
     ahead: Duration,
     /// Key of the machine's deadline in the queue.
-    alarm: Option<(Duration, u64)>,
+    timer: Option<(Duration, u64)>,
 }
 
 /// Function that creates the machines.
 type MachineFactory<M> = Box<dyn FnMut(NodeStart<M>) -> M>;
 
-/// A run.
+/// Simulation run.
 pub struct Sim<N: MachineAdapter> {
     base: Instant,
     now: Duration,
-    numbers: u64,
+    sequence: u64,
     events_now: u64,
     queue: BTreeMap<(Duration, u64), Event<N::Message>>,
-    places: Vec<MachineSlot<N::Machine>>,
+    slots: Vec<MachineSlot<N::Machine>>,
     network: SimulatedLinks,
     faults: Faults,
     entropy: SeededRng,
     make: MachineFactory<N::Machine>,
     trace: Trace,
     seen: Vec<RecordedEvent<N::Seen>>,
-    misconduct: Option<ContractViolation>,
+    violation: Option<ContractViolation>,
     sent: Sent,
 }
 
@@ -193,14 +193,14 @@ impl<N: MachineAdapter> Debug for Sim<N> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Sim")
             .field("now", &self.now)
-            .field("machines", &self.places.len())
+            .field("machines", &self.slots.len())
             .field("faults", &self.faults)
             .finish_non_exhaustive()
     }
 }
 
 impl<N: MachineAdapter> Sim<N> {
-    /// A run with `machines` machines, each made by `make`, now and after each crash.
+    /// Creates a run with `machines` machines. `make` creates each one, now and after each crash.
     pub fn new(
         seed: u64,
         machines: u32,
@@ -209,35 +209,35 @@ impl<N: MachineAdapter> Sim<N> {
     ) -> Self {
         let mut entropy = SeededRng::from_seed(seed);
         let network = SimulatedLinks::new(entropy.split());
-        let place = |_| MachineSlot {
+        let slot = |_| MachineSlot {
             machine: None,
             previous: None,
             incarnation: 0,
             ahead: ZERO,
-            alarm: None,
+            timer: None,
         };
         let mut sim = Self {
             // Only differences to it are ever used.
             base: TokioClock.now(),
             now: ZERO,
-            numbers: 0,
+            sequence: 0,
             events_now: 0,
             queue: BTreeMap::new(),
-            places: (0..machines).map(place).collect(),
+            slots: (0..machines).map(slot).collect(),
             network,
             faults,
             entropy,
             make: Box::new(make),
             trace: Trace::default(),
             seen: Vec::new(),
-            misconduct: None,
+            violation: None,
             sent: Sent::default(),
         };
         for address in sim.addresses() {
             sim.start(address);
         }
-        sim.forecast(faults.crash_every, Event::Crash);
-        sim.forecast(faults.partition_every, Event::Sever);
+        sim.schedule_fault(faults.crash_every, Event::Crash);
+        sim.schedule_fault(faults.partition_every, Event::Partition);
         sim
     }
 
@@ -270,30 +270,30 @@ impl<N: MachineAdapter> Sim<N> {
         self.sent
     }
 
-    /// The virtual time since the beginning.
+    /// Returns the virtual time since the beginning.
     #[must_use]
     pub const fn now(&self) -> Duration {
         self.now
     }
 
-    /// All addresses, whether their machines run or not.
+    /// Returns all addresses, whether their machines run or not.
     #[must_use]
     pub fn addresses(&self) -> Vec<Address> {
-        (0..u32::try_from(self.places.len()).unwrap_or(u32::MAX)).map(Address).collect()
+        (0..u32::try_from(self.slots.len()).unwrap_or(u32::MAX)).map(Address).collect()
     }
 
-    /// A machine that runs.
+    /// Returns the machine at an address, if it runs.
     #[must_use]
     pub fn machine(&self, address: Address) -> Option<&N::Machine> {
-        self.place(address).and_then(|place| place.machine.as_ref())
+        self.slot(address).and_then(|slot| slot.machine.as_ref())
     }
 
-    /// All machines that run, in the order of their addresses.
+    /// Returns all running machines, in the order of their addresses.
     pub fn machines(&self) -> impl Iterator<Item = (Address, &N::Machine)> {
         (0..)
             .map(Address)
-            .zip(&self.places)
-            .filter_map(|(address, place)| place.machine.as_ref().map(|machine| (address, machine)))
+            .zip(&self.slots)
+            .filter_map(|(address, slot)| slot.machine.as_ref().map(|machine| (address, machine)))
     }
 
     /// Returns the events that were recorded since the last call.
@@ -316,28 +316,28 @@ impl<N: MachineAdapter> Sim<N> {
         true
     }
 
-    /// Parts the network: nodes of different groups do not reach each other, and what is under way
-    /// between them is lost. Nodes of no group are a group.
+    /// Partitions the network. Nodes of different groups cannot reach each other, and messages in
+    /// flight between them are lost. The unlisted nodes form one more group.
     pub fn partition(&mut self, groups: &[&[Address]]) {
         self.trace.event(self.now, "sever", groups);
-        self.network.sever(groups);
+        self.network.partition(groups);
     }
 
     /// Ends a partition.
     pub fn heal_partition(&mut self) {
         self.trace.event(self.now, "mend", ());
-        self.network.mend();
+        self.network.heal();
     }
 
     /// Crashes a machine. Its state is passed to the next incarnation.
     pub fn crash(&mut self, address: Address) {
         self.trace.event(self.now, "crash", address);
-        if let Some(place) = self.place_mut(address)
-            && let Some(machine) = place.machine.take()
+        if let Some(slot) = self.slot_mut(address)
+            && let Some(machine) = slot.machine.take()
         {
-            place.previous = Some(machine);
-            if let Some(alarm) = place.alarm.take() {
-                self.queue.remove(&alarm);
+            slot.previous = Some(machine);
+            if let Some(timer) = slot.timer.take() {
+                self.queue.remove(&timer);
             }
         }
     }
@@ -350,39 +350,39 @@ impl<N: MachineAdapter> Sim<N> {
         self.trace.event(self.now, "start", address);
         let ahead = up_to(&mut self.entropy, self.faults.skew_max);
         let entropy = self.entropy.split();
-        let Some(place) = self.place_mut(address) else {
+        let Some(slot) = self.slot_mut(address) else {
             return;
         };
-        place.ahead = ahead;
-        place.incarnation += 1;
-        let (incarnation, previous) = (place.incarnation, place.previous.take());
+        slot.ahead = ahead;
+        slot.incarnation += 1;
+        let (incarnation, previous) = (slot.incarnation, slot.previous.take());
         let moment = self.moment(address);
         let machine = (self.make)(NodeStart { address, incarnation, moment, entropy, previous });
-        if let Some(place) = self.place_mut(address) {
-            place.machine = Some(machine);
+        if let Some(slot) = self.slot_mut(address) {
+            slot.machine = Some(machine);
         }
         self.drive(address, |_, _| {});
     }
 
-    /// Begins other weather. Machines that are down still start, and a partition still ends.
+    /// Replaces the faults. Machines that are down still start, and a partition still ends.
     pub fn set_faults(&mut self, faults: Faults) {
         self.faults = faults;
-        self.queue.retain(|_, event| !matches!(event, Event::Crash | Event::Sever));
-        self.forecast(faults.crash_every, Event::Crash);
-        self.forecast(faults.partition_every, Event::Sever);
+        self.queue.retain(|_, event| !matches!(event, Event::Crash | Event::Partition));
+        self.schedule_fault(faults.crash_every, Event::Crash);
+        self.schedule_fault(faults.partition_every, Event::Partition);
     }
 
     /// Ends all faults: the network is whole, and every machine runs. What was lost stays lost.
     pub fn heal(&mut self) {
         self.faults = Faults::NONE;
-        self.queue.retain(|_, event| !event.is_weather());
+        self.queue.retain(|_, event| !event.is_fault());
         self.heal_partition();
         for address in self.addresses() {
             self.start(address);
         }
     }
 
-    /// Runs until a moment of virtual time, since the beginning; what is due then is done.
+    /// Runs until a virtual time since the start, including the events that are due at that time.
     ///
     /// # Errors
     ///
@@ -390,10 +390,10 @@ impl<N: MachineAdapter> Sim<N> {
     pub fn run_until(&mut self, end: Duration) -> Result<(), ContractViolation> {
         while self.step(end) {}
         self.advance(end);
-        self.misconduct.map_or(Ok(()), Err)
+        self.violation.map_or(Ok(()), Err)
     }
 
-    /// Runs until no event is pending, for `within` at most. Returns `true` if none is left.
+    /// Runs until no event is pending, for `timeout` at most. Returns `true` if none is left.
     ///
     /// Machines with a periodic deadline always have one, and so has a run under crashes or
     /// partitions.
@@ -401,13 +401,13 @@ impl<N: MachineAdapter> Sim<N> {
     /// # Errors
     ///
     /// As [`run_until`](Self::run_until).
-    pub fn run_until_idle(&mut self, within: Duration) -> Result<bool, ContractViolation> {
-        let end = self.now + within;
+    pub fn run_until_idle(&mut self, timeout: Duration) -> Result<bool, ContractViolation> {
+        let end = self.now + timeout;
         while self.step(end) {}
-        self.misconduct.map_or(Ok(self.queue.is_empty()), Err)
+        self.violation.map_or(Ok(self.queue.is_empty()), Err)
     }
 
-    /// Runs until a condition holds, for `within` at most. Returns the time that it took, or `None`
+    /// Runs until a condition holds, for `timeout` at most. Returns the time that it took, or `None`
     /// after a timeout.
     ///
     /// The condition is checked every ten milliseconds of virtual time.
@@ -417,7 +417,7 @@ impl<N: MachineAdapter> Sim<N> {
     /// As [`run_until`](Self::run_until).
     pub fn run_until_holds(
         &mut self,
-        within: Duration,
+        timeout: Duration,
         mut holds: impl FnMut(&Self) -> bool,
     ) -> Result<Option<Duration>, ContractViolation> {
         let begin = self.now;
@@ -425,16 +425,16 @@ impl<N: MachineAdapter> Sim<N> {
             if holds(self) {
                 return Ok(Some(self.now - begin));
             }
-            if self.now - begin >= within {
+            if self.now - begin >= timeout {
                 return Ok(None);
             }
-            self.run_until(self.now + LOOK_EVERY)?;
+            self.run_until(self.now + POLL_INTERVAL)?;
         }
     }
 
     /// Handles the next event that is due by `end`. Returns `false` if there is none.
     fn step(&mut self, end: Duration) -> bool {
-        if self.misconduct.is_some() {
+        if self.violation.is_some() {
             return false;
         }
         let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) else {
@@ -447,17 +447,17 @@ impl<N: MachineAdapter> Sim<N> {
             Event::Deliver { from, to, message } => self.deliver(from, to, message),
             Event::Wake(address) => self.wake(address),
             Event::Start(address) => self.start(address),
-            Event::Crash => self.crash_someone(),
-            Event::Sever => {
+            Event::Crash => self.crash_random(),
+            Event::Partition => {
                 self.trace.event(self.now, "sever", ());
                 let addresses = self.addresses();
-                self.network.sever_at_random(addresses.into_iter());
+                self.network.partition_at_random(addresses.into_iter());
                 let lasts = up_to(&mut self.entropy, self.faults.partition_max);
-                self.schedule(lasts, Event::Mend);
+                self.schedule(lasts, Event::Heal);
             }
-            Event::Mend => {
+            Event::Heal => {
                 self.heal_partition();
-                self.forecast(self.faults.partition_every, Event::Sever);
+                self.schedule_fault(self.faults.partition_every, Event::Partition);
             }
         }
         true
@@ -478,74 +478,74 @@ impl<N: MachineAdapter> Sim<N> {
 
     fn wake(&mut self, address: Address) {
         self.trace.event(self.now, "wake", address);
-        if let Some(place) = self.place_mut(address) {
-            place.alarm = None;
+        if let Some(slot) = self.slot_mut(address) {
+            slot.timer = None;
         }
         if self.events_now > MOMENT_EVENTS_MAX {
-            self.accuse(address, "keeps an expired deadline");
+            self.report_violation(address, "keeps an expired deadline");
             return;
         }
         self.drive(address, Machine::handle_timeout);
     }
 
-    /// Holds a machine to its law: before its deadline, it does nothing.
+    /// Checks that a machine does nothing if it is woken before its deadline.
     fn wake_early(&mut self, address: Address) {
         let now = self.base + self.now;
-        let machine = self.place_mut(address).and_then(|place| place.machine.as_mut());
+        let machine = self.slot_mut(address).and_then(|slot| slot.machine.as_mut());
         if let Some(machine) = machine
             && machine.poll_timeout().is_none_or(|(at, _)| at > now)
         {
             let due = machine.poll_timeout();
             machine.handle_timeout(now);
             if machine.poll_output().is_some() || machine.poll_timeout() != due {
-                self.accuse(address, "acted before its deadline");
+                self.report_violation(address, "acted before its deadline");
             }
         }
     }
 
-    fn crash_someone(&mut self) {
-        let count = u64::try_from(self.places.len()).unwrap_or(u64::MAX);
+    fn crash_random(&mut self) {
+        let count = u64::try_from(self.slots.len()).unwrap_or(u64::MAX);
         let address = Address(u32::try_from(self.entropy.gen_range(count)).unwrap_or(0));
         if self.machine(address).is_some() {
             self.crash(address);
             let down = up_to(&mut self.entropy, self.faults.down_max);
             self.schedule(down, Event::Start(address));
         }
-        self.forecast(self.faults.crash_every, Event::Crash);
+        self.schedule_fault(self.faults.crash_every, Event::Crash);
     }
 
-    /// Lets a machine do something, takes its outputs, and sees to its deadline.
-    fn drive(&mut self, address: Address, what: impl FnOnce(&mut N::Machine, Instant)) {
+    /// Runs an action on a machine, applies its outputs, and schedules its deadline.
+    fn drive(&mut self, address: Address, action: impl FnOnce(&mut N::Machine, Instant)) {
         let now = self.base + self.now;
-        let Some(place) = self.places.get_mut(index(address)) else {
+        let Some(slot) = self.slots.get_mut(index(address)) else {
             return;
         };
-        let Some(machine) = place.machine.as_mut() else {
+        let Some(machine) = slot.machine.as_mut() else {
             return;
         };
-        what(machine, now);
+        action(machine, now);
         let outputs: Vec<_> =
             std::iter::from_fn(|| machine.poll_output()).take(OUTPUTS_MAX).collect();
         let due = machine.poll_timeout().map(|(at, _reason)| at);
-        if let Some(alarm) = place.alarm.take() {
-            self.queue.remove(&alarm);
+        if let Some(timer) = slot.timer.take() {
+            self.queue.remove(&timer);
         }
         if outputs.len() == OUTPUTS_MAX {
-            self.accuse(address, "produces outputs without end");
+            self.report_violation(address, "produces outputs without end");
         }
         for output in outputs {
-            self.carry_out(address, N::effect(output));
+            self.apply_effect(address, N::effect(output));
         }
         if let Some(due) = due {
             let wait = due.saturating_duration_since(now);
-            let alarm = Some(self.schedule(wait, Event::Wake(address)));
-            if let Some(place) = self.place_mut(address) {
-                place.alarm = alarm;
+            let timer = Some(self.schedule(wait, Event::Wake(address)));
+            if let Some(slot) = self.slot_mut(address) {
+                slot.timer = timer;
             }
         }
     }
 
-    fn carry_out(&mut self, from: Address, effect: OutputEffect<N::Message, N::Seen>) {
+    fn apply_effect(&mut self, from: Address, effect: OutputEffect<N::Message, N::Seen>) {
         match effect {
             OutputEffect::Send(to, message) => {
                 self.trace.event(self.now, "send", (from, to, &message));
@@ -564,9 +564,9 @@ impl<N: MachineAdapter> Sim<N> {
         }
     }
 
-    /// Foretells something that happens every so often: after zero to two times the mean.
-    fn forecast(&mut self, every: Option<Duration>, event: Event<N::Message>) {
-        if let Some(mean) = every {
+    /// Schedules a recurring fault, after zero to two times its mean interval.
+    fn schedule_fault(&mut self, mean_interval: Option<Duration>, event: Event<N::Message>) {
+        if let Some(mean) = mean_interval {
             // Not at once, or a mean of zero would stop time.
             let wait = up_to(&mut self.entropy, mean * 2).max(Duration::from_micros(1));
             self.schedule(wait, event);
@@ -574,8 +574,8 @@ impl<N: MachineAdapter> Sim<N> {
     }
 
     fn schedule(&mut self, wait: Duration, event: Event<N::Message>) -> (Duration, u64) {
-        self.numbers += 1;
-        let key = (self.now + wait, self.numbers);
+        self.sequence += 1;
+        let key = (self.now + wait, self.sequence);
         self.queue.insert(key, event);
         key
     }
@@ -587,21 +587,21 @@ impl<N: MachineAdapter> Sim<N> {
         }
     }
 
-    fn accuse(&mut self, address: Address, what: &'static str) {
-        self.misconduct.get_or_insert(ContractViolation { at: self.now, address, what });
+    fn report_violation(&mut self, address: Address, what: &'static str) {
+        self.violation.get_or_insert(ContractViolation { at: self.now, address, what });
     }
 
     fn moment(&self, address: Address) -> NodeTime {
-        let ahead = self.place(address).map_or(ZERO, |place| place.ahead);
+        let ahead = self.slot(address).map_or(ZERO, |slot| slot.ahead);
         NodeTime { now: self.base + self.now, since_epoch: EPOCH + self.now + ahead }
     }
 
-    fn place(&self, address: Address) -> Option<&MachineSlot<N::Machine>> {
-        self.places.get(index(address))
+    fn slot(&self, address: Address) -> Option<&MachineSlot<N::Machine>> {
+        self.slots.get(index(address))
     }
 
-    fn place_mut(&mut self, address: Address) -> Option<&mut MachineSlot<N::Machine>> {
-        self.places.get_mut(index(address))
+    fn slot_mut(&mut self, address: Address) -> Option<&mut MachineSlot<N::Machine>> {
+        self.slots.get_mut(index(address))
     }
 }
 

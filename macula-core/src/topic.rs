@@ -22,7 +22,7 @@ const SEPARATOR: char = '.';
 /// Wildcard for exactly one segment.
 const ANY: &str = "*";
 
-/// All the rest.
+/// Wildcard for all remaining segments.
 const REST: &str = "**";
 
 /// Error for an invalid topic or pattern.
@@ -30,7 +30,7 @@ const REST: &str = "**";
 #[non_exhaustive]
 #[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]
 pub enum InvalidTopic {
-    /// Nothing was given.
+    /// The text is empty.
     #[error("a topic must not be empty")]
     Empty,
     /// Too many bytes.
@@ -61,8 +61,8 @@ pub enum InvalidTopic {
 
 /// Returns a hint for a pattern of NATS or MQTT, and nothing for any other text.
 fn hint(text: &str) -> String {
-    let here = pattern_here(text);
-    here.map(|here| format!("; as a pattern, write {here:?}")).unwrap_or_default()
+    let translated = pattern_here(text);
+    translated.map(|translated| format!("; as a pattern, write {translated:?}")).unwrap_or_default()
 }
 
 /// Name of a single topic or procedure.
@@ -96,9 +96,9 @@ pub struct Pattern(Arc<str>);
 pub enum Segment<'a> {
     /// Exactly this segment.
     Exact(&'a str),
-    /// Any one.
+    /// Any single segment.
     Any,
-    /// All the rest, be it nothing.
+    /// All remaining segments, or none.
     Rest,
 }
 
@@ -113,18 +113,18 @@ impl<'a> From<&'a str> for Segment<'a> {
 }
 
 impl Topic {
-    /// The topic as text.
+    /// Returns the topic as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The segments.
+    /// Returns the segments.
     pub fn segments(&self) -> impl Iterator<Item = &str> {
         self.0.split(SEPARATOR)
     }
 
-    /// The topics above it and it itself, the shortest first: `a`, `a.b`, `a.b.c`.
+    /// Returns the topic and its ancestors, the shortest first: `a`, `a.b`, `a.b.c`.
     pub fn prefixes(&self) -> impl Iterator<Item = &str> {
         let ends = self.0.match_indices(SEPARATOR).map(|(at, _)| at);
         ends.chain([self.0.len()]).filter_map(|end| self.0.get(..end))
@@ -141,13 +141,13 @@ impl std::ops::Deref for Topic {
 }
 
 impl Pattern {
-    /// The pattern as text.
+    /// Returns the pattern as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The segments.
+    /// Returns the segments.
     pub fn segments(&self) -> impl Iterator<Item = Segment<'_>> {
         self.0.split(SEPARATOR).map(Segment::from)
     }
@@ -179,7 +179,7 @@ impl Pattern {
         self.covers_all(other.segments())
     }
 
-    /// Likewise, for a pattern or a name that is given by its segments.
+    /// As [`covers`](Self::covers), for a pattern or a name that is given by its segments.
     pub fn covers_all<'a>(&self, mut others: impl Iterator<Item = Segment<'a>>) -> bool {
         for segment in self.segments() {
             match (segment, others.next()) {
@@ -227,12 +227,12 @@ fn check(text: &str, has_wildcards: bool) -> Result<(), InvalidTopic> {
         return Err(InvalidTopic::TooDeep(owned(), count));
     }
     let legal = |c: char| c.is_alphanumeric() || "_-:#@/".contains(c);
-    for (place, segment) in text.split(SEPARATOR).enumerate() {
+    for (index, segment) in text.split(SEPARATOR).enumerate() {
         match Segment::from(segment) {
             Segment::Any | Segment::Rest if !has_wildcards => {
                 return Err(InvalidTopic::Wildcard(owned()));
             }
-            Segment::Rest if place + 1 < count => return Err(InvalidTopic::RestNotLast(owned())),
+            Segment::Rest if index + 1 < count => return Err(InvalidTopic::RestNotLast(owned())),
             Segment::Any | Segment::Rest => {}
             Segment::Exact("") => return Err(InvalidTopic::EmptySegment(owned())),
             Segment::Exact(exact) => match exact.chars().find(|c| !legal(*c)) {
@@ -307,12 +307,12 @@ pub fn pattern_here(text: &str) -> Option<String> {
     let is_partial = |segment: &str| segment.contains("/*") || segment.contains("*/");
     let is_foreign = segments().any(|segment| ["#", ">", "+"].contains(&segment))
         || text.split('.').any(is_partial);
-    let here = |segment| match segment {
+    let translated = |segment| match segment {
         "#" | ">" => "**",
         "+" => "*",
         other => other,
     };
-    let mut pattern: Vec<&str> = segments().map(here).collect();
+    let mut pattern: Vec<&str> = segments().map(translated).collect();
     if let Some(any) = pattern.iter().position(|segment| *segment == "**") {
         pattern.truncate(any + 1);
     }
@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     fn pattern_of_other_systems_is_translated() {
-        for (theirs, here) in [
+        for (theirs, translated) in [
             ("#", "**"),
             (">", "**"),
             ("home/#", "home.**"),
@@ -448,7 +448,7 @@ mod tests {
             ("#.home", "**"),
             ("a/#/b", "a.**"),
         ] {
-            assert_eq!(pattern_here(theirs).as_deref(), Some(here), "{theirs}");
+            assert_eq!(pattern_here(theirs).as_deref(), Some(translated), "{theirs}");
         }
         for own in ["node/ping.*", "home.*", "home.**", "home/kitchen", "room#1.a+b", "home"] {
             assert_eq!(pattern_here(own), None, "{own}");

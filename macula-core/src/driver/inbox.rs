@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use super::Wake;
 
-/// The input that a full inbox gives back.
+/// Error of a full queue, with the refused input.
 #[derive(thiserror::Error)]
 #[error("the input queue is full ({len_max} inputs); the input was refused")]
 pub struct InputQueueFull<I> {
@@ -28,17 +28,17 @@ impl<I> Debug for InputQueueFull<I> {
     }
 }
 
-/// A shared queue of inputs for one shell. Clones are the same queue.
+/// A shared queue of inputs for one actor. Clones are the same queue.
 pub struct InputQueue<I>(Arc<Shared<I>>);
 
 struct Shared<I> {
     queue: Mutex<VecDeque<I>>,
     len_max: usize,
     /// True from a wake-up until the actor has handled all inputs.
-    rung: AtomicBool,
+    wake_pending: AtomicBool,
     actor: OnceLock<ActorRef<Wake>>,
     /// Wakes an actor that drives its machine from `post_stop`, where ractor delivers no messages.
-    last_bell: Notify,
+    stop_wake: Notify,
 }
 
 impl<I> Clone for InputQueue<I> {
@@ -54,23 +54,23 @@ impl<I> Debug for InputQueue<I> {
 }
 
 impl<I> InputQueue<I> {
-    /// An inbox whose outside lanes are refused once `len_max` inputs wait.
+    /// Creates a queue that refuses external inputs once `len_max` inputs wait.
     #[must_use]
     pub fn new(len_max: usize) -> Self {
         Self(Arc::new(Shared {
             queue: Mutex::new(VecDeque::new()),
             len_max,
-            rung: AtomicBool::new(false),
+            wake_pending: AtomicBool::new(false),
             actor: OnceLock::new(),
-            last_bell: Notify::new(),
+            stop_wake: Notify::new(),
         }))
     }
 
-    /// Takes an input from outside.
+    /// Queues an external input.
     ///
     /// # Errors
     ///
-    /// [`InputQueueFull`], with the input, if as many as the bound already wait.
+    /// [`InputQueueFull`], with the input, if the queue is full.
     pub fn try_push(&self, input: I) -> Result<(), InputQueueFull<I>> {
         let mut queue = self.0.queue.lock();
         if queue.len() >= self.0.len_max {
@@ -82,8 +82,8 @@ impl<I> InputQueue<I> {
         Ok(())
     }
 
-    /// Takes an input whose number is bounded by something else: an answer to an output, or the
-    /// end of a child.
+    /// Queues an input whose number is limited elsewhere, such as the result of an output or the
+    /// exit of a child.
     pub fn push_unbounded(&self, input: I) {
         self.0.queue.lock().push_back(input);
         self.wake();
@@ -91,14 +91,14 @@ impl<I> InputQueue<I> {
 
     /// Wakes the actor, unless a wake-up is pending.
     pub fn wake(&self) {
-        if !self.0.rung.swap(true, Ordering::AcqRel) {
+        if !self.0.wake_pending.swap(true, Ordering::AcqRel) {
             fence(Ordering::SeqCst);
             if let Some(actor) = self.0.actor.get() {
-                // A stopped shell needs no wake-up. In `post_stop`, it waits for `last_bell`
+                // A stopped actor needs no wake-up. In `post_stop`, it waits for `stop_wake`
                 // instead.
                 drop(actor.send_message(Wake));
             }
-            self.0.last_bell.notify_one();
+            self.0.stop_wake.notify_one();
         }
     }
 
@@ -119,7 +119,7 @@ impl<I> InputQueue<I> {
         // than never.
         let is_first = self.0.actor.set(actor.clone()).is_ok();
         fence(Ordering::SeqCst);
-        if is_first && self.0.rung.load(Ordering::Acquire) {
+        if is_first && self.0.wake_pending.load(Ordering::Acquire) {
             drop(actor.send_message(Wake));
         }
     }
@@ -130,11 +130,11 @@ impl<I> InputQueue<I> {
 
     /// Makes the next input send a wake-up again. Returns `true` if inputs may have come since the
     /// last wake-up.
-    pub(super) fn answer_bell(&self) -> bool {
-        self.0.rung.swap(false, Ordering::AcqRel)
+    pub(super) fn take_wake_pending(&self) -> bool {
+        self.0.wake_pending.swap(false, Ordering::AcqRel)
     }
 
-    pub(super) async fn rung(&self) {
-        self.0.last_bell.notified().await;
+    pub(super) async fn woken(&self) {
+        self.0.stop_wake.notified().await;
     }
 }

@@ -126,7 +126,7 @@ async fn pass(ms: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_handles_inputs_in_order_including_those_queued_before_start() {
+async fn machine_actor_handles_inputs_in_order_including_those_queued_before_start() {
     let stage = stage(8, &[Tell::Note(1000), Tell::Note(1001)]).await;
     stage.inbox.push_unbounded(Tell::Note(1002));
     stage.inbox.try_push(Tell::Note(1003)).unwrap();
@@ -137,7 +137,7 @@ async fn shell_handles_inputs_in_order_including_those_queued_before_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_runs_initial_outputs_and_deadline_without_input() {
+async fn machine_actor_runs_initial_outputs_and_deadline_without_input() {
     let born = TokioClock.now();
     let due = Some(born + Duration::from_millis(5));
     let toy = Toy { born, due, said: VecDeque::from([Said::Note(7)]) };
@@ -149,7 +149,7 @@ async fn shell_runs_initial_outputs_and_deadline_without_input() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_continues_after_a_full_batch_of_inputs() {
+async fn machine_actor_continues_after_a_full_batch_of_inputs() {
     let stage = stage(8, &[]).await;
     for note in 1000..3000 {
         stage.inbox.push_unbounded(Tell::Note(note));
@@ -177,7 +177,7 @@ impl Actor for Deaf {
     async fn handle(
         &self,
         _myself: ActorRef<Wake>,
-        _bell: Wake,
+        _wake: Wake,
         bells: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         bells.fetch_add(1, Ordering::Relaxed);
@@ -196,12 +196,12 @@ async fn input_queue_wakes_actor_once_for_many_inputs() {
         (0..1000).for_each(|input| inbox.push_unbounded(input));
         pass(1).await;
         assert_eq!(bells.load(Ordering::Relaxed), answered);
-        inbox.answer_bell();
+        inbox.take_wake_pending();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_fires_deadline_on_time_and_once() {
+async fn machine_actor_fires_deadline_on_time_and_once() {
     let stage = stage(8, &[Tell::Wake(70)]).await;
     pass(69).await;
     assert_eq!(*stage.heard.lock(), []);
@@ -212,7 +212,7 @@ async fn shell_fires_deadline_on_time_and_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_ignores_wakeup_of_postponed_deadline() {
+async fn machine_actor_ignores_wakeup_of_postponed_deadline() {
     let stage = stage(8, &[Tell::Wake(50)]).await;
     pass(10).await;
     stage.inbox.push_unbounded(Tell::Wake(100));
@@ -228,7 +228,7 @@ async fn shell_ignores_wakeup_of_postponed_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_replaces_later_deadline_with_earlier_one() {
+async fn machine_actor_replaces_later_deadline_with_earlier_one() {
     let stage = stage(8, &[Tell::Wake(500)]).await;
     pass(10).await;
     stage.inbox.push_unbounded(Tell::Wake(5));
@@ -249,7 +249,7 @@ async fn input_queue_returns_refused_input_when_full() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_drives_machine_until_it_finishes_after_stop() {
+async fn machine_actor_drives_machine_until_it_finishes_after_stop() {
     let stage = stage(8, &[]).await;
     stage.actor.stop(None);
     stage.task.await.unwrap();
@@ -258,7 +258,7 @@ async fn shell_drives_machine_until_it_finishes_after_stop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shell_stops_actor_when_machine_finishes() {
+async fn machine_actor_stops_actor_when_machine_finishes() {
     let stage = stage(8, &[Tell::End]).await;
     stage.task.await.unwrap();
     assert_eq!(stage.heard.lock().last(), Some(&Said::Finished));

@@ -13,7 +13,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certific
 use zeroize::Zeroizing;
 
 use super::certificate::{
-    Certificate, MalformedCertificate, RESERVES_OPERATIONS, ROLE, Validity, read_pem,
+    Certificate, ED25519_SPKI, MalformedCertificate, RESERVES_OPERATIONS, ROLE, Validity, read_pem,
 };
 use super::keypair::{InvalidKey, Keypair, NoEntropy};
 use super::node_id::NodeId;
@@ -23,9 +23,6 @@ const NAME_LEN_MAX: usize = 64;
 
 /// PEM label of a revocation list.
 const CRL_LABEL: &str = "X509 CRL";
-
-/// DER encoding of an Ed25519 public key, up to the key bytes (RFC 8410).
-const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0];
 
 /// Error for an invalid name of a realm or a role.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,9 +42,9 @@ pub enum IssueError {
         crate::clock::format_date(*.not_before), crate::clock::format_date(*.not_after)
     )]
     Validity {
-        /// From when.
+        /// Start of the validity, in seconds since the Unix epoch.
         not_before: u64,
-        /// To when.
+        /// End of the validity, in seconds since the Unix epoch.
         not_after: u64,
     },
     /// No randomness for a serial number.
@@ -62,7 +59,7 @@ pub enum IssueError {
     /// Certificate for another key than the authority's, or without the right to issue others.
     #[error("the authority certificate belongs to another key, or is not a CA certificate")]
     NoAuthority,
-    /// The library refused.
+    /// Error of the cryptographic library.
     #[error("cannot create the certificate or list: {0}")]
     Library(String),
 }
@@ -73,16 +70,16 @@ impl From<rcgen::Error> for IssueError {
     }
 }
 
-/// A certificate that is taken back.
+/// Revocation of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revocation {
     /// Serial number of the certificate.
     pub serial: Vec<u8>,
-    /// Since when, since the Unix epoch.
+    /// Time of the revocation, since the Unix epoch.
     pub at: Duration,
 }
 
-/// A realm's authority: it issues certificates for the realm's nodes, and takes them back.
+/// Certificate authority of a realm, which issues and revokes the certificates of its nodes.
 pub struct Authority {
     realm: String,
     key: Keypair,
@@ -96,7 +93,7 @@ impl Debug for Authority {
 }
 
 impl Authority {
-    /// A new authority for a realm, with a key of its own.
+    /// Creates the authority of a realm, with a new key.
     ///
     /// # Errors
     ///
@@ -105,7 +102,7 @@ impl Authority {
         Self::with_key(realm, Keypair::generate()?, valid)
     }
 
-    /// A new authority with a given key.
+    /// Creates an authority with a given key.
     ///
     /// # Errors
     ///
@@ -114,8 +111,8 @@ impl Authority {
         Self::create(realm, key, valid, &[])
     }
 
-    /// A new authority with a given key, whose realm [reserves operations](Certificate::reserves_operations)
-    /// for operators.
+    /// Creates an authority with a given key, whose realm [reserves
+    /// operations](Certificate::reserves_operations) for operators.
     ///
     /// # Errors
     ///
@@ -165,20 +162,20 @@ impl Authority {
     pub fn with_certificate(certificate: &str, key: Keypair) -> Result<Self, IssueError> {
         let certificate = Certificate::read_pem_bundle(certificate)?;
         let certificate = certificate.into_iter().next().ok_or(MalformedCertificate::Empty)?;
-        let facts = certificate.parse()?;
-        if facts.node_id != key.node_id() || !facts.is_ca {
+        let fields = certificate.parse()?;
+        if fields.node_id != key.node_id() || !fields.is_ca {
             return Err(IssueError::NoAuthority);
         }
-        Ok(Self { realm: facts.common_name, key, certificate })
+        Ok(Self { realm: fields.common_name, key, certificate })
     }
 
-    /// The realm's name.
+    /// Returns the realm's name.
     #[must_use]
     pub fn realm(&self) -> &str {
         &self.realm
     }
 
-    /// The certificate that nodes of the realm have to know.
+    /// Returns the certificate that nodes of the realm have to know.
     #[must_use]
     pub const fn certificate(&self) -> &Certificate {
         &self.certificate
@@ -203,9 +200,9 @@ impl Authority {
     ///
     /// [`MalformedCertificate`].
     pub fn has_issued(&self, certificate: &Certificate) -> Result<bool, MalformedCertificate> {
-        let (own, facts) = (self.certificate.parse()?, certificate.parse()?);
-        Ok(!facts.is_ca
-            && facts.issuer == own.subject
+        let (own, fields) = (self.certificate.parse()?, certificate.parse()?);
+        Ok(!fields.is_ca
+            && fields.issuer == own.subject
             && certificate.is_signed_by(self.key.node_id()))
     }
 
@@ -221,7 +218,7 @@ impl Authority {
         roles: &[&str],
     ) -> Result<Certificate, IssueError> {
         let params = leaf(node, valid, roles)?;
-        let spki = [&SPKI_PREFIX[..], node.as_bytes()].concat();
+        let spki = [&ED25519_SPKI[..], node.as_bytes()].concat();
         let spki = SubjectPublicKeyInfo::from_der(&spki)?;
         let issued = params.signed_by(&spki, &self.issuer()?)?;
         Ok(Certificate::from_der(issued.der().to_vec())?)
@@ -260,8 +257,8 @@ impl Authority {
         Ok(list.signed_by(&self.issuer()?)?.der().to_vec())
     }
 
-    /// The greatest number of this authority's revocation lists among these, which are in DER; 0 if there is
-    /// none. The next list needs a greater one.
+    /// Returns the greatest number among the given DER revocation lists that this authority issued,
+    /// or 0 if there is none. The next list needs a greater one.
     #[must_use]
     pub fn last_list_number(&self, lists: &[Vec<u8>]) -> u64 {
         let Ok((_, own)) = X509Certificate::from_der(self.certificate.der()) else { return 0 };
@@ -279,7 +276,7 @@ impl Authority {
     }
 }
 
-/// A certificate that only its node vouches for: for trust by node id and by pin.
+/// Creates a self-signed certificate, for trust by node id or by pin.
 ///
 /// # Errors
 ///
@@ -289,7 +286,7 @@ pub fn self_signed(key: &Keypair, valid: Validity) -> Result<Certificate, IssueE
     Ok(Certificate::from_der(issued.der().to_vec())?)
 }
 
-/// A revocation list in PEM.
+/// Encodes a revocation list in PEM.
 #[must_use]
 pub fn crl_to_pem(der: &[u8]) -> String {
     pem::encode(&pem::Pem::new(CRL_LABEL, der))
@@ -353,7 +350,7 @@ fn params(common_name: &str, valid: Validity) -> Result<CertificateParams, Issue
     let mut serial = [0_u8; 16];
     getrandom::fill(&mut serial).map_err(|error| NoEntropy(error.to_string()))?;
     if let Some(first) = serial.first_mut() {
-        // Positive, and as long for one as for another.
+        // Every serial number is positive, and has the same length.
         *first = 0x40 | (*first & 0x3f);
     }
     let mut subject = DistinguishedName::new();

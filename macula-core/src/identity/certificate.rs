@@ -30,7 +30,7 @@ pub(super) const RESERVES_OPERATIONS: &str = "macula:rule:operator";
 /// Time by which a certificate's validity begins before its issue, because clocks differ.
 const SKEW: Duration = Duration::from_secs(300);
 
-/// From when to when, since the Unix epoch. Both ends belong to it.
+/// Validity period, in times since the Unix epoch. Both ends are included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     /// The first second.
@@ -40,7 +40,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// From five minutes before now, because clocks differ, for a lifetime from now on.
+    /// Returns the period that ends `lifetime` after now. It begins five minutes before now,
+    /// because clocks differ.
     #[must_use]
     pub fn from_now(now: Duration, lifetime: Duration) -> Self {
         Self { not_before: now.saturating_sub(SKEW), not_after: now.saturating_add(lifetime) }
@@ -54,13 +55,13 @@ pub enum MalformedCertificate {
     /// Empty input.
     #[error("the input is empty")]
     Empty,
-    /// The text holds none.
+    /// Text without an item of the expected type.
     #[error("no complete {0} found")]
     Nothing(&'static str),
-    /// The text holds some, and some that are cut off or damaged.
+    /// Text in which some items are truncated or damaged.
     #[error("only {whole} of {begun} {what}s are complete: the text is damaged or cut off")]
     Damaged {
-        /// Of what.
+        /// Type of the items.
         what: &'static str,
         /// Number of items that begin in the text.
         begun: usize,
@@ -72,7 +73,7 @@ pub enum MalformedCertificate {
     TooLong {
         /// Size of the input.
         len: usize,
-        /// Of what.
+        /// Unit of the size.
         unit: &'static str,
         /// Maximum size.
         max: usize,
@@ -94,14 +95,14 @@ pub enum MalformedCertificate {
     Pem(String),
 }
 
-/// A certificate in DER. That it is one shows only in its [facts](Self::parse).
+/// Certificate in DER. The bytes are validated only when they are [parsed](Self::parse).
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Certificate(Vec<u8>);
 
 impl Debug for Certificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.parse() {
-            Ok(facts) => f.debug_tuple("Certificate").field(&facts.subject).finish(),
+            Ok(fields) => f.debug_tuple("Certificate").field(&fields.subject).finish(),
             Err(_malformed) => f.debug_tuple("Certificate").field(&self.0.len()).finish(),
         }
     }
@@ -118,9 +119,9 @@ pub struct X509Fields {
     pub validity: Validity,
     /// Distinguished name of the issuer.
     pub issuer: String,
-    /// For whom, as a distinguished name.
+    /// Distinguished name of the subject.
     pub subject: String,
-    /// The common name in it; empty if it has none.
+    /// Common name of the subject, or empty if it has none.
     pub common_name: String,
     /// The roles that its issuer gave to the node.
     pub roles: Vec<String>,
@@ -131,7 +132,7 @@ pub struct X509Fields {
 }
 
 impl Certificate {
-    /// Takes what may be a certificate.
+    /// Wraps the bytes of a certificate, without parsing them.
     ///
     /// # Errors
     ///
@@ -253,7 +254,7 @@ impl Certificate {
         })
     }
 
-    /// The pin of its key.
+    /// Returns the pin of the certified key.
     ///
     /// # Errors
     ///
@@ -312,7 +313,7 @@ pub struct InvalidPin(String);
 pub struct SpkiPin([u8; 32]);
 
 /// The `SubjectPublicKeyInfo` of an Ed25519 key in DER, up to the key (RFC 8410, section 4).
-const ED25519_SPKI: [u8; 12] =
+pub(super) const ED25519_SPKI: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 impl From<NodeId> for SpkiPin {

@@ -39,7 +39,7 @@ pub enum EncryptKeyError {
     /// No randomness for the salt.
     #[error(transparent)]
     NoEntropy(#[from] NoEntropy),
-    /// The library refused.
+    /// Error of the cryptographic library.
     #[error("cannot encrypt the key: {0}")]
     Library(String),
 }

@@ -25,7 +25,7 @@ impl Envelope {
     #[must_use]
     pub fn sign(keypair: &Keypair, context: &str, body: impl Into<Bytes>) -> Self {
         let body = body.into();
-        let signature = keypair.sign(&signed(context, &body));
+        let signature = keypair.sign(&signed_bytes(context, &body));
         Self { author: keypair.node_id(), body, signature }
     }
 
@@ -36,13 +36,13 @@ impl Envelope {
         self.author
     }
 
-    /// The body, if its author has signed it for this context.
+    /// Returns the body, if its author has signed it for this context.
     ///
     /// # Errors
     ///
     /// [`BadSignature`] if not.
     pub fn verify(&self, context: &str) -> Result<&Bytes, BadSignature> {
-        self.author.verify(&signed(context, &self.body), &self.signature)?;
+        self.author.verify(&signed_bytes(context, &self.body), &self.signature)?;
         Ok(&self.body)
     }
 
@@ -54,7 +54,7 @@ impl Envelope {
     }
 }
 
-fn signed(context: &str, body: &[u8]) -> Vec<u8> {
+fn signed_bytes(context: &str, body: &[u8]) -> Vec<u8> {
     let len = u64::try_from(context.len()).unwrap_or(u64::MAX).to_be_bytes();
     [DOMAIN, &len, context.as_bytes(), body].concat()
 }

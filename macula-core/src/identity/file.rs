@@ -31,7 +31,7 @@ const PUBLIC_MODE: u32 = 0o644;
 #[non_exhaustive]
 #[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]
 pub enum FileError {
-    /// The system refused.
+    /// I/O error.
     #[error("{}: cannot {what}: {source}", path.display())]
     Io {
         /// Path of the file.
@@ -41,7 +41,7 @@ pub enum FileError {
         /// Underlying error.
         source: std::io::Error,
     },
-    /// The system refused to write it.
+    /// I/O error while the file was written.
     #[error("{}: cannot {what}: {source}; an existing file is unchanged", path.display())]
     Write {
         /// Path of the file.
@@ -57,7 +57,7 @@ pub enum FileError {
         /// Path of the file.
         path: PathBuf,
     },
-    /// Others than the owner may read a secret.
+    /// Secret that other users may read.
     #[error(
         "{}: other users may read this secret (mode {mode:04o}); run: {}",
         path.display(), os::restrict_command(path)
@@ -100,12 +100,12 @@ pub enum FileError {
     },
 }
 
-fn io(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -> FileError {
+fn io_error(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -> FileError {
     let path = path.to_owned();
     move |source| FileError::Io { path, what, source }
 }
 
-fn unwritten(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -> FileError {
+fn write_error(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -> FileError {
     let path = path.to_owned();
     move |source| FileError::Write { path, what, source }
 }
@@ -114,7 +114,7 @@ fn unwritten(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -> 
 ///
 /// # Errors
 ///
-/// [`FileError`]; a file that is there is not overwritten.
+/// [`FileError`]; an existing file is not overwritten.
 pub fn write_key(path: &Path, key: &Keypair) -> Result<(), FileError> {
     write_new(path, key.to_pem().as_bytes())
 }
@@ -123,14 +123,14 @@ pub fn write_key(path: &Path, key: &Keypair) -> Result<(), FileError> {
 ///
 /// # Errors
 ///
-/// [`FileError`]; a file that is there is not overwritten.
+/// [`FileError`]; an existing file is not overwritten.
 pub fn write_secret(path: &Path, text: &str) -> Result<(), FileError> {
     write_new(path, text.as_bytes())
 }
 
 fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
-    let temporary = written(path, bytes, KEY_MODE)?;
-    // A link is made only where nothing is.
+    let temporary = write_temporary(path, bytes, KEY_MODE)?;
+    // Unlike a rename, a link never replaces an existing file.
     let linked = std::fs::hard_link(&temporary.0, path);
     match linked {
         Ok(()) => sync_parent_dir(path),
@@ -148,13 +148,13 @@ fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let opened = create_new(path, mode);
     let mut file = opened.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => FileError::Exists { path: path.to_owned() },
-        _ => unwritten(path, "create the file")(error),
+        _ => write_error(path, "create the file")(error),
     })?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     if written.is_err() {
         drop(std::fs::remove_file(path));
     }
-    written.map_err(unwritten(path, "write the file"))?;
+    written.map_err(write_error(path, "write the file"))?;
     sync_parent_dir(path)
 }
 
@@ -204,13 +204,15 @@ pub fn create_private_folder(path: &Path) -> Result<bool, FileError> {
         return Ok(false);
     }
     let parent = path.parent().map_or(Ok(()), os::create_public_dir_all);
-    parent.and_then(|()| os::create_private_dir(path)).map_err(io(path, "create the folder"))?;
+    parent
+        .and_then(|()| os::create_private_dir(path))
+        .map_err(io_error(path, "create the folder"))?;
     Ok(true)
 }
 
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
-    let temporary = written(path, bytes, mode)?;
-    std::fs::rename(&temporary.0, path).map_err(unwritten(path, "replace the file"))?;
+    let temporary = write_temporary(path, bytes, mode)?;
+    std::fs::rename(&temporary.0, path).map_err(write_error(path, "replace the file"))?;
     sync_parent_dir(path)
 }
 
@@ -225,28 +227,28 @@ impl Drop for Temporary {
 }
 
 /// Number of files that this process has written.
-static WRITTEN: AtomicU64 = AtomicU64::new(0);
+static TEMPORARY_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// Writes and syncs a file beside the one that is meant.
-fn written(path: &Path, bytes: &[u8], mode: u32) -> Result<Temporary, FileError> {
+/// Writes and syncs a temporary file beside the target.
+fn write_temporary(path: &Path, bytes: &[u8], mode: u32) -> Result<Temporary, FileError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
-    let number = WRITTEN.fetch_add(1, Ordering::Relaxed);
+    let number = TEMPORARY_COUNT.fetch_add(1, Ordering::Relaxed);
     name.push(format!(".{}.{number}.new", std::process::id()));
-    let beside = path.with_file_name(name);
-    let opened = create_new(&beside, mode).or_else(|error| match error.kind() {
+    let temporary_path = path.with_file_name(name);
+    let opened = create_new(&temporary_path, mode).or_else(|error| match error.kind() {
         // The file was left by a killed process with the same id.
         ErrorKind::AlreadyExists => {
-            std::fs::remove_file(&beside).and_then(|()| create_new(&beside, mode))
+            std::fs::remove_file(&temporary_path).and_then(|()| create_new(&temporary_path, mode))
         }
         _ => Err(error),
     });
-    let mut file = opened.map_err(unwritten(path, "write a temporary file"))?;
-    let temporary = Temporary(beside);
-    // The process may mask modes; these are meant as they are.
+    let mut file = opened.map_err(write_error(path, "write a temporary file"))?;
+    let temporary = Temporary(temporary_path);
+    // The umask may have removed permissions from the mode.
     os::set_mode(&file, &temporary.0, mode)
         .and_then(|()| file.write_all(bytes))
         .and_then(|()| file.sync_all())
-        .map_err(unwritten(path, "write a temporary file"))?;
+        .map_err(write_error(path, "write a temporary file"))?;
     Ok(temporary)
 }
 
@@ -277,9 +279,9 @@ fn parent_dir(path: &Path) -> &Path {
 
 /// Makes the name of a file as durable as its bytes.
 fn sync_parent_dir(path: &Path) -> Result<(), FileError> {
-    let folder =
-        FolderHandle::open(parent_dir(path)).map_err(io(path, "open the parent directory"))?;
-    folder.sync().map_err(io(path, "sync the parent directory"))
+    let folder = FolderHandle::open(parent_dir(path))
+        .map_err(io_error(path, "open the parent directory"))?;
+    folder.sync().map_err(io_error(path, "sync the parent directory"))
 }
 
 /// Reads a key, from a file that others must not be able to read.
@@ -298,12 +300,12 @@ pub fn read_key(path: &Path) -> Result<Keypair, FileError> {
 ///
 /// [`FileError`].
 pub fn read_secret(path: &Path) -> Result<Zeroizing<String>, FileError> {
-    let (file, metadata) = opened(path, KEY_LEN_MAX)?;
-    let mode = os::mode(path, &metadata).map_err(io(path, "read the file's permissions"))?;
+    let (file, metadata) = open_limited(path, KEY_LEN_MAX)?;
+    let mode = os::mode(path, &metadata).map_err(io_error(path, "read the file's permissions"))?;
     if mode & SECRET_MASK != 0 {
         return Err(FileError::Mode { path: path.to_owned(), mode });
     }
-    text(path, file, KEY_LEN_MAX).map(Zeroizing::new)
+    read_text(path, file, KEY_LEN_MAX).map(Zeroizing::new)
 }
 
 /// Reads a text that everyone may read.
@@ -312,13 +314,13 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<String>, FileError> {
 ///
 /// [`FileError`].
 pub fn read_public(path: &Path) -> Result<String, FileError> {
-    let (file, _metadata) = opened(path, PUBLIC_LEN_MAX)?;
-    text(path, file, PUBLIC_LEN_MAX)
+    let (file, _metadata) = open_limited(path, PUBLIC_LEN_MAX)?;
+    read_text(path, file, PUBLIC_LEN_MAX)
 }
 
-fn opened(path: &Path, max: u64) -> Result<(File, std::fs::Metadata), FileError> {
-    let file = File::open(path).map_err(io(path, "open it"))?;
-    let metadata = file.metadata().map_err(io(path, "read the file's metadata"))?;
+fn open_limited(path: &Path, max: u64) -> Result<(File, std::fs::Metadata), FileError> {
+    let file = File::open(path).map_err(io_error(path, "open it"))?;
+    let metadata = file.metadata().map_err(io_error(path, "read the file's metadata"))?;
     if !metadata.is_file() {
         return Err(FileError::NotAFile { path: path.to_owned() });
     }
@@ -328,11 +330,11 @@ fn opened(path: &Path, max: u64) -> Result<(File, std::fs::Metadata), FileError>
     Ok((file, metadata))
 }
 
-fn text(path: &Path, file: File, max: u64) -> Result<String, FileError> {
-    // Room for all of a key: a buffer that grows leaves copies behind.
-    let room = usize::try_from(max.min(KEY_LEN_MAX)).unwrap_or_default();
-    let mut bytes = Vec::with_capacity(room);
-    file.take(max).read_to_end(&mut bytes).map_err(io(path, "read it"))?;
+fn read_text(path: &Path, file: File, max: u64) -> Result<String, FileError> {
+    // Capacity for a whole key: a buffer that grows leaves copies behind.
+    let capacity = usize::try_from(max.min(KEY_LEN_MAX)).unwrap_or_default();
+    let mut bytes = Vec::with_capacity(capacity);
+    file.take(max).read_to_end(&mut bytes).map_err(io_error(path, "read it"))?;
     // Text around PEM may be in any encoding, and is ignored.
     String::from_utf8(bytes).or_else(|error| {
         let bytes = Zeroizing::new(error.into_bytes());

@@ -2,7 +2,7 @@
 
 use zeroize::Zeroizing;
 
-/// The BLAKE3 hash of some bytes.
+/// Returns the BLAKE3 hash of some bytes.
 #[must_use]
 pub fn digest(bytes: &[u8]) -> [u8; 32] {
     *blake3::hash(bytes).as_bytes()

@@ -18,7 +18,7 @@ const KEY_LABEL: &str = "PRIVATE KEY";
 /// The label of an encrypted key in PEM (RFC 7468, section 11).
 pub(super) const ENCRYPTED_LABEL: &str = "ENCRYPTED PRIVATE KEY";
 
-/// The system gives no randomness.
+/// Error if the operating system returns no random bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the operating system returned no random bytes: {0}")]
 pub struct NoEntropy(pub(super) String);
@@ -68,7 +68,7 @@ impl Debug for Keypair {
 }
 
 impl Keypair {
-    /// A new key, from the system's randomness.
+    /// Generates a key from the system's randomness.
     ///
     /// # Errors
     ///
@@ -105,14 +105,14 @@ impl Keypair {
         derive_key(purpose, self.0.as_bytes())
     }
 
-    /// The key as PKCS#8 (RFC 8410), without its public half.
+    /// Returns the key as PKCS#8 (RFC 8410), without its public half.
     #[must_use]
     pub fn to_pkcs8_der(&self) -> Zeroizing<Vec<u8>> {
         // An Ed25519 key always has this form.
         self.bytes().to_pkcs8_der().map(|der| der.to_bytes()).unwrap_or_default()
     }
 
-    /// The same in PEM (RFC 7468).
+    /// Returns the key in PEM (RFC 7468).
     #[must_use]
     pub fn to_pem(&self) -> Zeroizing<String> {
         self.bytes().to_pkcs8_pem(LineEnding::LF).unwrap_or_default()

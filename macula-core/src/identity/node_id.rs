@@ -21,35 +21,35 @@ const TEXT_LEN: usize = 52;
 static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut lower = Specification::new();
     lower.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
-    // The specification is a constant that is good.
+    // The specification is a valid constant.
     lower.encoding().unwrap_or(BASE32_NOPAD)
 });
 
 /// Maximum number of valid keys that each thread caches: 256 KiB.
-const CHECKED_MAX: usize = 8_192;
+const VALID_KEYS_MAX: usize = 8_192;
 
 thread_local! {
-    static CHECKED: RefCell<Checked> = const { RefCell::new(Checked(Vec::new())) };
+    static VALID_KEYS: RefCell<ValidKeyCache> = const { RefCell::new(ValidKeyCache(Vec::new())) };
 }
 
 /// Cache of valid keys. A check takes ten microseconds, and the same ids arrive again and again,
 /// twenty in each response. Each key has one slot, where the next key replaces it.
-struct Checked(Vec<Option<[u8; 32]>>);
+struct ValidKeyCache(Vec<Option<[u8; 32]>>);
 
-impl Checked {
-    fn place(bytes: &[u8; 32]) -> usize {
+impl ValidKeyCache {
+    fn slot(bytes: &[u8; 32]) -> usize {
         let [first, second, ..] = *bytes;
-        usize::from(u16::from_le_bytes([first, second])) % CHECKED_MAX
+        usize::from(u16::from_le_bytes([first, second])) % VALID_KEYS_MAX
     }
 
-    fn holds(&self, bytes: &[u8; 32]) -> bool {
-        self.0.get(Self::place(bytes)).is_some_and(|checked| checked.as_ref() == Some(bytes))
+    fn contains(&self, bytes: &[u8; 32]) -> bool {
+        self.0.get(Self::slot(bytes)).is_some_and(|cache| cache.as_ref() == Some(bytes))
     }
 
-    fn note(&mut self, bytes: [u8; 32]) {
-        self.0.resize(CHECKED_MAX, None);
-        if let Some(place) = self.0.get_mut(Self::place(&bytes)) {
-            *place = Some(bytes);
+    fn insert(&mut self, bytes: [u8; 32]) {
+        self.0.resize(VALID_KEYS_MAX, None);
+        if let Some(slot) = self.0.get_mut(Self::slot(&bytes)) {
+            *slot = Some(bytes);
         }
     }
 }
@@ -58,7 +58,7 @@ impl Checked {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidNodeId {
-    /// A name has 52 characters.
+    /// Text that does not have 52 characters.
     #[error("a node id has {TEXT_LEN} characters, found {0}")]
     Length(usize),
     /// Character that is not in base32, or not valid at its position.
@@ -84,19 +84,19 @@ pub enum InvalidNodeId {
 pub struct NodeId([u8; 32]);
 
 impl NodeId {
-    /// Takes the bytes of a public key.
+    /// Creates an id from the bytes of a public key.
     ///
     /// # Errors
     ///
     /// [`InvalidNodeId::Key`] if they are no point on the curve, or one of small order, whose
     /// signatures prove nothing.
     pub fn from_bytes(bytes: [u8; 32]) -> Result<Self, InvalidNodeId> {
-        if CHECKED.with_borrow(|checked| checked.holds(&bytes)) {
+        if VALID_KEYS.with_borrow(|cache| cache.contains(&bytes)) {
             return Ok(Self(bytes));
         }
         match VerifyingKey::from_bytes(&bytes) {
             Ok(key) if !key.is_weak() => {
-                CHECKED.with_borrow_mut(|checked| checked.note(bytes));
+                VALID_KEYS.with_borrow_mut(|cache| cache.insert(bytes));
                 Ok(Self(bytes))
             }
             Ok(_) | Err(_) => Err(InvalidNodeId::Key),
@@ -107,13 +107,13 @@ impl NodeId {
         Self(key.to_bytes())
     }
 
-    /// The public key.
+    /// Returns the public key.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// The first ten characters of its name: enough for people, and not for programs.
+    /// Returns the first ten characters of the id, for display only.
     #[must_use]
     pub fn short(&self) -> String {
         self.to_string().chars().take(SHORT_LEN).collect()
@@ -225,7 +225,7 @@ impl Debug for Signature {
 }
 
 impl Signature {
-    /// Takes its bytes. Whether it is a signature shows when it is verified.
+    /// Wraps the bytes of a signature, without verifying them.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 64]) -> Self {
         Self(bytes)

@@ -40,7 +40,7 @@ pub trait CallerRights: Debug + Send + Sync {
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String>;
 
     /// Records a denied operation in the audit.
-    fn report(&self, operation: &str, why: &str);
+    fn report(&self, operation: &str, reason: &str);
 }
 
 /// Node that sends a request, and its rights on the service that it calls.
@@ -97,9 +97,9 @@ impl Caller {
     /// The reason of the denial, which is recorded in the audit.
     pub fn check_operation(&self, operation: ReservedOperation<'_>) -> Result<(), String> {
         let Some(rights) = &self.rights else { return Ok(()) };
-        let Some(why) = rights.denial_of(operation) else { return Ok(()) };
-        rights.report(operation.name, &why);
-        Err(format!("{} may not call {:?}: {why}", self.node.short(), operation.name))
+        let Some(reason) = rights.denial_of(operation) else { return Ok(()) };
+        rights.report(operation.name, &reason);
+        Err(format!("{} may not call {:?}: {reason}", self.node.short(), operation.name))
     }
 }
 

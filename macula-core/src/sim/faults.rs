@@ -8,16 +8,16 @@ use std::time::Duration;
 pub struct Faults {
     /// The probability that a message is lost.
     pub loss: f64,
-    /// The probability that it arrives twice.
+    /// The probability that a message arrives twice.
     pub duplication: f64,
-    /// The probability that it does not keep to the order of its link, and takes up to
-    /// `reordering_max` longer. All others of one link arrive in the order of their sending.
+    /// The probability that a message is reordered, and takes up to `reordering_max` longer. All
+    /// other messages of a link arrive in order.
     pub reordering: f64,
     /// Maximum additional delay of a message out of order.
     pub reordering_max: Duration,
-    /// The shortest time for which a message is under way.
+    /// Minimum delay of a message.
     pub delay_min: Duration,
-    /// The longest, for one in order.
+    /// Maximum delay of a message that is not reordered.
     pub delay_max: Duration,
     /// Maximum difference between the wall clocks of nodes. Each incarnation of a node draws its
     /// own skew.
@@ -30,13 +30,13 @@ pub struct Faults {
     pub partition_every: Option<Duration>,
     /// Maximum duration of a partition.
     pub partition_max: Duration,
-    /// The probability that a machine is woken before it is due, together with a message. It has
-    /// to do nothing then, and a run in which it does something ends.
+    /// The probability that a machine is woken before it is due, together with a message. The run
+    /// ends if the machine acts then.
     pub early_wake: f64,
 }
 
 impl Faults {
-    /// A network that only takes its time: a millisecond for each message.
+    /// Network without faults, in which each message takes a millisecond.
     pub const NONE: Self = Self {
         loss: 0.0,
         duplication: 0.0,
@@ -52,8 +52,8 @@ impl Faults {
         early_wake: 0.0,
     };
 
-    /// A bad day: a tenth of all messages is lost, a fifth out of order, a twentieth doubled; every
-    /// two seconds a node crashes, every three the network falls apart.
+    /// Heavy faults: 10% of all messages are lost, 20% reordered and 5% duplicated. A node crashes
+    /// every two seconds, and a partition begins every three.
     pub const STORM: Self = Self {
         loss: 0.1,
         duplication: 0.05,

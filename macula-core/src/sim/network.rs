@@ -1,4 +1,4 @@
-//! The network between machines: who reaches whom, and when a message arrives.
+//! The network between machines: partitions, and arrival times of messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,21 +23,21 @@ impl SimulatedLinks {
         Self { entropy, sides: BTreeMap::new(), links: BTreeMap::new() }
     }
 
-    pub(super) fn sever(&mut self, groups: &[&[Address]]) {
+    pub(super) fn partition(&mut self, groups: &[&[Address]]) {
         let numbered = groups.iter().enumerate();
         self.sides = numbered
             .flat_map(|(side, group)| group.iter().map(move |&address| (address, side + 1)))
             .collect();
     }
 
-    /// Falls into two random sides.
-    pub(super) fn sever_at_random(&mut self, addresses: impl Iterator<Item = Address>) {
+    /// Partitions the nodes into two random sides.
+    pub(super) fn partition_at_random(&mut self, addresses: impl Iterator<Item = Address>) {
         let entropy = &mut self.entropy;
         self.sides =
             addresses.map(|address| (address, usize::from(entropy.gen_bool(0.5)))).collect();
     }
 
-    pub(super) fn mend(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.sides.clear();
     }
 
@@ -71,7 +71,7 @@ impl SimulatedLinks {
     }
 }
 
-/// A time from zero to `max`, in whole microseconds.
+/// Returns a time from zero to `max`, in whole microseconds.
 pub(super) fn up_to(entropy: &mut SeededRng, max: Duration) -> Duration {
     let micros = u64::try_from(max.as_micros()).unwrap_or(u64::MAX - 1);
     Duration::from_micros(entropy.gen_range(micros.saturating_add(1)))
@@ -104,10 +104,10 @@ mod tests {
     #[test]
     fn simulated_partition_blocks_messages_until_healed() {
         let mut network = SimulatedLinks::new(SeededRng::from_seed(1));
-        network.sever(&[&[Address(0)], &[Address(1), Address(2)]]);
+        network.partition(&[&[Address(0)], &[Address(1), Address(2)]]);
         assert!(network.arrivals(Duration::ZERO, LINK, &Faults::NONE).is_empty());
         assert!(network.connects(Address(1), Address(2)));
-        network.mend();
+        network.heal();
         assert_eq!(network.arrivals(Duration::ZERO, LINK, &Faults::NONE).len(), 1);
     }
 }

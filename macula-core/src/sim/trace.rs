@@ -101,7 +101,7 @@ impl Trace {
         self.events
     }
 
-    /// Notes an event.
+    /// Records an event.
     pub fn event(&mut self, at: Duration, what: &'static str, details: impl Hash + Debug) {
         self.events += 1;
         at.hash(&mut self.hash);

@@ -19,13 +19,13 @@ use crate::path::Path;
 use super::guard::path_of;
 
 /// Interval of the samples. Samples are counted, and not time, so a suspended process causes no report.
-const SAMPLE_EVERY: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of intervals in one poll after which the poll is reported: one second.
 const REPORT_AFTER: u32 = 2;
 
 /// Number of intervals after which a report is repeated: one minute.
-const REPEAT_EVERY: u32 = 120;
+const REPEAT_AFTER: u32 = 120;
 
 /// Value of [`ThreadActivity::actor`] while the thread polls no actor.
 const NO_ACTOR: u64 = u64::MAX;
@@ -58,13 +58,13 @@ impl BlockingDetector {
             return Ok(Self { _token: token });
         }
         let token = Arc::new(());
-        let wanted = Arc::downgrade(&token);
+        let weak_token = Arc::downgrade(&token);
         std::thread::Builder::new().name("blocking-check".to_owned()).spawn(move || {
-            std::thread::sleep(SAMPLE_EVERY);
-            while wanted.strong_count() > 0 {
+            std::thread::sleep(SAMPLE_INTERVAL);
+            while weak_token.strong_count() > 0 {
                 let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
                 threads.into_iter().for_each(|thread| thread.sample());
-                std::thread::sleep(SAMPLE_EVERY);
+                std::thread::sleep(SAMPLE_INTERVAL);
             }
         })?;
         *detectors = Arc::downgrade(&token);
@@ -174,7 +174,7 @@ impl ThreadActivity {
         let mut sampled = self.sampled.lock();
         if let Some(poll) = sampled.as_mut().filter(|poll| is_polling && poll.number == number) {
             poll.intervals = poll.intervals.saturating_add(1);
-            if poll.intervals % REPEAT_EVERY == REPORT_AFTER {
+            if poll.intervals % REPEAT_AFTER == REPORT_AFTER {
                 poll.log_blocking();
             }
             return;
@@ -192,7 +192,7 @@ impl SampledPoll {
         tracing::warn!(
             path = self.path.as_ref().map(tracing::field::display),
             job = self.job.as_deref(),
-            blocked_for = %format_duration(SAMPLE_EVERY * self.intervals),
+            blocked_for = %format_duration(SAMPLE_INTERVAL * self.intervals),
             "code blocks its thread, and delays other tasks: run it with `WorkerPool::blocking` or `spawn_blocking`"
         );
     }
@@ -201,7 +201,7 @@ impl SampledPoll {
         tracing::info!(
             path = self.path.as_ref().map(tracing::field::display),
             job = self.job.as_deref(),
-            blocked_for = %format_duration(SAMPLE_EVERY * self.intervals),
+            blocked_for = %format_duration(SAMPLE_INTERVAL * self.intervals),
             "code no longer blocks its thread"
         );
     }

@@ -68,14 +68,15 @@ impl ChildSpec {
         Self { policy, ..self }
     }
 
-    /// Adds a condition that is checked before each start and restart. An error of `may` is the
-    /// reason of a failed start. `may` must not block.
+    /// Adds a condition that is checked before each start and restart. An error of `condition` is the
+    /// reason of a failed start. `condition` must not block.
     #[must_use]
     pub fn start_if(
         self,
-        may: impl Fn() -> Result<(), ExitReason> + Send + Sync + 'static,
+        condition: impl Fn() -> Result<(), ExitReason> + Send + Sync + 'static,
     ) -> Self {
-        let launcher = ConditionalLaunch { launcher: self.launcher, may: Box::new(may) };
+        let launcher =
+            ConditionalLaunch { launcher: self.launcher, condition: Box::new(condition) };
         Self { launcher: Arc::new(launcher), ..self }
     }
 
@@ -179,12 +180,12 @@ pub(super) fn call_user<T>(
 /// Child that is started on a condition.
 struct ConditionalLaunch {
     launcher: Launcher,
-    may: Box<dyn Fn() -> Result<(), ExitReason> + Send + Sync>,
+    condition: Box<dyn Fn() -> Result<(), ExitReason> + Send + Sync>,
 }
 
 impl StartChild for ConditionalLaunch {
     fn start(&self, request: StartRequest) -> BoxFuture<'static, StartResult> {
-        match call_user("start condition", &self.may) {
+        match call_user("start condition", &self.condition) {
             Ok(()) => self.launcher.start(request),
             Err(reason) => Box::pin(std::future::ready(Err(reason))),
         }

@@ -138,13 +138,13 @@ impl ExitReason {
     /// Creates a shutdown with further information. The text is cut at [`REASON_LEN_MAX`].
     #[must_use]
     pub fn shutdown_with(info: impl Into<String>) -> Self {
-        Self::ShutdownWith { info: cut(info.into()) }
+        Self::ShutdownWith { info: truncate(info.into()) }
     }
 
     /// Creates the reason for a panic. Both texts are cut at [`REASON_LEN_MAX`].
     #[must_use]
     pub fn panic(message: impl Into<String>, location: Option<String>) -> Self {
-        Self::Panic { message: cut(message.into()), location: location.map(cut) }
+        Self::Panic { message: truncate(message.into()), location: location.map(truncate) }
     }
 
     /// Converts an error with all its causes. An error that is an exit reason is returned as it is.
@@ -157,8 +157,8 @@ impl ExitReason {
         }
         let causes = std::iter::successors(error.source(), |&cause| cause.source());
         Self::Error {
-            message: cut(error.to_string()),
-            causes: causes.take(CAUSES_MAX).map(|cause| cut(cause.to_string())).collect(),
+            message: truncate(error.to_string()),
+            causes: causes.take(CAUSES_MAX).map(|cause| truncate(cause.to_string())).collect(),
         }
     }
 
@@ -175,7 +175,7 @@ impl ExitReason {
             Some("killed") => Self::Killed,
             Some("actor_task_cancelled") => Self::Cancelled,
             Some(text) => text.strip_prefix("shutdown: ").map_or_else(
-                || Self::Error { message: cut(text.to_owned()), causes: Vec::new() },
+                || Self::Error { message: truncate(text.to_owned()), causes: Vec::new() },
                 Self::shutdown_with,
             ),
         }
@@ -190,10 +190,10 @@ impl ExitReason {
 #[error("the child declined the start")]
 pub struct Ignore;
 
-/// A reason that many hold.
+/// Exit reason with shared ownership.
 pub(crate) type SharedReason = Arc<ExitReason>;
 
-fn cut(mut text: String) -> String {
+fn truncate(mut text: String) -> String {
     if text.len() > REASON_LEN_MAX {
         let end = (0..=REASON_LEN_MAX).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
         text.truncate(end);

@@ -114,7 +114,7 @@ impl ExitState {
         }
         self.record.close(self.incarnation);
         listener(reason.clone(), started);
-        self.record.keep_exit(self.incarnation, &reason);
+        self.record.store_exit(self.incarnation, &reason);
         self.notified.notify_one();
         drop(parent);
     }
@@ -148,7 +148,7 @@ pub(super) fn records_below(path: &Path) -> Vec<Arc<dyn ChildRecord>> {
     below.filter_map(|actor| actor.record.upgrade()).collect()
 }
 
-/// Held by all that belongs to one incarnation. Its drop is the end.
+/// Guard that all parts of one incarnation share. The incarnation ends when the guard is dropped.
 pub(super) struct ExitGuard {
     pub(super) end: Arc<ExitState>,
     cell: OnceLock<ActorCell>,
@@ -185,7 +185,7 @@ impl ExitGuard {
     ///
     /// ractor moves a killed actor to `Stopping` before it drops the state, and leaves it `Running`
     /// when the task itself is cancelled.
-    pub(super) fn presumed(&self) -> ExitReason {
+    pub(super) fn presumed_reason(&self) -> ExitReason {
         match self.cell.get() {
             Some(cell) if cell.get_status() >= ActorStatus::Stopping => ExitReason::Killed,
             Some(_) | None => ExitReason::Cancelled,
@@ -198,7 +198,7 @@ impl Drop for ExitGuard {
         if let Some(cell) = self.cell.get() {
             ACTORS.write().remove(&cell.get_id().pid());
         }
-        self.end.record_end(self.presumed());
+        self.end.record_end(self.presumed_reason());
     }
 }
 
@@ -233,7 +233,7 @@ impl StopReasonMonitor {
     /// Waits for the text of an actor that has begun to stop.
     ///
     /// An actor that stops after its whole tree has ended is not waited for.
-    pub(super) fn attend(&self, actor: &ActorCell, end: &Arc<ExitState>) {
+    pub(super) fn await_text(&self, actor: &ActorCell, end: &Arc<ExitState>) {
         let mut pending = self.pending.lock();
         let Some(exits) = pending.as_mut() else {
             drop(pending);

@@ -20,7 +20,7 @@ pub struct Override {
     pub significant: Option<bool>,
     /// See [`ChildPolicy::backoff`].
     pub backoff: Option<Backoff>,
-    /// See [`ChildPolicy::liveness`]. The inner none switches the bound off.
+    /// See [`ChildPolicy::liveness`]. `Some(None)` disables the bound.
     pub liveness: Option<Option<Duration>>,
     /// See [`SupervisorFlags::strategy`].
     pub strategy: Option<Strategy>,
@@ -126,21 +126,21 @@ pub struct Overrides {
 impl Overrides {
     /// Sets the overrides of a path, and replaces earlier ones.
     pub fn set(&mut self, path: Path, overrides: Override) {
-        self.note_pattern(&path);
+        self.add_pattern(&path);
         self.policies.insert(path, overrides);
     }
 
     /// Sets single values of the back-off at a path, and replaces earlier ones. They apply after
     /// [`Override::backoff`].
     pub fn set_backoff(&mut self, path: Path, values: BackoffOverride) {
-        self.note_pattern(&path);
+        self.add_pattern(&path);
         self.backoffs.insert(path, values);
     }
 
     /// Returns the overrides of a path, without single values of its back-off.
     #[must_use]
     pub fn get(&self, path: &Path) -> Override {
-        self.fitting(path)
+        self.matching_keys(path)
             .into_iter()
             .filter_map(|key| self.policies.get(key))
             .fold(Override::default(), |general, own| own.or(general))
@@ -149,7 +149,7 @@ impl Overrides {
     /// Applies all overrides of a path to the policy of the child there.
     #[must_use]
     pub fn apply(&self, path: &Path, policy: ChildPolicy) -> ChildPolicy {
-        self.fitting(path).into_iter().fold(policy, |policy, key| {
+        self.matching_keys(path).into_iter().fold(policy, |policy, key| {
             let policy = self.policies.get(key).map_or(policy, |overrides| overrides.apply(policy));
             let backoff = self.backoffs.get(key).copied().unwrap_or_default().apply(policy.backoff);
             ChildPolicy { backoff, ..policy }
@@ -157,12 +157,12 @@ impl Overrides {
     }
 
     /// Returns the keys that fit a path, the most general first, and the path itself last.
-    fn fitting<'a>(&'a self, path: &'a Path) -> Vec<&'a Path> {
+    fn matching_keys<'a>(&'a self, path: &'a Path) -> Vec<&'a Path> {
         let patterns = self.patterns.iter().rev().map(|(_wildcards, pattern)| pattern);
         patterns.filter(|pattern| *pattern != path && pattern.matches(path)).chain([path]).collect()
     }
 
-    fn note_pattern(&mut self, path: &Path) {
+    fn add_pattern(&mut self, path: &Path) {
         if path.wildcards() > 0 {
             self.patterns.insert((path.wildcards(), path.clone()));
         }

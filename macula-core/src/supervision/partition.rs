@@ -131,7 +131,7 @@ impl<A: Actor> PartitionSupervisor<A> {
 }
 
 fn partition<A: Actor>(make: &WorkerFactory<A>, index: usize) -> (ChildSpec, Handle<A::Msg>) {
-    // A number is an id whatever it is.
+    // Every number is a valid id.
     let worker = make(index);
     match ChildId::new(index.to_string()) {
         Ok(id) => worker.id(id).split(),
@@ -230,7 +230,7 @@ impl<A: Actor> Partitions<A> {
     /// If the future is dropped, some partitions may have been added or removed.
     pub async fn resize(&self, count: usize) -> Result<(), PartitionError> {
         check(count)?;
-        let _alone = self.0.resizing.lock().await;
+        let _resizing = self.0.resizing.lock().await;
         while self.len() < count {
             let index = self.len();
             let (spec, handle) = partition(&*self.0.make, index);

@@ -1,4 +1,4 @@
-//! The words of supervision: strategies, restart types, shutdowns, and what may be combined.
+//! Policies of supervision: strategies, restart types, shutdowns, and their valid combinations.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub enum Restart {
     Permanent,
     /// Only if it ended abnormally: not for `normal` and not for a shutdown.
     Transient,
-    /// Never, not even when a sibling's failure takes it along. Its spec goes with it.
+    /// Never, not even after a stop for a sibling's failure. The spec is removed with the child.
     Temporary,
 }
 
@@ -87,9 +87,9 @@ pub enum ChildKind {
 pub struct Backoff {
     /// Wait before the first restart. Zero turns back-off off.
     pub initial: Duration,
-    /// The longest wait.
+    /// Maximum delay.
     pub max: Duration,
-    /// By which part the wait is spread to either side, 0.0 to 1.0.
+    /// Maximum random deviation of a delay in either direction, as a fraction from 0.0 to 1.0.
     pub jitter: f64,
     /// Uptime after which the next failure counts as the first again.
     pub reset_after: Duration,
@@ -110,7 +110,8 @@ impl Backoff {
         self.initial.is_zero()
     }
 
-    /// Waits that grow from `initial` to `max`, spread by a fifth, forgotten after a minute.
+    /// Returns delays that double from `initial` to `max`, with a jitter of 0.2 and a reset after a
+    /// minute of uptime.
     #[must_use]
     pub const fn exponential(initial: Duration, max: Duration) -> Self {
         Self { initial, max, jitter: 0.2, reset_after: Duration::from_secs(60) }
@@ -180,7 +181,7 @@ impl ChildPolicy {
     /// Default time in which a worker must stop. OTP's five seconds.
     pub const SHUTDOWN_DEFAULT: Duration = Duration::from_secs(5);
 
-    /// The defaults for a worker: permanent, five seconds to stop.
+    /// Returns the defaults for a worker: permanent, five seconds to stop.
     #[must_use]
     pub const fn worker() -> Self {
         Self {
@@ -193,7 +194,7 @@ impl ChildPolicy {
         }
     }
 
-    /// The defaults for a supervisor: permanent, all the time it needs to stop.
+    /// Returns the defaults for a supervisor: permanent, without a time limit for its stop.
     #[must_use]
     pub const fn supervisor() -> Self {
         Self { shutdown: Shutdown::Infinity, kind: ChildKind::Supervisor, ..Self::worker() }
@@ -250,7 +251,7 @@ impl SupervisorFlags {
     }
 }
 
-/// A combination that has no meaning. Nothing was started or changed.
+/// Invalid combination of settings. Nothing was started or changed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]
 pub enum IllegalPolicy {
@@ -272,24 +273,24 @@ pub enum IllegalPolicy {
     /// The children of a dynamic supervisor are independent of one another.
     #[error("a dynamic supervisor supports only the strategy \"one_for_one\"")]
     StrategyDynamic,
-    /// A period in which nothing can happen.
+    /// The period is shorter than a millisecond.
     #[error("`period` must be at least 1ms")]
     PeriodTooShort,
-    /// A bound that every handler breaks.
+    /// The liveness bound is shorter than a millisecond.
     #[error("`liveness` must be at least 1ms")]
     LivenessTooShort,
-    /// A spread that would make a wait negative.
+    /// The jitter is outside of 0.0 to 1.0.
     #[error("`jitter` must be from 0.0 to 1.0, found {0}")]
     Jitter(f64),
-    /// A first wait that is longer than the longest.
+    /// The initial delay exceeds the maximum delay.
     #[error(
         "`initial` ({}) must not be longer than `max` ({})",
         humantime::format_duration(*.initial), humantime::format_duration(*.max)
     )]
     BackoffShrinks {
-        /// The first wait.
+        /// Initial delay.
         initial: Duration,
-        /// The longest.
+        /// Maximum delay.
         max: Duration,
     },
 }

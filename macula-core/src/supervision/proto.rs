@@ -170,7 +170,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             entropy,
         };
         for spec in specs {
-            machine.enlist(spec)?;
+            machine.add_child(spec)?;
         }
         Ok(machine)
     }
@@ -189,7 +189,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    fn booted(&mut self, now: Instant) {
+    fn finish_boot(&mut self, now: Instant) {
         self.phase = Phase::Running;
         self.outputs.push_back(Output::Booted);
         while let Some((ticket, request)) = self.held.pop_front() {
@@ -233,7 +233,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                     message: "a temporary child is started only once".to_owned(),
                     causes: Vec::new(),
                 };
-                self.start_failed(now, key, reason);
+                self.on_start_failed(now, key, reason);
             }
         }
     }
@@ -271,7 +271,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             child.become_down(key, &mut self.timers, &mut self.live);
             self.ids.remove(&child.id);
             self.order.remove(&child.rank);
-            self.outputs.push_back(Output::Settle { key, outlook: ChildFate::Gone });
+            self.set_fate(key, ChildFate::Gone);
         }
     }
 
@@ -280,8 +280,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.dynamic || self.flags.strategy == Strategy::OneForOne
     }
 
-    fn settle(&mut self, key: ChildKey, outlook: ChildFate) {
-        self.outputs.push_back(Output::Settle { key, outlook });
+    fn set_fate(&mut self, key: ChildKey, fate: ChildFate) {
+        self.outputs.push_back(Output::Settle { key, fate });
     }
 }
 
@@ -308,11 +308,11 @@ impl<P: Clone + Debug> Machine for SupervisorMachine<P> {
             | Input::Pulse { key, incarnation, .. }
                 if self.children.get(&key).is_none_or(|child| child.incarnation != incarnation) => {
             }
-            Input::Started { key, info, .. } => self.started(now, key, info),
-            Input::Ignored { key, .. } => self.ignored(now, key),
-            Input::StartFailed { key, reason, .. } => self.start_failed(now, key, reason),
-            Input::Exited { key, reason, .. } => self.exited(now, key, reason),
-            Input::Pulse { key, beats, .. } => self.pulse(now, key, beats),
+            Input::Started { key, info, .. } => self.on_started(now, key, info),
+            Input::Ignored { key, .. } => self.on_ignored(now, key),
+            Input::StartFailed { key, reason, .. } => self.on_start_failed(now, key, reason),
+            Input::Exited { key, reason, .. } => self.on_exited(now, key, reason),
+            Input::Pulse { key, liveness_count, .. } => self.on_pulse(now, key, liveness_count),
         }
     }
 
@@ -320,7 +320,7 @@ impl<P: Clone + Debug> Machine for SupervisorMachine<P> {
         // Timers that are set for this very moment wait for the next call.
         for _ in 0..self.timers.due(now, STOP_WAVE_MAX) {
             if let Some((key, due)) = self.timers.pop(now) {
-                self.timer(now, key, due);
+                self.on_timer(now, key, due);
             }
         }
     }

@@ -90,13 +90,13 @@ pub(super) trait ChildRecord: Send + Sync {
     fn status(&self) -> ChildStatus;
 
     /// Stores the consecutive failures for the next incarnation of the supervisor.
-    fn keep_failures(&self, failures: FailureRow);
+    fn store_failures(&self, failures: FailureRow);
 
     /// Marks the end of an incarnation, or of its failed start.
     fn close(&self, incarnation: u64);
 
     /// Stores the exit reason of an incarnation that has ended with everything that it owned.
-    fn keep_exit(&self, _incarnation: u64, _reason: &ExitReason) {}
+    fn store_exit(&self, _incarnation: u64, _reason: &ExitReason) {}
 
     fn set_fate(&self, fate: ChildFate);
 

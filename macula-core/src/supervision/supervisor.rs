@@ -214,8 +214,7 @@ impl Supervisor {
 
     /// Applies the intensity to each child alone: a child without a back-off of its own that
     /// exceeds it is delayed by this supervisor's [`backoff`](Self::backoff), and the supervisor
-    /// never gives up. For children that have nothing to do with one another. Without a back-off it
-    /// changes nothing.
+    /// never gives up. Use it for independent children. Without a back-off it changes nothing.
     #[must_use]
     pub fn intensity_per_child(self) -> Self {
         Self { intensity_per_child: true, ..self }
@@ -263,7 +262,7 @@ impl SupervisorHandle {
         let specs = supervisor.list.iter().map(|child| child.resolve(&path, &tree.overrides));
         let request = Request::Reconfigure { flags, specs: specs.collect() };
         drop(tree);
-        self.ask(request).await?;
+        self.request(request).await?;
         self.0.state.lock().flags = flags;
         Ok(())
     }

@@ -67,8 +67,8 @@ impl Tasks {
     ///
     /// # Errors
     ///
-    /// [`AdminError::ChildrenMax`] if as many tasks as allowed run, or that the supervisor is not
-    /// there. The future was dropped unpolled.
+    /// [`AdminError::ChildrenMax`] if as many tasks as allowed run, or an error if the supervisor
+    /// is not running. The future was dropped unpolled.
     ///
     /// # Cancel safety
     ///

@@ -183,13 +183,13 @@ async fn sender_waiting_for_full_stash_yields_to_other_tasks() {
     let (spec, handle) = worker.backoff(backoff).split();
     let root = Supervisor::new("top").unwrap().child(spec);
     let root = root.start(TreeOptions::default()).await.unwrap();
-    let life = handle.incarnation();
+    let incarnation = handle.incarnation();
     handle.cast(Msg::Panic).unwrap();
     yield_until(|| handle.presence() != Availability::Up).await;
     for _ in 0..3 {
         handle.send(Msg::Add(1)).await.unwrap();
     }
-    assert_eq!(handle.wait_restarted(life).await, Some(life + 1));
+    assert_eq!(handle.wait_restarted(incarnation).await, Some(incarnation + 1));
     assert_eq!(handle.call(Msg::Get).await, Ok(3));
     root.stop().await;
 }
@@ -233,14 +233,14 @@ async fn actor_end_is_reported_when_message_panics_in_drop() {
     let (spec, handle) = Worker::new("careless", || (Careless, ())).unwrap().split();
     let root = Supervisor::new("top").unwrap().child(spec);
     let root = root.start(TreeOptions::default()).await.unwrap();
-    let life = handle.incarnation();
-    let (port, answer) = tokio::sync::oneshot::channel();
+    let incarnation = handle.incarnation();
+    let (port, reply) = tokio::sync::oneshot::channel();
     handle.cast(Bomb(Some(port.into()))).unwrap();
     tokio::task::yield_now().await;
     handle.cast(Bomb(None)).unwrap();
     handle.actor_ref().unwrap().kill();
-    assert_eq!(handle.wait_restarted(life).await, Some(life + 1));
-    assert!(answer.await.is_err());
+    assert_eq!(handle.wait_restarted(incarnation).await, Some(incarnation + 1));
+    assert!(reply.await.is_err());
     root.stop().await;
 }
 

@@ -10,7 +10,7 @@ use super::error::{BodyError, EncodeError, SerializeError};
 use super::exact::Exact;
 use super::frame::{FixedHeader, HEADER_LEN, HeaderFlags, MessageKind, VERSION};
 use super::limits::Limits;
-use super::scan::{DEPTH_CAP, split_first, validate, whole};
+use super::scan::{DEPTH_CAP, check_single_value, split_first, validate};
 use crate::escape::is_hidden;
 
 /// Initial capacity of a buffer, in bytes. Most bodies fit without growing it.
@@ -85,14 +85,15 @@ pub fn encode_frame<T: Serialize + ?Sized>(
     body: &T,
     limits: &Limits,
 ) -> Result<usize, EncodeError> {
-    let mut frame = UncommittedFrame { kept: out.len(), out };
+    let mut frame = UncommittedFrame { committed_len: out.len(), out };
     frame.out.put_bytes(0, HEADER_LEN);
     append(BodySink::Buffer(frame.out), body)?;
-    let (header_bytes, body) = frame.out.split_at_mut(frame.kept).1.split_at_mut(HEADER_LEN);
+    let (header_bytes, body) =
+        frame.out.split_at_mut(frame.committed_len).1.split_at_mut(HEADER_LEN);
     header_bytes.copy_from_slice(&header(kind, flags, id, body.len(), limits)?);
     check(body, limits)?;
     let appended = HEADER_LEN + body.len();
-    frame.kept += appended;
+    frame.committed_len += appended;
     Ok(appended)
 }
 
@@ -101,12 +102,12 @@ pub fn encode_frame<T: Serialize + ?Sized>(
 struct UncommittedFrame<'a> {
     out: &'a mut BytesMut,
     /// Number of bytes that stay in the buffer.
-    kept: usize,
+    committed_len: usize,
 }
 
 impl Drop for UncommittedFrame<'_> {
     fn drop(&mut self) {
-        self.out.truncate(self.kept);
+        self.out.truncate(self.committed_len);
     }
 }
 
@@ -234,7 +235,7 @@ pub fn from_body<'a, T: Deserialize<'a>>(body: &'a [u8], limits: &Limits) -> Res
 ///
 /// [`BodyError::Trailing`] if bytes are left over, and as [`from_body`] otherwise.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, BodyError> {
-    whole(bytes)?;
+    check_single_value(bytes)?;
     read(bytes)
 }
 

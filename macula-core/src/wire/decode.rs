@@ -1,4 +1,4 @@
-//! Frames out of a stream of bytes, however it is cut.
+//! Decoding of frames from a stream of chunks.
 
 use std::fmt::Debug;
 
@@ -85,7 +85,7 @@ impl FrameDecoder {
         }
         let header = FixedHeader::decode(self.chunk.first_chunk::<HEADER_LEN>()?);
         let is_like = (header.kind, header.flags, header.id) == other;
-        if !is_like || self.chunk.len() < whole_len(&header) {
+        if !is_like || self.chunk.len() < frame_len(&header) {
             return None;
         }
         // An error is returned again by the next call of `next_frame`.
@@ -110,7 +110,7 @@ impl FrameDecoder {
         let bytes = self.partial.iter().chain(&self.chunk);
         start.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
         let whole =
-            if held < HEADER_LEN { HEADER_LEN } else { whole_len(&FixedHeader::decode(&start)) };
+            if held < HEADER_LEN { HEADER_LEN } else { frame_len(&FixedHeader::decode(&start)) };
         Err(MalformedFrame::Truncated { missing: whole.saturating_sub(held) })
     }
 
@@ -122,10 +122,10 @@ impl FrameDecoder {
             }
             // A frame that is complete in the chunk is a slice of it.
             if let Some(bytes) = self.chunk.first_chunk::<HEADER_LEN>() {
-                let header = self.checked(bytes)?;
-                let len = whole_len(&header);
+                let header = self.decode_header(bytes)?;
+                let len = frame_len(&header);
                 if self.chunk.len() >= len {
-                    return Ok(Some(framed(&header, self.chunk.split_to(len))));
+                    return Ok(Some(build_frame(&header, self.chunk.split_to(len))));
                 }
                 self.partial.reserve(len);
             }
@@ -134,8 +134,8 @@ impl FrameDecoder {
         let Some(bytes) = self.partial.first_chunk::<HEADER_LEN>() else {
             return Ok(None);
         };
-        let header = self.checked(bytes)?;
-        let len = whole_len(&header);
+        let header = self.decode_header(bytes)?;
+        let len = frame_len(&header);
         self.fill(len);
         let frame = match self.partial.len() {
             held if held < len => return Ok(None),
@@ -143,7 +143,7 @@ impl FrameDecoder {
             held if held == len => std::mem::take(&mut self.partial),
             _ => self.partial.split_to(len),
         };
-        Ok(Some(framed(&header, frame.freeze())))
+        Ok(Some(build_frame(&header, frame.freeze())))
     }
 
     /// Moves bytes from the chunk to the buffer, until the buffer has `len` bytes.
@@ -154,7 +154,7 @@ impl FrameDecoder {
         self.partial.extend_from_slice(&bytes);
     }
 
-    fn checked(&self, bytes: &[u8; HEADER_LEN]) -> Result<FixedHeader, MalformedFrame> {
+    fn decode_header(&self, bytes: &[u8; HEADER_LEN]) -> Result<FixedHeader, MalformedFrame> {
         let header = FixedHeader::decode(bytes);
         if header.version != VERSION {
             return Err(MalformedFrame::Version { found: header.version });
@@ -168,12 +168,12 @@ impl FrameDecoder {
 }
 
 /// Returns the length of a frame with its header, in bytes.
-fn whole_len(header: &FixedHeader) -> usize {
+fn frame_len(header: &FixedHeader) -> usize {
     usize::try_from(header.body_len).unwrap_or(usize::MAX).saturating_add(HEADER_LEN)
 }
 
 /// Creates a frame from its bytes. An empty body is no slice, which would keep its chunk in memory.
-fn framed(header: &FixedHeader, mut bytes: Bytes) -> Frame {
+fn build_frame(header: &FixedHeader, mut bytes: Bytes) -> Frame {
     bytes.advance(HEADER_LEN);
     let body = if bytes.is_empty() { Bytes::new() } else { bytes };
     Frame { kind: header.kind, flags: header.flags, id: header.id, body }

@@ -28,7 +28,7 @@ pub fn validate(body: &[u8], limits: &Limits) -> Result<(), BodyError> {
 }
 
 /// Checks that bytes are exactly one MessagePack value, with any number of elements.
-pub(super) fn whole(bytes: &[u8]) -> Result<(), BodyError> {
+pub(super) fn check_single_value(bytes: &[u8]) -> Result<(), BodyError> {
     Walk { rest: split_first(bytes)?.1, len: bytes.len() }.finish()
 }
 
@@ -81,7 +81,7 @@ pub fn count_allocations(body: &[u8]) -> usize {
     count.saturating_sub(keys)
 }
 
-/// The bytes that were not walked over yet.
+/// Cursor of a scan.
 struct Walk<'a> {
     rest: &'a [u8],
     /// Length of the body, in bytes.
@@ -100,7 +100,7 @@ impl Walk<'_> {
         }
     }
 
-    const fn holds(&self, len: usize) -> Result<(), BodyError> {
+    const fn check_remaining(&self, len: usize) -> Result<(), BodyError> {
         match len.saturating_sub(self.rest.len()) {
             0 => Ok(()),
             missing => Err(BodyError::Truncated { offset: self.offset(), missing }),
@@ -108,12 +108,12 @@ impl Walk<'_> {
     }
 
     fn skip(&mut self, len: usize) -> Result<(), BodyError> {
-        self.holds(len)?;
+        self.check_remaining(len)?;
         self.rest = self.rest.get(len..).unwrap_or_default();
         Ok(())
     }
 
-    /// A big-endian number of this many bytes.
+    /// Reads a big-endian number of `N` bytes.
     fn number<const N: usize>(&mut self) -> Result<usize, BodyError> {
         let Some((digits, rest)) = self.rest.split_first_chunk::<N>() else {
             return Err(BodyError::Truncated {
@@ -160,7 +160,7 @@ impl Walk<'_> {
                 return Err(BodyError::TooDeep { offset, max });
             }
             // Each value has one byte at least.
-            self.holds(values)?;
+            self.check_remaining(values)?;
             if let Some(level) = open.get_mut(depth) {
                 *level = left;
             }
@@ -176,7 +176,7 @@ impl Walk<'_> {
             left -= 1;
             if let Some(values) = self.value()? {
                 // Each value has one byte at least.
-                self.holds(values)?;
+                self.check_remaining(values)?;
                 left = left.saturating_add(values);
             }
         }

@@ -59,7 +59,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     ) -> Result<(), AdminError> {
         match request {
             Request::Start(spec) => {
-                let key = self.enlist(spec)?;
+                let key = self.add_child(spec)?;
                 self.start(now, key, StartCause::Admin { ticket, fresh: true });
             }
             Request::Terminate(Target::Key(key)) if self.dynamic && self.is_gone(key) => {
@@ -96,7 +96,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         Ok(())
     }
 
-    /// In start order; a dynamic supervisor's in the order in which they came.
+    /// Returns the children in start order, or for a dynamic supervisor in the order of their
+    /// addition.
     fn listed(&self) -> impl Iterator<Item = (ChildKey, &Child<P>)> {
         let ordered = self.order.values().filter_map(|&key| Some((key, self.children.get(&key)?)));
         let dynamic = self.dynamic.then(|| self.children.iter().map(|(&key, child)| (key, child)));
@@ -126,7 +127,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             && !self.children.contains_key(&key)
     }
 
-    /// A child that is listed and down, and not because it is about to be started.
+    /// Returns the key of a child that is listed and down, and not about to be started.
     fn find_down(&self, target: &Target) -> Result<ChildKey, AdminError> {
         if self.dynamic {
             return Err(AdminError::Dynamic);
@@ -153,7 +154,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Checks a spec and puts it at the end of the list, down.
-    pub(super) fn enlist(&mut self, spec: Spec<P>) -> Result<ChildKey, AdminError> {
+    pub(super) fn add_child(&mut self, spec: Spec<P>) -> Result<ChildKey, AdminError> {
         spec.policy.check(self.flags.auto_shutdown)?;
         if let Some(id) = &spec.id
             && let Some(child) = self.key_of(id).and_then(|key| self.children.get(&key))
@@ -192,12 +193,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if let Some(id) = named {
             self.ids.insert(id, key);
         }
-        let child = Child::new((id, number), spec);
+        let child = Child::new(id, number, spec);
         self.children.insert(key, child);
         Ok(key)
     }
 
-    /// Checks everything before it changes anything.
+    /// Replaces the flags and the specs. Nothing changes unless all of them are valid.
     fn reconfigure(
         &mut self,
         flags: SupervisorFlags,
@@ -235,7 +236,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                     }
                     key
                 }
-                None => self.enlist(spec)?,
+                None => self.add_child(spec)?,
             };
             ranked.push(key);
         }

@@ -61,9 +61,10 @@ pub(super) struct Child<P> {
     pub(super) failures: Option<FailureRow>,
     pub(super) last_exit: Option<SharedReason>,
     pub(super) timer: Option<(Instant, ChildDeadline)>,
-    /// The last odd pulse, and when it was first seen.
+    /// Last odd liveness count, and the time when it was first seen.
     pub(super) busy: Option<(u64, Instant)>,
-    /// The bound it broke, once it has: its end is then a hang, whatever it looks like.
+    /// Liveness bound that the child has exceeded. Its exit then counts as a hang, whatever the
+    /// reason.
     pub(super) hung: Option<Duration>,
     /// Requests that wait until the child is down.
     pub(super) waiters: Vec<AdminRequestId>,
@@ -72,7 +73,7 @@ pub(super) struct Child<P> {
 }
 
 impl<P> Child<P> {
-    pub(super) fn new((id, rank): (ChildId, u64), spec: Spec<P>) -> Self {
+    pub(super) fn new(id: ChildId, rank: u64, spec: Spec<P>) -> Self {
         Self {
             id,
             rank,
@@ -136,16 +137,16 @@ impl<P> Child<P> {
         }
     }
 
-    /// The child's own back-off, or else the supervisor's for children without one.
-    pub(super) fn backoff(&self, otherwise: Option<Backoff>) -> Backoff {
+    /// Returns the child's own back-off, or else the supervisor's for children without one.
+    pub(super) fn backoff(&self, default: Option<Backoff>) -> Backoff {
         let own = self.policy.backoff;
-        otherwise.filter(|_| own.is_none()).unwrap_or(own)
+        default.filter(|_| own.is_none()).unwrap_or(own)
     }
 
-    /// Ends the row of failures if the child has been up for long enough.
-    pub(super) fn forgive_failures(&mut self, now: Instant, otherwise: Option<Backoff>) {
+    /// Resets the consecutive failures if the child has been up for long enough.
+    pub(super) fn reset_failures_if_stable(&mut self, now: Instant, default: Option<Backoff>) {
         if let State::Up { since } = self.state
-            && now.saturating_duration_since(since) >= self.backoff(otherwise).reset_after
+            && now.saturating_duration_since(since) >= self.backoff(default).reset_after
         {
             self.failures = None;
         }
@@ -153,7 +154,7 @@ impl<P> Child<P> {
 
     /// Clears the hang of a cancelled start. A request now wants the child down, so the start no
     /// longer counts as failed.
-    pub(super) const fn forgive_hang(&mut self) {
+    pub(super) const fn clear_hang(&mut self) {
         if matches!(self.state, State::Aborting { .. }) {
             self.hung = None;
         }

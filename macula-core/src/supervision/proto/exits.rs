@@ -20,7 +20,7 @@ use super::{
 const PROBES_PER_BOUND: u32 = 4;
 
 impl<P: Clone + Debug> SupervisorMachine<P> {
-    pub(super) fn started(&mut self, now: Instant, key: ChildKey, info: Option<String>) {
+    pub(super) fn on_started(&mut self, now: Instant, key: ChildKey, info: Option<String>) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let id = child.id.clone();
         let (cause, early_exit) =
@@ -32,10 +32,10 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 }
                 State::Aborting { cause, early_exit } => {
                     // The start succeeded before its cancellation. The child is stopped as usual.
-                    self.answer_start(key, cause, AdminReply::Started { key, id, info });
+                    self.reply_to_start(key, cause, AdminReply::Started { key, id, info });
                     self.stop(now, key);
                     if let Some(reason) = early_exit {
-                        self.exited(now, key, reason);
+                        self.on_exited(now, key, reason);
                     }
                     return;
                 }
@@ -48,31 +48,30 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 }
             };
         self.timers.clear(key, child);
-        self.probe_later(now, key);
+        self.schedule_probe(now, key);
         self.event(key, LifecycleChange::Started);
-        self.answer_start(key, cause, AdminReply::Started { key, id, info });
+        self.reply_to_start(key, cause, AdminReply::Started { key, id, info });
         self.group_member_done(now, key);
         if let Some(reason) = early_exit {
-            self.exited(now, key, reason);
+            self.on_exited(now, key, reason);
         }
     }
 
-    pub(super) fn ignored(&mut self, now: Instant, key: ChildKey) {
+    pub(super) fn on_ignored(&mut self, now: Instant, key: ChildKey) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let (State::Starting { cause, .. } | State::Aborting { cause, .. }) = child.state else {
             return;
         };
         child.become_down(key, &mut self.timers, &mut self.live);
-        let keep = !self.dynamic && child.policy.restart != Restart::Temporary;
         self.event(key, LifecycleChange::Ignored);
-        self.answer_start(key, cause, AdminReply::Ignored);
-        self.answer_waiters(key);
-        self.leave(key, keep, ChildFate::Down);
+        self.reply_to_start(key, cause, AdminReply::Ignored);
+        self.reply_to_waiters(key);
+        self.release_child(key, ChildFate::Down);
         self.group_member_done(now, key);
-        self.end_member_done(now);
+        self.advance_shutdown(now);
     }
 
-    pub(super) fn start_failed(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
+    pub(super) fn on_start_failed(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let (cause, aborted) = match child.state {
             State::Starting { cause, .. } => (cause, false),
@@ -85,7 +84,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         child.become_down(key, &mut self.timers, &mut self.live);
         child.last_exit = Some(Arc::new(reason.clone()));
         if aborted {
-            self.start_cancelled(now, key, cause, &reason);
+            self.on_start_cancelled(now, key, cause, &reason);
             return;
         }
         self.event(key, LifecycleChange::StartFailed { reason: reason.clone() });
@@ -97,24 +96,24 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                     return;
                 };
                 self.end(now, ExitReason::StartFailed { child, reason: Box::new(reason) });
-                self.end_member_done(now);
+                self.advance_shutdown(now);
             }
             StartCause::Admin { ticket, fresh } => {
                 self.refuse(ticket, AdminError::StartFailed(reason));
                 if fresh {
                     self.remove(key);
                 } else {
-                    self.leave_or_stay(key, ChildFate::Down);
+                    self.release_child(key, ChildFate::Down);
                 }
-                self.end_member_done(now);
+                self.advance_shutdown(now);
             }
             StartCause::Restart | StartCause::Group => {
                 let temporary = self.children.get(&key).is_some_and(|c| !c.may_start());
                 if matches!(self.phase, Phase::Ending(_)) {
-                    self.end_member_done(now);
+                    self.advance_shutdown(now);
                 } else if temporary {
                     // The child's first start came late, after a sibling's back-off.
-                    self.leave_or_stay(key, ChildFate::Down);
+                    self.release_child(key, ChildFate::Down);
                     self.group_member_done(now, key);
                 } else if self.leave_group(key) {
                     self.restart(now, key, false);
@@ -126,7 +125,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Handles the end of a start that was cancelled on request, or together with a sibling.
-    fn start_cancelled(
+    fn on_start_cancelled(
         &mut self,
         now: Instant,
         key: ChildKey,
@@ -139,9 +138,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 AdminError::StartFailed(reason.clone())
             }
         };
-        self.answer_start(key, cause, AdminReply::Refused(refusal));
+        self.reply_to_start(key, cause, AdminReply::Refused(refusal));
         if !matches!(cause, StartCause::Admin { fresh: true, .. }) {
-            self.stopped(now, key, reason, true);
+            self.on_stopped(now, key, reason, true);
             return;
         }
         // The caller has just received the refusal, so the child must not be listed.
@@ -149,14 +148,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             group.cancel_start(key);
         }
         self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
-        self.answer_waiters(key);
+        self.reply_to_waiters(key);
         self.remove(key);
         self.group_member_done(now, key);
-        self.end_member_done(now);
+        self.advance_shutdown(now);
     }
 
     /// Handles the end of an incarnation, whether it was requested or not.
-    pub(super) fn exited(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
+    pub(super) fn on_exited(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let reason = child.hung.map_or(reason, |bound| ExitReason::Hung { bound });
         match &mut child.state {
@@ -181,22 +180,22 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                         !killed && !is_shutdown_error(&reason, permanent)
                     }
                 };
-                self.stopped(now, key, &reason, requested);
+                self.on_stopped(now, key, &reason, requested);
             }
             State::Up { .. } => {
-                child.forgive_failures(now, self.child_backoff);
+                child.reset_failures_if_stable(now, self.child_backoff);
                 child.become_down(key, &mut self.timers, &mut self.live);
                 child.last_exit = Some(Arc::new(reason.clone()));
                 self.event(key, LifecycleChange::Exited { reason: reason.clone() });
-                self.exited_by_itself(now, key, reason);
+                self.on_unrequested_exit(now, key, reason);
             }
         }
     }
 
-    fn exited_by_itself(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
+    fn on_unrequested_exit(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
         match &self.phase {
             Phase::Ending(_) => {
-                self.answer_waiters(key);
+                self.reply_to_waiters(key);
                 let permanent = self
                     .children
                     .get(&key)
@@ -204,8 +203,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 if is_shutdown_error(&reason, permanent) {
                     self.report(now, key, ReportContext::ShutdownError, reason);
                 }
-                self.leave_or_stay(key, ChildFate::Down);
-                self.end_member_done(now);
+                self.release_child(key, ChildFate::Down);
+                self.advance_shutdown(now);
             }
             // While a group waits for a back-off, none of its members is starting or stopping.
             Phase::Running if self.is_group_idle() => {
@@ -232,33 +231,33 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Handles the end of a child that was requested to stop.
-    fn stopped(&mut self, now: Instant, key: ChildKey, reason: &ExitReason, requested: bool) {
+    fn on_stopped(&mut self, now: Instant, key: ChildKey, reason: &ExitReason, requested: bool) {
         self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
         if !requested {
             self.report(now, key, ReportContext::ShutdownError, reason.clone());
         }
         let in_group = self.will_start(key);
         let waiters = self.take_waiters(key);
-        self.leave_or_stay(key, if in_group { ChildFate::Restarting } else { ChildFate::Down });
+        self.release_child(key, if in_group { ChildFate::Restarting } else { ChildFate::Down });
         // Replies come last, so that callers find the final status of the child.
-        self.answer_all(waiters);
+        self.reply_done(waiters);
         self.group_member_done(now, key);
-        self.end_member_done(now);
+        self.advance_shutdown(now);
     }
 
     /// OTP's `do_restart`: what the end of a child means to its supervisor.
     pub(super) fn decide(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
         let Some(child) = self.children.get(&key) else { return };
         let (restart, significant) = (child.policy.restart, child.policy.significant);
-        let again = child.is_restarted_after(&reason);
+        let is_restarted = child.is_restarted_after(&reason);
         if restart == Restart::Permanent || reason.is_abnormal() {
             self.report(now, key, ReportContext::ChildTerminated, reason);
         }
-        if again {
+        if is_restarted {
             self.restart(now, key, true);
             return;
         }
-        self.leave_or_stay(key, ChildFate::Down);
+        self.release_child(key, ChildFate::Down);
         if significant && self.ends_with_significant() {
             self.own_event(LifecycleChange::AutoShutdown);
             self.end(now, ExitReason::Shutdown);
@@ -284,10 +283,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Without a back-off, the first attempt follows a failure at once. Later attempts always go
     /// through the timers, so that a start that keeps failing does not block other inputs.
     pub(super) fn restart(&mut self, now: Instant, key: ChildKey, first: bool) {
-        let forgiven = self.is_within_own_intensity(now, key);
+        let is_within_intensity = self.is_within_own_intensity(now, key);
         let Some(child) = self.children.get_mut(&key) else { return };
         let count = child.failures.map_or(0, |row| row.count).saturating_add(1);
-        let backoff = if forgiven { Backoff::NONE } else { child.backoff(self.child_backoff) };
+        let backoff =
+            if is_within_intensity { Backoff::NONE } else { child.backoff(self.child_backoff) };
         let delay = backoff.delay(count, &mut self.entropy);
         let counts = delay.is_zero() && self.child_backoff.is_none();
         if counts && !self.restart_window.record(now, self.flags.intensity, self.flags.period) {
@@ -304,7 +304,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.outputs.push_back(Output::KeepFailures { key, failures });
         }
         self.event(key, LifecycleChange::Restarting { delay_ms: millis(delay) });
-        self.settle(key, ChildFate::Restarting);
+        self.set_fate(key, ChildFate::Restarting);
         if self.join_group(key) {
             return;
         }
@@ -340,11 +340,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    pub(super) fn timer(&mut self, now: Instant, key: ChildKey, due: ChildDeadline) {
+    pub(super) fn on_timer(&mut self, now: Instant, key: ChildKey, due: ChildDeadline) {
         if due == ChildDeadline::Wave {
             self.stop_wave(now);
-            // All that it was to stop may have ended before.
-            self.end_member_done(now);
+            // All children of this wave may have ended already.
+            self.advance_shutdown(now);
             return;
         }
         let Some(child) = self.children.get_mut(&key) else { return };
@@ -365,7 +365,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 }
             }
             ChildDeadline::Kill => self.kill(now, key),
-            ChildDeadline::Stuck => self.stuck(now, key),
+            ChildDeadline::Stuck => self.on_stuck(now, key),
         }
     }
 
@@ -383,7 +383,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    fn probe_later(&mut self, now: Instant, key: ChildKey) {
+    fn schedule_probe(&mut self, now: Instant, key: ChildKey) {
         if let Some(child) = self.children.get_mut(&key)
             && let Some(bound) = child.policy.liveness
         {
@@ -394,25 +394,25 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Handles a child's liveness count. An odd count that does not change means that one handler
     /// is still running.
-    pub(super) fn pulse(&mut self, now: Instant, key: ChildKey, beats: u64) {
+    pub(super) fn on_pulse(&mut self, now: Instant, key: ChildKey, liveness_count: u64) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let (State::Up { .. }, Some(bound)) = (&child.state, child.policy.liveness) else { return };
         let since = match child.busy {
-            Some((seen, since)) if seen == beats => since,
+            Some((seen, since)) if seen == liveness_count => since,
             Some(_) | None => now,
         };
-        child.busy = (beats % 2 == 1).then_some((beats, since));
+        child.busy = (liveness_count % 2 == 1).then_some((liveness_count, since));
         if child.busy.is_some() && now.saturating_duration_since(since) >= bound {
             child.hung = Some(bound);
             self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
             self.event(key, LifecycleChange::Hung { bound_ms: millis(bound) });
             self.outputs.push_back(Output::Kill { key });
         } else {
-            self.probe_later(now, key);
+            self.schedule_probe(now, key);
         }
     }
 
-    pub(super) fn answer_start(&mut self, key: ChildKey, cause: StartCause, reply: AdminReply) {
+    pub(super) fn reply_to_start(&mut self, key: ChildKey, cause: StartCause, reply: AdminReply) {
         if let StartCause::Admin { ticket, .. } = cause
             && self.children.contains_key(&key)
         {
@@ -420,9 +420,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    pub(super) fn answer_waiters(&mut self, key: ChildKey) {
+    pub(super) fn reply_to_waiters(&mut self, key: ChildKey) {
         let waiters = self.take_waiters(key);
-        self.answer_all(waiters);
+        self.reply_done(waiters);
     }
 
     fn take_waiters(&mut self, key: ChildKey) -> Vec<AdminRequestId> {
@@ -430,24 +430,20 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         child.map(|child| std::mem::take(&mut child.waiters)).unwrap_or_default()
     }
 
-    fn answer_all(&mut self, waiters: Vec<AdminRequestId>) {
+    fn reply_done(&mut self, waiters: Vec<AdminRequestId>) {
         for ticket in waiters {
             self.reply(ticket, AdminReply::Done);
         }
     }
 
     /// Removes a child that is down from the list, unless its spec is kept.
-    fn leave_or_stay(&mut self, key: ChildKey, outlook: ChildFate) {
+    fn release_child(&mut self, key: ChildKey, fate: ChildFate) {
         let temporary =
             self.children.get(&key).is_some_and(|child| child.policy.restart == Restart::Temporary);
-        self.leave(key, !temporary && !self.dynamic, outlook);
-    }
-
-    fn leave(&mut self, key: ChildKey, keep: bool, outlook: ChildFate) {
-        if keep {
-            self.settle(key, outlook);
-        } else {
+        if temporary || self.dynamic {
             self.remove(key);
+        } else {
+            self.set_fate(key, fate);
         }
     }
 }

@@ -198,7 +198,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         {
             self.deferred.push_back((key, child.incarnation, reason));
         }
-        self.settle(key, ChildFate::Restarting);
+        self.set_fate(key, ChildFate::Restarting);
         self.group_member_done(now, key);
     }
 
@@ -206,7 +206,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn abandon_group_of(&mut self, now: Instant, cause: ChildKey) {
         let Some(group) = self.group.take_if(|group| group.cause == Some(cause)) else { return };
         for key in group.starting {
-            self.settle(key, ChildFate::Down);
+            self.set_fate(key, ChildFate::Down);
         }
         self.decide_deferred(now);
     }
@@ -239,7 +239,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 // The group starts after the back-off of its failed child.
                 _ if cause.is_some_and(|cause| self.is_waiting(cause)) => {
                     if self.phase == Phase::Booting {
-                        self.booted(now);
+                        self.finish_boot(now);
                     }
                     self.decide_deferred(now);
                     return;
@@ -291,7 +291,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 true
             }
             State::Aborting { .. } | State::Stopping { .. } => {
-                child.forgive_hang();
+                child.clear_hang();
                 self.make_current(key);
                 true
             }
@@ -317,7 +317,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     fn group_done(&mut self, now: Instant) {
         self.group = None;
         if self.phase == Phase::Booting {
-            self.booted(now);
+            self.finish_boot(now);
         }
         self.decide_deferred(now);
     }

@@ -132,7 +132,7 @@ pub enum Input<P> {
         /// Incarnation of the child.
         incarnation: u64,
         /// A count that is odd while a handler runs.
-        beats: u64,
+        liveness_count: u64,
     },
     /// Stop the children, then finish with this reason.
     Stop(ExitReason),
@@ -229,7 +229,7 @@ pub enum Output<P> {
         /// The child.
         key: ChildKey,
         /// Fate of the child.
-        outlook: ChildFate,
+        fate: ChildFate,
     },
     /// Reply to a request.
     Reply {

@@ -26,7 +26,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.outputs.push_back(Output::AbortStart { key });
             }
             State::Up { .. } => {
-                child.forgive_failures(now, self.child_backoff);
+                child.reset_failures_if_stable(now, self.child_backoff);
                 let killed = child.policy.shutdown == Shutdown::Brutal;
                 child.state = State::Stopping { killed };
                 let output = match child.policy.shutdown {
@@ -51,7 +51,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.outputs.push_back(output);
             }
             State::Aborting { .. } | State::Stopping { killed: true } => {
-                child.forgive_hang();
+                child.clear_hang();
                 // A child that was already reported as stuck has no timer left that would end the
                 // wait.
                 if child.timer.is_none() {
@@ -75,20 +75,20 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Handles a child that outlives its kill. Nothing replaces it while it runs, but a shutdown
     /// continues.
-    pub(super) fn stuck(&mut self, now: Instant, key: ChildKey) {
+    pub(super) fn on_stuck(&mut self, now: Instant, key: ChildKey) {
         self.event(key, LifecycleChange::Stuck);
         self.report(now, key, ReportContext::Stuck, ExitReason::Killed);
         if matches!(self.phase, Phase::Ending(_))
             && let Some(child) = self.children.get_mut(&key)
         {
             if let State::Starting { cause, .. } | State::Aborting { cause, .. } = child.state {
-                self.answer_start(key, cause, AdminReply::Refused(AdminError::ShuttingDown));
+                self.reply_to_start(key, cause, AdminReply::Refused(AdminError::ShuttingDown));
             }
             let Some(child) = self.children.get_mut(&key) else { return };
             child.become_down(key, &mut self.timers, &mut self.live);
-            self.answer_waiters(key);
-            self.settle(key, ChildFate::Down);
-            self.end_member_done(now);
+            self.reply_to_waiters(key);
+            self.set_fate(key, ChildFate::Down);
+            self.advance_shutdown(now);
         }
     }
 
@@ -109,7 +109,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.wave = self.children.keys().next().copied();
             self.stop_wave(now);
         }
-        self.end_member_done(now);
+        self.advance_shutdown(now);
     }
 
     fn cancel_waits(&mut self) {
@@ -135,7 +135,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Continues the shutdown, if one has begun.
-    pub(super) fn end_member_done(&mut self, now: Instant) {
+    pub(super) fn advance_shutdown(&mut self, now: Instant) {
         let Phase::Ending(reason) = &self.phase else { return };
         let reason = reason.clone();
         if !self.dynamic && self.stop_last(now) {
@@ -146,9 +146,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
         self.phase = Phase::Ended;
         for key in self.children.keys().copied().collect::<Vec<_>>() {
-            let outlook = if self.dynamic { ChildFate::Gone } else { ChildFate::Down };
-            self.answer_waiters(key);
-            self.settle(key, outlook);
+            let fate = if self.dynamic { ChildFate::Gone } else { ChildFate::Down };
+            self.reply_to_waiters(key);
+            self.set_fate(key, fate);
         }
         self.outputs.push_back(Output::Finish(reason));
     }
@@ -195,7 +195,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 if gone {
                     self.remove(key);
                 } else {
-                    self.settle(key, ChildFate::Down);
+                    self.set_fate(key, ChildFate::Down);
                 }
                 self.reply(ticket, AdminReply::Done);
                 if waited {
@@ -207,7 +207,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.stop(now, key);
             }
             State::Aborting { .. } | State::Stopping { .. } => {
-                child.forgive_hang();
+                child.clear_hang();
                 child.restart_requested = false;
                 child.waiters.push(ticket);
             }
@@ -252,8 +252,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Starts a child again that was stopped for a requested restart.
     pub(super) fn start_again(&mut self, now: Instant, key: ChildKey, reason: &ExitReason) {
         self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
-        self.settle(key, ChildFate::Restarting);
-        self.answer_waiters(key);
+        self.set_fate(key, ChildFate::Restarting);
+        self.reply_to_waiters(key);
         if self.restarts_alone() || !self.is_group_idle() {
             self.start(now, key, StartCause::Restart);
         } else if !self.join_group(key) {

@@ -15,7 +15,7 @@ pub(super) enum ChildDeadline {
     Retry,
     /// A start takes longer than the liveness bound.
     StartBound,
-    /// Time to look whether the child is alive.
+    /// The next liveness probe is due.
     Probe,
     /// The time to stop is over.
     Kill,
@@ -24,7 +24,7 @@ pub(super) enum ChildDeadline {
 }
 
 impl ChildDeadline {
-    const fn why(self) -> &'static str {
+    const fn reason(self) -> &'static str {
         match self {
             Self::Wave => "stop wave",
             Self::Retry => "restart",
@@ -78,6 +78,6 @@ impl Timers {
     }
 
     pub(super) fn next(&self) -> Option<(Instant, &'static str)> {
-        self.0.first().map(|(at, _, due)| (*at, due.why()))
+        self.0.first().map(|(at, _, due)| (*at, due.reason()))
     }
 }

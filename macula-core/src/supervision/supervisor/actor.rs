@@ -56,7 +56,8 @@ impl SupervisorEffects {
     fn start(
         &mut self,
         inputs: &InputQueue<Input<Launcher>>,
-        (key, incarnation): (ChildKey, u64),
+        key: ChildKey,
+        incarnation: u64,
         id: ChildId,
         launcher: Launcher,
     ) {
@@ -118,7 +119,7 @@ impl SupervisorEffects {
     /// Sets the fate of a stopped child. A child that ends with its supervisor is restarted with
     /// it, unless only this incarnation listed it. The supervisor's own record passes on the
     /// supervisor's fate.
-    fn settle(&mut self, key: ChildKey, fate: ChildFate) {
+    fn set_fate(&mut self, key: ChildKey, fate: ChildFate) {
         let Some(child) = self.children.get(&key) else { return };
         let fate = match fate {
             ChildFate::Gone | ChildFate::Down if self.ending => self.fate_after_end(child),
@@ -143,7 +144,7 @@ impl SupervisorEffects {
 
     fn reply(&self, ticket: AdminRequestId, reply: AdminReply) {
         let Some(request) = self.requests.take(ticket) else { return };
-        if let (Some(child), AdminReply::Started { id, .. }) = (request.newcomer, &reply) {
+        if let (Some(child), AdminReply::Started { id, .. }) = (request.new_child, &reply) {
             self.record.children.add(ChildSpec { id: Some(id.clone()), ..child });
         }
         // The caller may have stopped waiting.
@@ -213,7 +214,7 @@ impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
     ) {
         match output {
             Output::Start { key, incarnation, id, payload } => {
-                self.start(inputs, (key, incarnation), id, payload);
+                self.start(inputs, key, incarnation, id, payload);
             }
             Output::Postpone { key, id, payload } => {
                 let (record, running) = (payload.record(), Arc::default());
@@ -221,7 +222,7 @@ impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
             }
             Output::KeepFailures { key, failures } => {
                 if let Some(child) = self.children.get(&key) {
-                    child.record.keep_failures(failures);
+                    child.record.store_failures(failures);
                 }
             }
             Output::AbortStart { key } => {
@@ -241,11 +242,11 @@ impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
             }
             Output::Probe { key, incarnation } => {
                 if let Some(child) = self.children.get(&key) {
-                    let beats = child.record.liveness_count();
-                    inputs.push_unbounded(Input::Pulse { key, incarnation, beats });
+                    let liveness_count = child.record.liveness_count();
+                    inputs.push_unbounded(Input::Pulse { key, incarnation, liveness_count });
                 }
             }
-            Output::Settle { key, outlook } => self.settle(key, outlook),
+            Output::Settle { key, fate } => self.set_fate(key, fate),
             Output::Reply { ticket, reply } => self.reply(ticket, reply),
             Output::Report { context, reason, child } => self.report(context, reason, &child),
             Output::Event { id, incarnation, change } => self.event(id, incarnation, change),
@@ -271,8 +272,8 @@ impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
 impl Drop for SupervisorEffects {
     fn drop(&mut self) {
         self.requests.close();
-        // The guard itself is dropped with the last of the children, when there is less to see.
-        self.guard.end.record(self.guard.presumed());
+        // The guard is dropped only with the last child, when a kill can no longer be recognized.
+        self.guard.end.record(self.guard.presumed_reason());
         for child in self.children.values() {
             child.record.set_fate(self.fate_after_end(child));
             if let Some(running) = child.running.get() {

@@ -124,17 +124,20 @@ impl SupervisorHandle {
         tree.hold_drain(&path)
     }
 
-    pub(super) async fn ask(&self, request: Request<Launcher>) -> Result<AdminReply, AdminError> {
-        self.ask_for(request, None).await
-    }
-
-    async fn ask_for(
+    pub(super) async fn request(
         &self,
         request: Request<Launcher>,
-        newcomer: Option<ChildSpec>,
+    ) -> Result<AdminReply, AdminError> {
+        self.request_with_child(request, None).await
+    }
+
+    async fn request_with_child(
+        &self,
+        request: Request<Launcher>,
+        new_child: Option<ChildSpec>,
     ) -> Result<AdminReply, AdminError> {
         let running = self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)?;
-        let reply = running.request(request, newcomer)?;
+        let reply = running.request(request, new_child)?;
         drop(running);
         match reply.await {
             Ok(AdminReply::Refused(error)) => Err(error),
@@ -160,8 +163,8 @@ impl SupervisorHandle {
         let (path, tree) = self.0.position.with_tree().ok_or(AdminError::Unavailable)?;
         let spec = child.resolve(&path, &tree.overrides);
         drop(tree);
-        let newcomer = (spec.policy.restart != Restart::Temporary).then_some(child);
-        self.ask_for(Request::Start(spec), newcomer).await.map(started)
+        let new_child = (spec.policy.restart != Restart::Temporary).then_some(child);
+        self.request_with_child(Request::Start(spec), new_child).await.map(started_child)
     }
 
     /// OTP's `terminate_child`: stops a child and waits until it is down. A temporary child, and
@@ -169,13 +172,13 @@ impl SupervisorHandle {
     ///
     /// # Errors
     ///
-    /// [`AdminError::NotFound`], or that the supervisor is not there.
+    /// [`AdminError::NotFound`], or an error if the supervisor is not running.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the child is stopped all the same.
     pub async fn terminate_child(&self, target: impl Into<Target>) -> Result<(), AdminError> {
-        self.ask(Request::Terminate(target.into())).await.map(drop)
+        self.request(Request::Terminate(target.into())).await.map(drop)
     }
 
     /// OTP's `restart_child`: starts a child that is listed and down.
@@ -187,7 +190,7 @@ impl SupervisorHandle {
         &self,
         target: impl Into<Target>,
     ) -> Result<StartedChild, AdminError> {
-        self.ask(Request::Restart(target.into())).await.map(started)
+        self.request(Request::Restart(target.into())).await.map(started_child)
     }
 
     /// OTP's `delete_child`: takes a child that is down off the list.
@@ -196,16 +199,17 @@ impl SupervisorHandle {
     ///
     /// [`AdminError`], if it runs or is about to.
     pub async fn delete_child(&self, target: impl Into<Target>) -> Result<(), AdminError> {
-        self.ask(Request::Delete(target.into())).await.map(drop)
+        self.request(Request::Delete(target.into())).await.map(drop)
     }
 
-    /// Ends the wait of a child in back-off: it is started at once. Nothing for any other child.
+    /// Ends the wait of a child in back-off: it is started at once. Other children are not
+    /// affected.
     ///
     /// # Errors
     ///
-    /// [`AdminError::NotFound`], or that the supervisor is not there.
+    /// [`AdminError::NotFound`], or an error if the supervisor is not running.
     pub async fn retry_child(&self, target: impl Into<Target>) -> Result<(), AdminError> {
-        self.ask(Request::Retry(target.into())).await.map(drop)
+        self.request(Request::Retry(target.into())).await.map(drop)
     }
 
     /// Stops a running child in order and starts it again, with the siblings that its failure would
@@ -217,18 +221,18 @@ impl SupervisorHandle {
     /// # Errors
     ///
     /// [`AdminError::Temporary`], [`AdminError::Restarting`] if the child is on its way up or down,
-    /// or that the supervisor is not there.
+    /// or an error if the supervisor is not running.
     pub async fn restart_running(&self, target: impl Into<Target>) -> Result<(), AdminError> {
-        self.ask(Request::RestartRunning(target.into())).await.map(drop)
+        self.request(Request::RestartRunning(target.into())).await.map(drop)
     }
 
     /// OTP's `which_children`, in start order.
     ///
     /// # Errors
     ///
-    /// That the supervisor is not there.
+    /// [`AdminError`] if the supervisor is not running.
     pub async fn which_children(&self) -> Result<Vec<ChildInfo>, AdminError> {
-        match self.ask(Request::Which).await? {
+        match self.request(Request::Which).await? {
             AdminReply::Children(children) => Ok(children),
             _ => Err(AdminError::Unavailable),
         }
@@ -238,9 +242,9 @@ impl SupervisorHandle {
     ///
     /// # Errors
     ///
-    /// [`AdminError::NotFound`], or that the supervisor is not there.
+    /// [`AdminError::NotFound`], or an error if the supervisor is not running.
     pub async fn which_child(&self, target: impl Into<Target>) -> Result<ChildInfo, AdminError> {
-        match self.ask(Request::WhichOne(target.into())).await? {
+        match self.request(Request::WhichOne(target.into())).await? {
             AdminReply::Child(child) => Ok(*child),
             _ => Err(AdminError::Unavailable),
         }
@@ -250,9 +254,9 @@ impl SupervisorHandle {
     ///
     /// # Errors
     ///
-    /// That the supervisor is not there.
+    /// [`AdminError`] if the supervisor is not running.
     pub async fn count_children(&self) -> Result<ChildCounts, AdminError> {
-        match self.ask(Request::Count).await? {
+        match self.request(Request::Count).await? {
             AdminReply::Counts(counts) => Ok(counts),
             _ => Err(AdminError::Unavailable),
         }
@@ -267,7 +271,7 @@ impl SupervisorHandle {
     }
 }
 
-fn started(reply: AdminReply) -> StartedChild {
+fn started_child(reply: AdminReply) -> StartedChild {
     match reply {
         AdminReply::Started { key, id, info } => StartedChild::Running { key, id, info },
         _ => StartedChild::Ignored,

@@ -69,10 +69,10 @@ impl Supervisor {
         environment: TreeEnvironment,
     ) -> BoxFuture<'static, Result<RunningTree, StartError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.started(options, environment))
+        Box::pin(self.start_tree(options, environment))
     }
 
-    async fn started(
+    async fn start_tree(
         self,
         options: TreeOptions,
         environment: TreeEnvironment,

@@ -71,7 +71,7 @@ impl ChildRecord for SupervisorRecord {
         self.state.lock().status
     }
 
-    fn keep_failures(&self, failures: FailureRow) {
+    fn store_failures(&self, failures: FailureRow) {
         self.state.lock().status.failures = Some(failures);
     }
 
@@ -180,10 +180,10 @@ impl RunningSupervisor {
     pub(super) fn request(
         &self,
         request: Request<Launcher>,
-        newcomer: Option<ChildSpec>,
+        new_child: Option<ChildSpec>,
     ) -> Result<oneshot::Receiver<AdminReply>, AdminError> {
         let (sender, reply) = oneshot::channel();
-        let ticket = self.requests.add(PendingAdminRequest { reply: sender, newcomer })?;
+        let ticket = self.requests.add(PendingAdminRequest { reply: sender, new_child })?;
         self.inputs.try_push(Input::Request { ticket, request }).map_err(|_full| {
             drop(self.requests.take(ticket));
             AdminError::Busy
@@ -201,7 +201,7 @@ pub(super) struct PendingAdminRequests {
 
 pub(super) struct PendingAdminRequest {
     pub(super) reply: oneshot::Sender<AdminReply>,
-    pub(super) newcomer: Option<ChildSpec>,
+    pub(super) new_child: Option<ChildSpec>,
 }
 
 impl PendingAdminRequests {

@@ -26,10 +26,10 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 const FLUSH_ROUNDS_MAX: u32 = 4;
 
 /// Interval at which [`RunningTree::flush_mailboxes`] checks the mailboxes.
-const FLUSH_CHECK_EVERY: Duration = Duration::from_millis(5);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A tree that runs, until it is [stopped](Self::stop). A tree whose root is dropped goes on
-/// running.
+/// Running supervision tree. The tree runs until it is [stopped](Self::stop), even if this value is
+/// dropped.
 #[derive(Debug)]
 pub struct RunningTree {
     pub(super) handle: SupervisorHandle,
@@ -105,7 +105,7 @@ impl RunningTree {
                 return;
             }
             while !queued.is_empty() {
-                tokio::time::sleep(FLUSH_CHECK_EVERY).await;
+                tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
                 queued.retain(|(last, record)| !record.has_handled(*last));
             }
         }

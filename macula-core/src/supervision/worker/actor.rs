@@ -141,7 +141,7 @@ impl<A: Actor> Actor for Supervised<A> {
         // From here on, the child counts as not running for new messages.
         self.record.close(self.incarnation);
         if self.guard.end.reason().is_none() {
-            self.stop_reasons.attend(&myself.get_cell(), &self.guard.end);
+            self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end);
         }
         self.record.tick_liveness();
         let stop = pin!(self.actor.post_stop(myself.clone(), &mut guarded.state));

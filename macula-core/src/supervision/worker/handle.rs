@@ -105,7 +105,7 @@ impl<M: Send + 'static> Handle<M> {
     ///
     /// # Errors
     ///
-    /// [`SendError`], with the message, if the mailbox is full or the actor is not there.
+    /// [`SendError`], with the message, if the mailbox is full or the actor is not running.
     pub fn cast(&self, message: M) -> Result<(), SendError<M>> {
         self.0.send(message)
     }
@@ -185,7 +185,7 @@ impl<M: Send + 'static> Handle<M> {
             })?;
             response.await.map_err(|_closed| ActorCallError::NoReply)
         };
-        within(timeout, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
+        with_timeout(timeout, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
     }
 
     /// Returns a handle whose calls have another time limit than that of the [`Mailbox`](crate::supervision::Mailbox).
@@ -244,7 +244,7 @@ impl<M: Send + 'static> Handle<M> {
 ///
 /// A timer is a large part of the cost of a call to an idle actor. So the actor runs first, and the
 /// timer is set only if the future still waits.
-async fn within<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
+async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
     let begin = TokioClock.now();
     tokio::pin!(future);
     tokio::select! {

@@ -59,8 +59,8 @@ impl<M> WorkerRecordState<M> {
     }
 
     /// Removes all but the oldest `kept` messages, and counts them as dead letters.
-    fn cut(&mut self, kept: usize) -> VecDeque<M> {
-        let dead = self.queue.split_off(kept.min(self.queue.len()));
+    fn truncate_queue(&mut self, retained: usize) -> VecDeque<M> {
+        let dead = self.queue.split_off(retained.min(self.queue.len()));
         self.stats.dead_letters += dead.len() as u64;
         dead
     }
@@ -313,7 +313,7 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         self.state.lock().status
     }
 
-    fn keep_failures(&self, failures: FailureRow) {
+    fn store_failures(&self, failures: FailureRow) {
         self.state.lock().status.failures = Some(failures);
     }
 
@@ -325,11 +325,11 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         let cell = state.cell.take().filter(|_| state.is_monitored);
         state.is_monitored = false;
         state.wake_pending = false;
-        let kept = match self.mailbox.absence {
+        let retained = match self.mailbox.absence {
             WhileRestarting::Stash(max) if state.status.presence == Availability::Restarting => max,
             WhileRestarting::Stash(_) | WhileRestarting::FailFast | WhileRestarting::Wait(_) => 0,
         };
-        let dead = state.cut(kept);
+        let dead = state.truncate_queue(retained);
         drop(state);
         if let Some(cell) = cell {
             cell.unmonitor(cell.clone());
@@ -338,7 +338,7 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         self.change.notify_waiters();
     }
 
-    fn keep_exit(&self, incarnation: u64, reason: &ExitReason) {
+    fn store_exit(&self, incarnation: u64, reason: &ExitReason) {
         let mut state = self.state.lock();
         // The next incarnation may have ended meanwhile.
         if state.last_exit.as_ref().is_none_or(|(last, _)| *last < incarnation) {
@@ -353,7 +353,7 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         if !state.status.set_fate(fate) {
             return;
         }
-        let dead = state.cut(if fate == ChildFate::Restarting { usize::MAX } else { 0 });
+        let dead = state.truncate_queue(if fate == ChildFate::Restarting { usize::MAX } else { 0 });
         drop(state);
         self.discard(dead, DeadLetterReason::Ended);
         self.change.notify_waiters();

@@ -86,7 +86,7 @@ fn supervisor_ignores_results_of_earlier_incarnation_and_unknown_child() {
                 Input::Ignored { key, incarnation },
                 Input::StartFailed { key, incarnation, reason: reason() },
                 Input::Exited { key, incarnation, reason: reason() },
-                Input::Pulse { key, incarnation, beats: 1 },
+                Input::Pulse { key, incarnation, liveness_count: 1 },
             ] {
                 assert!(pair.handle(input.clone()).is_empty(), "{input:?}");
                 assert_eq!(format!("{:?}", pair.machine), before, "{input:?}");

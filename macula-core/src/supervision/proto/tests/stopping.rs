@@ -19,9 +19,9 @@ const BRUTAL: ChildPolicy = ChildPolicy { shutdown: Shutdown::Brutal, ..WORKER }
 fn liveness_probe_kills_child_only_if_one_handler_runs_for_whole_bound() {
     let mut tree = Stepper::running(flags(OneForOne), &[PROBED]);
     let ChildInfo { key, incarnation, .. } = tree.child("a").unwrap();
-    let mut probe = |beats| {
+    let mut probe = |liveness_count| {
         assert_eq!(tree.expire(SECOND), "probe a");
-        tree.input(Input::Pulse { key, incarnation, beats })
+        tree.input(Input::Pulse { key, incarnation, liveness_count })
     };
     assert_eq!([2; 5].map(&mut probe), [""; 5], "an idle child was killed");
     assert_eq!([3, 5, 7, 9, 11].map(&mut probe), [""; 5], "a busy child was killed");

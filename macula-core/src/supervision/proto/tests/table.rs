@@ -139,9 +139,7 @@ impl Bench {
                 Output::Stop { .. } => Some("stop".to_owned()),
                 Output::Kill { .. } => Some("kill".to_owned()),
                 Output::Probe { .. } => Some("probe".to_owned()),
-                Output::Settle { outlook, .. } => {
-                    Some(format!("settle {outlook:?}").to_lowercase())
-                }
+                Output::Settle { fate, .. } => Some(format!("settle {fate:?}").to_lowercase()),
                 Output::Reply { reply: AdminReply::Refused(error), .. } => {
                     Some(format!("refuse: {error}"))
                 }

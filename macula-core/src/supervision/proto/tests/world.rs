@@ -315,8 +315,8 @@ impl World {
         assert!(count <= max, "{count} outputs for one input");
         self.check_books();
         for (key, incarnation) in probes {
-            let beats = self.alive.get(&key).map_or(0, |alive| u64::from(alive.hung));
-            self.tell(Input::Pulse { key, incarnation, beats });
+            let liveness_count = self.alive.get(&key).map_or(0, |alive| u64::from(alive.hung));
+            self.tell(Input::Pulse { key, incarnation, liveness_count });
         }
     }
 

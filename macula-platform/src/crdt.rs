@@ -45,9 +45,9 @@
 //! members, or make them forget data or resynchronize.
 //!
 //! So use access rules for buckets that only some nodes may use: a rule for calls of
-//! `macula.crdt.carts` applies to the bucket `carts`. Each node applies its rules to its own use of a
-//! bucket, and to the frames of other nodes. Members believe little of what one of them says about
-//! others: it cannot invent members, or evict one that is connected, without the role `operator`.
+//! `macula.crdt.carts` applies to the bucket `carts`. Each node applies its rules to its own use of
+//! a bucket, and to the frames of other nodes. Members limit their trust in reports about others:
+//! no member can invent members, or evict one that is connected, without the role `operator`.
 //!
 //! # Sources
 //!

@@ -59,18 +59,18 @@ pub(super) fn worker(
 
 /// Sends frames and fires timers. Ends when one of its tasks panics.
 async fn run(store: BucketStore, transport: ReplicationTransport) {
-    let ReplicationTransport { call, mut near, mut knows_mesh } = transport;
+    let ReplicationTransport { call, near: mut reachable, mut knows_mesh } = transport;
     let (sender, mut frames) = mpsc::channel(FRAMES_MAX);
     store.outputs().connect(sender);
     let knows = *knows_mesh.borrow_and_update();
-    store.set_reachable(&near.borrow_and_update().clone());
+    store.set_reachable(&reachable.borrow_and_update().clone());
     store.set_knows_mesh(knows);
     let mut tasks = JoinSet::new();
     tasks.spawn(open_initial(store.clone()));
     tasks.spawn(report_metrics(store.clone()));
     tasks.spawn(save_members(store.clone()));
     let mut queues: BTreeMap<NodeId, mpsc::Sender<BucketFrame>> = BTreeMap::new();
-    let (mut is_near_open, mut is_mesh_open) = (true, true);
+    let (mut is_reachable_open, mut is_mesh_open) = (true, true);
     loop {
         let timer = store.outputs().next_timer();
         let timer = timer.map(|at| tokio::time::sleep_until(at.into()));
@@ -87,9 +87,9 @@ async fn run(store: BucketStore, transport: ReplicationTransport) {
                     store.outputs().count_lost();
                 }
             }
-            changed = near.changed(), if is_near_open => {
-                is_near_open = changed.is_ok();
-                let nodes = near.borrow_and_update().clone();
+            changed = reachable.changed(), if is_reachable_open => {
+                is_reachable_open = changed.is_ok();
+                let nodes = reachable.borrow_and_update().clone();
                 queues.retain(|node, _| nodes.contains(node));
                 store.set_reachable(&nodes);
             }
@@ -98,7 +98,7 @@ async fn run(store: BucketStore, transport: ReplicationTransport) {
                 let knows = *knows_mesh.borrow_and_update();
                 // Update the reachable nodes first, since `knows_mesh` means that they are
                 // complete.
-                store.set_reachable(&near.borrow_and_update().clone());
+                store.set_reachable(&reachable.borrow_and_update().clone());
                 store.set_knows_mesh(knows);
             }
             Some(ended) = tasks.join_next() => if ended.is_err() { return },
@@ -132,7 +132,9 @@ async fn report_metrics(store: BucketStore) {
         metrics::report_node(buckets.len(), store.outputs().lost());
         for bucket in buckets {
             // A bucket that is not served has no statistics.
-            if let Some(Ok(stats)) = store.get(&bucket).map(|open| open.look(Replica::stats)) {
+            if let Some(Ok(stats)) =
+                store.get(&bucket).map(|open| open.with_replica(Replica::stats))
+            {
                 metrics::report(&bucket, &stats);
             }
         }
@@ -164,14 +166,14 @@ async fn send_frame(store: BucketStore, call: Arc<dyn RequestClient>, frame: Buc
     let BucketFrame { to, bucket, frame } = frame;
     match call.call(to, request(&bucket, &frame), TIMEOUT).await {
         Ok(response) if response.first() == Some(&NOT_HELD) => {
-            store.receive(to, &bucket, Replica::stranger());
+            store.receive(to, &bucket, Replica::not_member_frame());
         }
         Ok(_) => {}
         // Equivalent to a message lost on the network.
         Err(error) => {
             store.outputs().count_lost();
             if matches!(error, RequestClientError::Refused(_) | RequestClientError::Forbidden(_)) {
-                store.declined(to, &bucket);
+                store.on_declined(to, &bucket);
             }
         }
     }

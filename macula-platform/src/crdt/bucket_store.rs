@@ -30,7 +30,7 @@ use super::state::Kinds;
 use crate::raft::media::{FileStorage, Folder};
 use disk::BucketFile;
 use members_file::{MembersByBucket, MembersFile};
-use open_bucket::PATIENCE;
+use open_bucket::RESULT_GRACE;
 
 pub(super) use open_bucket::{ChangeReceiver, OpenBucket};
 pub(super) use outputs::{BucketFrame, ReplicaOutputs};
@@ -94,7 +94,7 @@ impl Debug for BucketStore {
     }
 }
 
-/// The number of a node in buckets: the first 8 bytes of its name.
+/// Returns the number of a node in buckets: the first 8 bytes of its id.
 #[must_use]
 pub fn number_of(node: NodeId) -> u64 {
     let first = node.as_bytes().first_chunk().copied();
@@ -125,20 +125,25 @@ impl BucketStore {
         kinds: Kinds,
         origin: ReplicaOrigin,
     ) -> Result<Self, CrdtConfigError> {
-        let medium = settings.folder.clone().map(Folder);
-        Self::on(settings, kinds, origin, medium.as_ref().map(|folder| folder as &dyn FileStorage))
+        let storage = settings.folder.clone().map(Folder);
+        Self::with_storage(
+            settings,
+            kinds,
+            origin,
+            storage.as_ref().map(|folder| folder as &dyn FileStorage),
+        )
     }
 
-    /// Creates a store on another medium than a folder.
-    pub(super) fn on(
+    /// Creates a store whose file is in the given storage.
+    pub(super) fn with_storage(
         settings: ReplicationConfig,
         kinds: Kinds,
         origin: ReplicaOrigin,
-        medium: Option<&dyn FileStorage>,
+        storage: Option<&dyn FileStorage>,
     ) -> Result<Self, CrdtConfigError> {
         settings.check()?;
-        let disk = medium.map(|medium| {
-            BucketFile::open(medium).map_err(|error| {
+        let disk = storage.map(|storage| {
+            BucketFile::open(storage).map_err(|error| {
                 tracing::error!(%error, "failed to open the replicated data on disk, durable buckets are not available; to use another folder, set crdt.folder");
                 error.to_string()
             })
@@ -206,7 +211,7 @@ impl BucketStore {
         drop(self.0.members_file.set(Mutex::new(file)));
     }
 
-    /// Gives up a remembered bucket that cannot be opened.
+    /// Forgets a remembered bucket that cannot be opened.
     pub(super) fn forget_remembered(&self, name: &str) {
         self.0.remembered.lock().remove(name);
     }
@@ -214,7 +219,7 @@ impl BucketStore {
     fn members_to_remember(&self) -> MembersByBucket {
         let mut all = self.0.remembered.lock().clone();
         for bucket in self.open_buckets() {
-            let members = bucket.look(Replica::members_to_remember).unwrap_or_default();
+            let members = bucket.with_replica(Replica::members_to_remember).unwrap_or_default();
             if !members.members.is_empty() {
                 all.insert(Arc::clone(bucket.name()), members);
             }
@@ -262,7 +267,7 @@ impl BucketStore {
             }
             self.check_capacity(name, &buckets)?;
             // No other replica has this start number, since this one ends only with the bucket.
-            let replica = self.replica(name, None)?;
+            let replica = self.new_replica(name, None)?;
             return Ok(self.insert(buckets, name, replica, None));
         }
         let (store, name) = (self.clone(), Arc::clone(name));
@@ -280,14 +285,14 @@ impl BucketStore {
         self.check_capacity(name, &self.0.buckets.read())?;
         let disk = match &self.0.disk {
             Some(Ok(disk)) => disk.clone(),
-            Some(Err(why)) => return Err(Error::closed(name, why)),
+            Some(Err(reason)) => return Err(Error::closed(name, reason)),
             None => return Err(Error::closed(name, "no folder is configured")),
         };
         let saved = disk.load(name).map_err(|error| {
             tracing::error!(%error, bucket = &**name, "failed to load the bucket from disk");
             Error::closed(name, error.to_string())
         })?;
-        let replica = self.replica(name, Some(saved))?;
+        let replica = self.new_replica(name, Some(saved))?;
         let buckets = self.0.buckets.write();
         self.check_capacity(name, &buckets)?;
         Ok(self.insert(buckets, name, replica, Some(disk)))
@@ -301,7 +306,7 @@ impl BucketStore {
         Ok(())
     }
 
-    fn replica(&self, name: &Arc<str>, saved: Option<SavedBucket>) -> Result<Replica, Error> {
+    fn new_replica(&self, name: &Arc<str>, saved: Option<SavedBucket>) -> Result<Replica, Error> {
         let parts = ReplicaParts {
             config: self.0.settings.bucket,
             kinds: Arc::clone(&self.0.kinds),
@@ -320,20 +325,21 @@ impl BucketStore {
         replica: Replica,
         disk: Option<BucketFile>,
     ) -> Arc<OpenBucket> {
-        let (outputs, len_max) = (Arc::clone(&self.0.outputs), self.0.settings.changes_len_max);
+        let outputs = Arc::clone(&self.0.outputs);
+        let len_max = self.0.settings.changes_len_max;
         let bucket = OpenBucket::new(Arc::clone(name), replica, disk, outputs, len_max);
         let bucket = Arc::new(bucket);
-        // No caller may find a replica that takes itself for the only member.
-        bucket.tell(Event::KnowsMesh(false));
+        // No caller may find a replica that assumes it is the only member.
+        bucket.send_event(Event::KnowsMesh(false));
         let remembered = self.0.remembered.lock().get(name).cloned();
-        bucket.tell(Event::Remembered(remembered.unwrap_or_default()));
+        bucket.send_event(Event::Remembered(remembered.unwrap_or_default()));
         buckets.insert(Arc::clone(name), Arc::clone(&bucket));
         drop(buckets);
         self.forget_remembered(name);
         self.0.left.lock().remove(name);
         let _in_order = self.0.mesh_update.lock();
-        bucket.tell(Event::Near(self.0.outputs.reachable()));
-        bucket.tell(Event::KnowsMesh(self.knows_mesh()));
+        bucket.send_event(Event::Near(self.0.outputs.reachable()));
+        bucket.send_event(Event::KnowsMesh(self.knows_mesh()));
         bucket
     }
 
@@ -350,10 +356,10 @@ impl BucketStore {
         &self,
         name: &Arc<str>,
         level: ConsistencyLevel,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), Error> {
         let Some(bucket) = self.get(name) else { return Ok(()) };
-        bucket.ask(within, |ticket| Event::Leave { ticket, level, within }).await?;
+        bucket.request(timeout, |ticket| Event::Leave { ticket, level, within: timeout }).await?;
         self.remove(name, &bucket).await
     }
 
@@ -362,10 +368,10 @@ impl BucketStore {
     pub(super) async fn leave_unused(&self, name: &Arc<str>) -> Result<bool, Error> {
         let Some(bucket) = self.get(name) else { return Ok(false) };
         let is_configured = self.0.settings.hold.iter().any(|hold| **hold == **name);
-        if is_configured || bucket.is_listened_to() {
+        if is_configured || bucket.has_subscribers() {
             return Ok(false);
         }
-        match bucket.ask(PATIENCE, |ticket| Event::LeaveUnused { ticket }).await {
+        match bucket.request(RESULT_GRACE, |ticket| Event::LeaveUnused { ticket }).await {
             Ok(_left) => self.remove(name, &bucket).await.map(|()| true),
             Err(Error::Failed(UpdateFailure::Used | UpdateFailure::Leaving)) => Ok(false),
             Err(error) => Err(error),
@@ -384,7 +390,7 @@ impl BucketStore {
             self.0.left.lock().insert(Arc::clone(name));
         }
         self.0.buckets.write().remove(name);
-        self.0.outputs.note_members_change();
+        self.0.outputs.notify_members_change();
         metrics::forget(name);
         Ok(())
     }
@@ -398,15 +404,15 @@ impl BucketStore {
     }
 
     /// Records that a node accepts no frames of a bucket.
-    pub(super) fn declined(&self, node: NodeId, bucket: &str) {
+    pub(super) fn on_declined(&self, node: NodeId, bucket: &str) {
         if let Some(bucket) = self.get(bucket) {
-            bucket.tell(Event::Declined(number_of(node)));
+            bucket.send_event(Event::Declined(number_of(node)));
         }
     }
 
     /// Passes an event to all replicas.
-    fn tell_all(&self, event: impl Fn() -> Event) {
-        self.open_buckets().iter().for_each(|bucket| bucket.tell(event()));
+    fn broadcast(&self, event: impl Fn() -> Event) {
+        self.open_buckets().iter().for_each(|bucket| bucket.send_event(event()));
     }
 
     /// Sets the reachable nodes.
@@ -416,7 +422,7 @@ impl BucketStore {
         let numbers: BTreeSet<u64> = nodes.keys().copied().collect();
         let _in_order = self.0.mesh_update.lock();
         self.0.outputs.set_reachable(nodes);
-        self.tell_all(|| Event::Near(numbers.clone()));
+        self.broadcast(|| Event::Near(numbers.clone()));
     }
 
     /// Returns `true` if the node has discovered its mesh.
@@ -429,7 +435,7 @@ impl BucketStore {
     pub(super) fn set_knows_mesh(&self, knows: bool) {
         let _in_order = self.0.mesh_update.lock();
         self.0.knows_mesh.store(knows, Ordering::Release);
-        self.tell_all(|| Event::KnowsMesh(knows));
+        self.broadcast(|| Event::KnowsMesh(knows));
     }
 
     /// Handles a frame of another node. Returns `true` if the bucket is held here, or about to be.
@@ -445,9 +451,9 @@ impl BucketStore {
 
     fn handle(&self, name: &str, event: Event) -> bool {
         let Some(bucket) = self.get(name) else { return self.is_opening(name) };
-        let is_held = bucket.look(Replica::has_left) != Ok(true);
+        let is_held = bucket.with_replica(Replica::has_left) != Ok(true);
         if is_held {
-            bucket.tell(event);
+            bucket.send_event(event);
         }
         is_held
     }

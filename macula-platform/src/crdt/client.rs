@@ -1,4 +1,4 @@
-//! The client: a clonable way to one node's replicated types.
+//! Client of a node's replicated types.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -49,50 +49,51 @@ use super::write::MutationContext;
 pub struct Crdts(pub(super) BucketStore);
 
 impl Crdts {
-    /// A key of any type, a user's own among them. `T` is what its elements or values are.
+    /// Returns a key of any type, including user-defined ones. `T` is the type of its elements or
+    /// values.
     pub fn key<C: Crdt, T>(&self, key: &str) -> ReplicatedKey<C, T> {
         let bucket = key.split_once('/').map_or("", |(bucket, _)| bucket);
         self.key_in(bucket, key)
     }
 
-    /// A key of a bucket that is not its first segment.
+    /// Returns a key in the given bucket, which need not be the first segment of the key.
     pub fn key_in<C: Crdt, T>(&self, bucket: &str, key: &str) -> ReplicatedKey<C, T> {
         ReplicatedKey {
             store: self.0.clone(),
             bucket: bucket.into(),
             key: key.into(),
             level: ConsistencyLevel::Local,
-            within: Duration::from_millis(self.0.settings().within_ms),
+            timeout: Duration::from_millis(self.0.settings().within_ms),
             session: None,
             of: PhantomData,
         }
     }
 
-    /// A set where an addition wins over a removal that has not seen it.
+    /// Returns a set in which an addition wins over a concurrent removal.
     #[must_use]
     pub fn or_set<T>(&self, key: &str) -> ReplicatedKey<types::OrSet, T> {
         self.key(key)
     }
 
-    /// A set that only grows.
+    /// Returns a set that only grows.
     #[must_use]
     pub fn g_set<T>(&self, key: &str) -> ReplicatedKey<types::GSet, T> {
         self.key(key)
     }
 
-    /// A set where the latest addition or removal of an element counts.
+    /// Returns a set in which the latest addition or removal of an element wins.
     #[must_use]
     pub fn lww_set<T>(&self, key: &str) -> ReplicatedKey<types::LwwElementSet, T> {
         self.key(key)
     }
 
-    /// A value of which the latest write counts.
+    /// Returns a register in which the latest write wins.
     #[must_use]
     pub fn register<T>(&self, key: &str) -> ReplicatedKey<types::LwwRegister, T> {
         self.key(key)
     }
 
-    /// A value that has all writes that did not see each other.
+    /// Returns a register that retains all concurrent writes.
     #[must_use]
     pub fn mv_register<T>(&self, key: &str) -> ReplicatedKey<types::MvRegister, T> {
         self.key(key)
@@ -104,7 +105,7 @@ impl Crdts {
         self.key(key)
     }
 
-    /// A counter that grows and shrinks.
+    /// Returns a counter that grows and shrinks.
     #[must_use]
     pub fn counter(&self, key: &str) -> ReplicatedKey<types::PnCounter, ()> {
         self.key(key)
@@ -139,10 +140,10 @@ impl Crdts {
         &self,
         bucket: &str,
         level: ConsistencyLevel,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), Error> {
         let (store, bucket) = (self.0.clone(), Arc::from(bucket));
-        let leaving = async move { store.leave(&bucket, level, within).await };
+        let leaving = async move { store.leave(&bucket, level, timeout).await };
         tokio::spawn(leaving).await.unwrap_or(Err(Error::NoAnswer))
     }
 
@@ -169,8 +170,8 @@ impl Crdts {
     /// drain of a node calls this method.
     #[doc(hidden)]
     #[must_use]
-    pub fn hand_over(&self, within: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
-        Box::pin(self.0.hand_over(within))
+    pub fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
+        Box::pin(self.0.hand_over(timeout))
     }
 
     /// Hands all buckets over and leaves them, just before the node stops. Further writes are refused, and files stay.
@@ -178,8 +179,8 @@ impl Crdts {
     /// Returns as [`hand_over`](Self::hand_over) does. The node remains a member where it reaches no majority.
     #[doc(hidden)]
     #[must_use]
-    pub fn leave_all(&self, within: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
-        Box::pin(self.0.leave_all(within))
+    pub fn leave_all(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
+        Box::pin(self.0.leave_all(timeout))
     }
 
     /// Checks that a key names a bucket, and that neither is too long. The key need not exist.
@@ -195,31 +196,32 @@ impl Crdts {
         Ok(self.0.settings().bucket.limits.check_key(key)?)
     }
 
-    /// The buckets that are held, in order.
+    /// Returns the buckets that are held, in order.
     #[must_use]
     pub fn buckets(&self) -> Vec<Arc<str>> {
         self.0.buckets()
     }
 
-    /// The keys of a bucket that begin with a prefix, in order, with the names of their types.
+    /// Returns the keys of a bucket that begin with a prefix, in order, with the names of their
+    /// types.
     ///
     /// # Errors
     ///
     /// As [`open`](Self::open), and [`UpdateFailure::NotLoaded`](super::UpdateFailure::NotLoaded).
     pub async fn keys(&self, bucket: &str, prefix: &str) -> Result<Vec<(Arc<str>, Kind)>, Error> {
         let bucket = self.0.open(&bucket.into()).await?;
-        let is_there = |bucket: &Bucket| {
+        let has_local_data = |bucket: &Bucket| {
             bucket.keys(Bound::Included(prefix)).next().is_some_and(|key| key.starts_with(prefix))
         };
-        bucket.load(Duration::from_millis(self.0.settings().within_ms), is_there).await?;
-        bucket.look(|replica| {
+        bucket.load(Duration::from_millis(self.0.settings().within_ms), has_local_data).await?;
+        bucket.with_replica(|replica| {
             let entries = replica.bucket().entries(Bound::Included(prefix));
             let entries = entries.take_while(|(key, _)| key.starts_with(prefix));
             entries.map(|(key, entry)| (Arc::clone(key), entry.state().kind())).collect()
         })
     }
 
-    /// Removes a key, whatever its type. What others do to it meanwhile stays.
+    /// Removes a key, whatever its type. Concurrent updates by other nodes stay.
     ///
     /// # Errors
     ///
@@ -229,13 +231,14 @@ impl Crdts {
         key.with_level(level).remove().await
     }
 
-    /// The members of a bucket, by their [numbers](super::tree::number_of), this node among them.
+    /// Returns the members of a bucket, by their [numbers](super::tree::number_of), including this
+    /// node.
     ///
     /// # Errors
     ///
     /// As [`open`](Self::open).
     pub async fn members(&self, bucket: &str) -> Result<Vec<u64>, Error> {
-        self.0.open(&bucket.into()).await?.look(Replica::members)
+        self.0.open(&bucket.into()).await?.with_replica(Replica::members)
     }
 
     /// Evicts a member that will not return, so that no operation waits for it. If the member does
@@ -255,11 +258,11 @@ impl Crdts {
     pub async fn evict_member(&self, bucket: &str, member: u64) -> Result<(), Error> {
         self.0.own_rights().check_eviction().map_err(Error::Forbidden)?;
         let bucket = self.0.open(&bucket.into()).await?;
-        let members = bucket.look(Replica::members)?;
+        let members = bucket.with_replica(Replica::members)?;
         if !members.contains(&member) && !self.0.knows_mesh() {
             return Err(UpdateFailure::MembersUnknown { reached: members.len() }.into());
         }
-        bucket.tell(Event::Retire(member));
+        bucket.send_event(Event::Retire(member));
         Ok(())
     }
 
@@ -269,16 +272,16 @@ impl Crdts {
     ///
     /// As [`open`](Self::open).
     pub async fn stats(&self, bucket: &str) -> Result<Stats, Error> {
-        self.0.open(&bucket.into()).await?.look(Replica::stats)
+        self.0.open(&bucket.into()).await?.with_replica(Replica::stats)
     }
 
-    /// Every change of a key of a bucket that begins with a prefix, from now on.
+    /// Subscribes to all further changes of a bucket's keys that begin with a prefix.
     ///
     /// # Errors
     ///
     /// As [`open`](Self::open).
     pub async fn subscribe(&self, bucket: &str, prefix: &str) -> Result<KeySubscription, Error> {
-        let changes = self.0.open(&bucket.into()).await?.listen();
+        let changes = self.0.open(&bucket.into()).await?.subscribe();
         Ok(KeySubscription { changes, prefix: prefix.into(), lost: 0 })
     }
 
@@ -290,7 +293,7 @@ impl Crdts {
     }
 }
 
-/// A key of one type: what it is read and changed by. Clones are the same key.
+/// Typed handle that reads and changes one key. Clones refer to the same key.
 ///
 /// ```no_run
 /// # use macula_platform::crdt::ConsistencyLevel;
@@ -307,7 +310,7 @@ pub struct ReplicatedKey<C, T> {
     bucket: Arc<str>,
     pub(super) key: Arc<str>,
     level: ConsistencyLevel,
-    within: Duration,
+    timeout: Duration,
     session: Option<Session>,
     of: PhantomData<fn() -> (C, T)>,
 }
@@ -343,10 +346,11 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     /// Returns the same key with another time limit for its writes and reads.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { within: timeout.min(macula_core::clock::WAIT_MAX), ..self }
+        Self { timeout: timeout.min(macula_core::clock::WAIT_MAX), ..self }
     }
 
-    /// The same key in a session: reads wait until all is here that was seen and done in it.
+    /// Returns the same key in a session. Reads wait until this node has all updates that the
+    /// session has seen or made.
     #[must_use]
     pub fn in_session(self, session: &Session) -> Self {
         Self { session: Some(session.clone()), ..self }
@@ -359,12 +363,12 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     /// As [`Crdts::open`].
     #[doc(hidden)]
     pub async fn local_kinds(&self) -> Result<Vec<Kind>, Error> {
-        self.open().await?.look(|replica| {
+        self.open().await?.with_replica(|replica| {
             replica.bucket().slot(&self.key).iter().map(|entry| entry.state().kind()).collect()
         })
     }
 
-    /// Reads the state, which is bottom if the key does not exist. `look` should return soon, because it
+    /// Reads the state, which is bottom if the key does not exist. `reader` should return soon, because it
     /// blocks the bucket.
     ///
     /// A node that has just begun to hold the bucket first waits for the data of the other nodes.
@@ -374,28 +378,32 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     /// [`Error`] if too few members answered, updates that the session had seen are missing, the key is
     /// of another type, or the bucket is not served. [`UpdateFailure::NotLoaded`] if the data of the other
     /// nodes does not arrive in time, and this node does not have the key.
-    pub async fn read<R>(&self, look: impl FnOnce(&C) -> R) -> Result<R, Error> {
+    pub async fn read<R>(&self, reader: impl FnOnce(&C) -> R) -> Result<R, Error> {
         let bucket = self.open().await?;
-        let (level, within) = (self.level, self.within);
+        let (level, timeout) = (self.level, self.timeout);
         let before = self.session.as_ref().and_then(|session| session.token(&self.bucket));
         if let Some(token) = before.clone() {
-            bucket.ask(within, |ticket| Event::Cover { ticket, token, within }).await?;
+            bucket
+                .request(timeout, |ticket| Event::Cover { ticket, token, within: timeout })
+                .await?;
         }
         if level != ConsistencyLevel::Local {
             let key = Arc::clone(&self.key);
-            bucket.ask(within, |ticket| Event::Read { ticket, key, level, within }).await?;
+            bucket
+                .request(timeout, |ticket| Event::Read { ticket, key, level, within: timeout })
+                .await?;
         }
-        bucket.load(within, |bucket| self.is_in(bucket)).await?;
-        let (result, token) = bucket.look(|replica| {
+        bucket.load(timeout, |bucket| self.is_in(bucket)).await?;
+        let (result, token) = bucket.with_replica(|replica| {
             let state = replica.bucket().read::<C>(&self.key);
             let result = state.map(|state| match state {
-                Some(state) => look(state),
-                None => look(&C::default()),
+                Some(state) => reader(state),
+                None => reader(&C::default()),
             });
             (result, self.session.as_ref().map(|_| replica.token()))
         })?;
         if let Some((session, token)) = self.session.as_ref().zip(token) {
-            session.covered(&self.bucket, before.as_ref(), token);
+            session.record_read(&self.bucket, before.as_ref(), token);
         }
         Ok(result?)
     }
@@ -415,7 +423,7 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
         self.write(KeyMutation::of(change)).await
     }
 
-    /// Removes the key. What others do to it meanwhile stays.
+    /// Removes the key. Concurrent updates by other nodes stay.
     ///
     /// # Errors
     ///
@@ -425,9 +433,10 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
         self.write(KeyMutation::removal()).await
     }
 
-    /// Waits for the data of the other nodes as a read does, since a removal affects only what is here.
+    /// Waits for the data of the other nodes as a read does, since a removal affects only updates
+    /// that have arrived.
     pub(super) async fn load(&self) -> Result<(), Error> {
-        self.open().await?.load(self.within, |bucket| self.is_in(bucket)).await
+        self.open().await?.load(self.timeout, |bucket| self.is_in(bucket)).await
     }
 
     fn is_in(&self, bucket: &Bucket) -> bool {
@@ -435,9 +444,11 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     }
 
     /// Reads the state that is here now. Returns `None` if the key has no state of this type.
-    pub(super) async fn peek<R>(&self, look: impl FnOnce(&C) -> R) -> Result<Option<R>, Error> {
+    pub(super) async fn peek<R>(&self, reader: impl FnOnce(&C) -> R) -> Result<Option<R>, Error> {
         let bucket = self.open().await?;
-        bucket.look(|replica| replica.bucket().read::<C>(&self.key).ok().flatten().map(look))
+        bucket.with_replica(|replica| {
+            replica.bucket().read::<C>(&self.key).ok().flatten().map(reader)
+        })
     }
 
     pub(super) async fn index(&self, normalize: Normalize) -> Result<SharedElementIndex, Error> {
@@ -455,9 +466,9 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
         if self.store.is_stopping() {
             return Err(UpdateFailure::Leaving.into());
         }
-        let (key, level, within) = (Arc::clone(&self.key), self.level, self.within);
-        let write = |ticket| Event::Write { ticket, key, change, level, within };
-        let done = bucket.ask(within, write).await?;
+        let (key, level, timeout) = (Arc::clone(&self.key), self.level, self.timeout);
+        let write = |ticket| Event::Write { ticket, key, change, level, within: timeout };
+        let done = bucket.request(timeout, write).await?;
         if let Some(session) = &self.session {
             session.add(&self.bucket, &done.token);
         }
@@ -465,7 +476,8 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     }
 }
 
-/// Changes as they come. It outlives restarts of the actor, and dropping it ends it.
+/// Subscription to changes. The subscription outlives restarts of the actor, and ends when it is
+/// dropped.
 ///
 /// ```no_run
 /// # async fn example(crdts: macula_platform::crdt::Crdts) -> Result<(), macula_platform::crdt::Error> {
@@ -483,7 +495,7 @@ pub struct KeySubscription {
     lost: u64,
 }
 
-/// A change, and how many of the bucket before it were lost.
+/// Change of a key, with the number of changes that were lost before it.
 #[derive(Debug, Clone)]
 pub struct ChangeEvent {
     /// The change. Its state is of the [type](super::state::State::of) of the key.
@@ -522,7 +534,7 @@ impl KeySubscription {
         }
     }
 
-    /// The next change; none when the bucket is not served any more.
+    /// Waits for the next change. Returns `None` when the bucket is no longer served.
     ///
     /// # Cancel safety
     ///

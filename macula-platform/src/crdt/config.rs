@@ -188,7 +188,7 @@ pub enum CrdtConfigError {
 }
 
 impl CrdtConfigError {
-    /// The key of the configuration that it is about.
+    /// Returns the configuration key that the error refers to.
     #[must_use]
     pub const fn key(&self) -> &'static str {
         match self {

@@ -131,7 +131,7 @@ impl ElementIndex {
         }
     }
 
-    fn note(&mut self, change: &Arc<KeyDelta>) {
+    fn record_change(&mut self, change: &Arc<KeyDelta>) {
         self.pending_weight += change.delta.state.weight() + size_of::<KeyDelta>();
         if self.pending_weight > PENDING_WEIGHT_MAX {
             self.discard();
@@ -173,8 +173,8 @@ impl ElementIndexes {
     }
 
     /// Records a change of the bucket.
-    pub(super) fn note(&self, change: &Arc<KeyDelta>) {
+    pub(super) fn record_change(&self, change: &Arc<KeyDelta>) {
         let indexes = self.0.iter().filter(|(key, _)| *key == change.key);
-        indexes.for_each(|(_, index)| index.lock().note(change));
+        indexes.for_each(|(_, index)| index.lock().record_change(change));
     }
 }

@@ -13,13 +13,13 @@ pub enum Error {
     /// reached, a write is kept and still sent to the others.
     #[error(transparent)]
     Failed(#[from] UpdateFailure),
-    /// The key has no bucket: it begins with the name of one, and a `/`.
+    /// Key without a bucket. A key must begin with the name of a bucket and a `/`.
     #[error("the key {key:?} names no bucket: use the form `bucket/key`")]
     NoBucket {
         /// The key.
         key: Arc<str>,
     },
-    /// No bucket has so long a name. Nothing changed.
+    /// The name of the bucket is too long. Nothing changed.
     #[error("the bucket name has {len} bytes, and at most {len_max} are allowed")]
     BucketTooLong {
         /// Length in bytes.
@@ -79,8 +79,8 @@ pub enum Error {
 }
 
 impl Error {
-    pub(super) fn closed(bucket: &Arc<str>, why: impl Into<String>) -> Self {
-        Self::Closed { bucket: Arc::clone(bucket), why: why.into() }
+    pub(super) fn closed(bucket: &Arc<str>, reason: impl Into<String>) -> Self {
+        Self::Closed { bucket: Arc::clone(bucket), why: reason.into() }
     }
 }
 

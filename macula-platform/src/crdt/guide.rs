@@ -33,17 +33,16 @@
 //! # let bucket = |node| Bucket::new(ReplicaId { node, incarnation: 1 }, Default::default());
 //! # let (mut east, mut west) = (bucket(1)?, bucket(2)?);
 //!
-//! // Ada is here, and both nodes know it. Then they do not hear each other.
+//! // Ada is here, and both nodes know it. Then a partition begins.
 //! let ada = east.update("lobby", now, |lobby: &OrSet, write| lobby.add(*b"ada", write))?;
 //! west.join(&ada, now)?;
 //! // In the west Ben comes, and Ada seems to have gone. In the east she comes in once more.
 //! let ben = west.update("lobby", now, |lobby: &OrSet, write| lobby.add(*b"ben", write))?;
 //! let gone = west.update("lobby", now, |lobby: &OrSet, _| Ok(lobby.remove(b"ada")))?;
 //! let again = east.update("lobby", now, |lobby: &OrSet, write| lobby.add(*b"ada", write))?;
-//! // They hear each other again, and nobody has lost anything: what the west has not seen it has
-//! // not removed.
-//! for told in [&ben, &gone] {
-//!     east.join(told, now)?;
+//! // After the partition no addition is lost: the west has removed only the one that it had seen.
+//! for delta in [&ben, &gone] {
+//!     east.join(delta, now)?;
 //! }
 //! west.join(&again, now)?;
 //! for node in [&east, &west] {

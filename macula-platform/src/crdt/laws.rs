@@ -40,7 +40,7 @@ fn cases() -> u32 {
     cases.map_or(2_000, |cases| cases.parse().expect("MACULA_CRDT_CASES is a number"))
 }
 
-/// A type, and what the suite has to know of it.
+/// Type under test, with its operations and its model.
 trait ModeledCrdt: Crdt {
     /// Operation on the type.
     type Op: Debug + Clone + 'static;
@@ -124,7 +124,7 @@ fn comes_back<C: Crdt>(state: &C) -> Result<(), String> {
     same("an untyped state has the same encoding", &bytes(&node), &written)
 }
 
-/// Looks at all laws for the replicas of a world.
+/// Checks all laws for the replicas of a world.
 fn check<C: ModeledCrdt>(world: &ReplicaGroup<C>) -> Result<(), String> {
     for replica in &world.replicas {
         let model = C::model(&world.view(replica.seen));
@@ -197,8 +197,8 @@ fn foreign<C: Crdt>(x: &Causal<C>, y: &Causal<C>) -> Result<(), String> {
 
 /// A state that is joined piece by piece is joined.
 fn pieces<C: Crdt>(x: &Causal<C>, y: &Causal<C>, weight_max: usize) -> Result<(), String> {
-    let (mut z, mut place) = (x.clone(), Some(StatePath::new()));
-    while let Some(from) = place {
+    let (mut z, mut path) = (x.clone(), Some(StatePath::new()));
+    while let Some(from) = path {
         let StateChunk { state, next } = y.state.piece(&from, weight_max);
         z.state.join(&z.context, &state, &y.context);
         z.context.join(&state.dots());
@@ -206,7 +206,7 @@ fn pieces<C: Crdt>(x: &Causal<C>, y: &Causal<C>, weight_max: usize) -> Result<()
         if next.is_some() {
             comes_back(&state)?;
         }
-        place = next;
+        path = next;
     }
     z.context.join(&y.context);
     same("all chunks together equal the state", &z, &x.joined(y))
@@ -222,9 +222,9 @@ fn deltas<C: ModeledCrdt>(world: &ReplicaGroup<C>) -> Result<(), String> {
     }
     let mut shuffled = Causal::default();
     let (mut group, mut grouped) = (Delta::<C>::default(), Causal::default());
-    for (place, event) in world.shuffled().enumerate() {
+    for (index, event) in world.shuffled().enumerate() {
         shuffled.join(&event.delta.state, &event.delta.context);
-        if place % 3 == 0 {
+        if index % 3 == 0 {
             grouped.join(&group.state, &group.context);
             group = event.delta.clone();
         } else {
@@ -250,7 +250,7 @@ fn lawful<C: ModeledCrdt>(
     check::<C>(&ReplicaGroup::run(history, bug))
 }
 
-/// Looks at as many histories as there are cases.
+/// Checks the configured number of histories.
 fn obeys<C: ModeledCrdt>() {
     let config = Config { cases: cases(), failure_persistence: None, ..Config::default() };
     let run = TestRunner::new(config).run(&History::<C::Op>::any(C::op()), |history| {

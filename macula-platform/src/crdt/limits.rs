@@ -7,14 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::kind::Kind;
 
-/// The longest key of a bucket that a reader takes, in bytes. What writers take is configured, and
-/// is less.
+/// Maximum length of a key that a reader accepts, in bytes. Writers have a lower, configured limit.
 pub const KEY_LEN_CAP: usize = 4 << 10;
 
-/// The longest element of a set and key of a map that a reader takes, in bytes.
+/// Maximum length of a set's element or a map's key that a reader accepts, in bytes.
 pub const ELEMENT_LEN_CAP: usize = 64 << 10;
 
-/// The longest value of a register that a reader takes, in bytes.
+/// Maximum length of a register's value that a reader accepts, in bytes.
 pub const VALUE_LEN_CAP: usize = 1 << 20;
 
 /// Maximum nesting depth of maps.
@@ -97,7 +96,7 @@ impl Limits {
     }
 
     /// Checks that one more element is allowed besides `elements`.
-    pub(crate) const fn check_room(&self, elements: usize) -> Result<(), UpdateRefused> {
+    pub(crate) const fn check_capacity(&self, elements: usize) -> Result<(), UpdateRefused> {
         let elements_max = self.elements_max;
         if elements >= elements_max {
             return Err(UpdateRefused::ElementsMax { elements, elements_max });
@@ -122,7 +121,7 @@ pub struct InvalidLimit {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateRefused {
-    /// A key needs a name.
+    /// The key is empty.
     #[error("the key is empty")]
     KeyEmpty,
     /// The key is too long.
@@ -194,10 +193,10 @@ pub enum UpdateRefused {
     /// All dots that were reserved are used.
     #[error("all reserved dots, up to {counter_max}, are used")]
     DotsSpent {
-        /// The last one that was reserved.
+        /// Last reserved counter.
         counter_max: u64,
     },
-    /// The key is in use for something else.
+    /// The key has another type.
     #[error("{key:?} is of type {there}, not of the requested type {asked}")]
     OtherKind {
         /// The key.

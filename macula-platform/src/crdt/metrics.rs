@@ -82,8 +82,9 @@ fn report_events(bucket: &str, stats: &Stats) {
         (DROPPED, "why", "malformed", stats.malformed),
         (DROPPED, "why", "disk", stats.dropped),
     ];
-    for (name, label, word, value) in counters {
-        ::metrics::counter!(name, "bucket" => bucket.to_owned(), label => word).absolute(value);
+    for (name, label, label_value, value) in counters {
+        ::metrics::counter!(name, "bucket" => bucket.to_owned(), label => label_value)
+            .absolute(value);
     }
     let counters = [
         (FETCHED, stats.fetched),

@@ -111,7 +111,7 @@ mod tests {
         let handler = BucketFrameHandler(store);
         let send = |bucket| {
             let caller = Caller::new(node(2), Arc::new(AppOnly));
-            handler.serve_caller(caller, request(bucket, &Replica::stranger()))
+            handler.serve_caller(caller, request(bucket, &Replica::not_member_frame()))
         };
         assert!(send("app").await.is_ok() && send("app/more").await.is_ok());
         assert_eq!(send("secret").await, Err(RequestRefusal::Forbidden("secret".to_owned())));

@@ -6,7 +6,7 @@
 //! | `replica` | the state, and the dispatch of inputs |
 //! | `membership`, `members` | hello messages, and the member table |
 //! | `remembered` | members from before a restart |
-//! | `reports` | what members report about others |
+//! | `member_reports` | what members report about others |
 //! | `delta_sync`, `buffer` | delta push and acknowledgements |
 //! | `anti_entropy` | two members find their differences, and exchange them |
 //! | `gc` | causal stability, garbage collection, and members that missed one |

@@ -23,7 +23,7 @@ pub(super) fn request(bucket: &str, frame: &[u8]) -> Bytes {
     [&len, bucket.as_bytes(), frame].concat().into()
 }
 
-fn parts(request: &Bytes) -> Option<(&str, Bytes)> {
+fn parse_request(request: &Bytes) -> Option<(&str, Bytes)> {
     let (len, rest) = request.split_first_chunk()?;
     let (bucket, frame) = rest.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
     Some((std::str::from_utf8(bucket).ok()?, request.slice_ref(frame)))
@@ -39,18 +39,18 @@ fn response(is_held: bool) -> Bytes {
 
 impl BucketFrameHandler {
     /// Passes a frame on at once, so that frames keep their order. Only an invitation waits.
-    fn answer(
+    fn handle(
         &self,
         caller: &Caller,
         request: &Bytes,
     ) -> Result<BoxedFuture<'static, Bytes>, RequestRefusal> {
         let invalid = || RequestRefusal::Failed("invalid replication frame".to_owned());
-        let (bucket, frame) = parts(request).ok_or_else(invalid)?;
+        let (bucket, frame) = parse_request(request).ok_or_else(invalid)?;
         let from = caller.node();
-        if let Err(why) = check_bucket(caller, bucket) {
+        if let Err(reason) = check_bucket(caller, bucket) {
             // A member that may no longer use the bucket gets no further changes.
-            self.0.receive(from, bucket, Replica::stranger());
-            return Err(RequestRefusal::Forbidden(why));
+            self.0.receive(from, bucket, Replica::not_member_frame());
+            return Err(RequestRefusal::Forbidden(reason));
         }
         if frame.is_empty() {
             let (store, bucket) = (self.0.clone(), bucket.into());
@@ -76,14 +76,14 @@ impl RequestHandler for BucketFrameHandler {
         caller: Caller,
         request: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
-        let response = self.answer(&caller, &request);
+        let response = self.handle(&caller, &request);
         Box::pin(async move { Ok(response?.await) })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{parts, request};
+    use super::{parse_request, request};
     use bytes::Bytes;
     use proptest::prelude::*;
 
@@ -94,9 +94,9 @@ mod tests {
             frame in prop::collection::vec(any::<u8>(), 0..40),
         ) {
             let encoded = request(&bucket, &frame);
-            prop_assert_eq!(parts(&encoded), Some((bucket.as_str(), Bytes::from(frame.clone()))));
+            prop_assert_eq!(parse_request(&encoded), Some((bucket.as_str(), Bytes::from(frame.clone()))));
             let any = Bytes::from(frame);
-            prop_assert!(parts(&any).is_none_or(|(bucket, rest)| bucket.len() + rest.len() + 2 == any.len()));
+            prop_assert!(parse_request(&any).is_none_or(|(bucket, rest)| bucket.len() + rest.len() + 2 == any.len()));
         }
     }
 }

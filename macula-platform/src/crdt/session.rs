@@ -26,8 +26,8 @@ impl Session {
         self.0.lock().entry(Arc::clone(bucket)).or_default().join(token);
     }
 
-    /// A replica that had seen all of `before` had seen `now`.
-    pub(super) fn covered(
+    /// Records a read at a replica that had seen `now`, after it had waited for `before`.
+    pub(super) fn record_read(
         &self,
         bucket: &Arc<str>,
         before: Option<&CausalToken>,
@@ -42,7 +42,7 @@ impl Session {
         }
     }
 
-    /// The session as bytes.
+    /// Encodes the session.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let tokens = self.0.lock().clone();

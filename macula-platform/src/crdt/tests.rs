@@ -45,7 +45,7 @@ impl RequestClient for From {
     fn call<'a>(
         &'a self,
         to: NodeId,
-        question: Bytes,
+        request: Bytes,
         _within: Duration,
     ) -> BoxedFuture<'a, Result<Bytes, RequestClientError>> {
         let cut = self.0.cut.lock();
@@ -56,7 +56,7 @@ impl RequestClient for From {
             tokio::time::sleep(Duration::from_millis(1)).await;
             let service =
                 service.ok_or_else(|| RequestClientError::Unreachable("cut".to_owned()))?;
-            service.serve(from, question).await.map_err(RequestClientError::Refused)
+            service.serve(from, request).await.map_err(RequestClientError::Refused)
         })
     }
 }
@@ -70,7 +70,7 @@ pub(crate) struct Node {
 #[derive(Default)]
 pub(crate) struct Mesh {
     wires: Arc<Wires>,
-    lives: u64,
+    starts: u64,
     disks: BTreeMap<u8, Memory>,
 }
 
@@ -86,11 +86,12 @@ pub(crate) fn settings() -> ReplicationConfig {
 
 impl Mesh {
     pub(crate) async fn start(&mut self, number: u8, settings: ReplicationConfig) -> Node {
-        self.lives += 1;
-        let origin = ReplicaOrigin { node: node(number), new_life: self.lives, seed: self.lives };
+        self.starts += 1;
+        let origin = ReplicaOrigin { node: node(number), new_life: self.starts, seed: self.starts };
         let disk = self.disks.entry(number).or_default().clone();
         let settings = ReplicationConfig { folder: Some("unused".into()), ..settings };
-        let store = BucketStore::on(settings, Kinds::default(), origin, Some(&disk)).unwrap();
+        let store =
+            BucketStore::with_storage(settings, Kinds::default(), origin, Some(&disk)).unwrap();
         let near = (1..=3).map(node).collect();
         let transport = ReplicationTransport {
             call: Arc::new(From(Arc::clone(&self.wires), node(number))),
@@ -240,13 +241,13 @@ async fn replicas_lose_no_writes_when_actor_is_killed() {
         let counter = nodes[at].crdts.counter("lobby/score").with_level(ConsistencyLevel::Majority);
         if n % 4 == 1 {
             let victim = &nodes[(at + usize::from(n % 8 == 1)) % 3].actor;
-            let life = victim.incarnation();
+            let incarnation = victim.incarnation();
             if let Some(actor) = victim.actor_ref() {
                 actor.kill();
             }
             // Level `Local` needs no actor.
             counter.clone().with_level(ConsistencyLevel::Local).increment(1).await.unwrap();
-            until(async || victim.incarnation() > life).await;
+            until(async || victim.incarnation() > incarnation).await;
         } else {
             counter.increment(1).await.unwrap();
         }
@@ -436,9 +437,9 @@ async fn sole_member_leaves_bucket_only_at_local_level() {
     assert_eq!(score.value().await.unwrap(), 2);
     // A bucket that was released at level `Local` is not held again when the actor restarts.
     node.crdts.leave_bucket("kept", ConsistencyLevel::Local, SOON).await.unwrap();
-    let life = node.actor.incarnation();
+    let incarnation = node.actor.incarnation();
     node.actor.actor_ref().unwrap().kill();
-    until(async || node.actor.incarnation() > life).await;
+    until(async || node.actor.incarnation() > incarnation).await;
     tokio::time::sleep(SOON).await;
     assert!(node.crdts.buckets().is_empty());
     assert_eq!(score.value().await.unwrap(), 0);

@@ -1,4 +1,4 @@
-//! The part of a node's supervision tree that replicates types, and what it is made of.
+//! The part of a node's supervision tree that replicates types, and its constructor arguments.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ pub use super::bucket_store::{ReplicaOrigin, number_of};
 pub struct ReplicatorParts {
     /// Settings of the node.
     pub settings: ReplicationConfig,
-    /// The types that it can read: those of the user are added to the defaults.
+    /// Types that the node can read: the defaults and the user-defined ones.
     pub kinds: Kinds,
     /// Identity of the node.
     pub origin: ReplicaOrigin,
@@ -34,10 +34,10 @@ pub struct ReplicatorParts {
     pub wiring: ReplicationTransport,
 }
 
-/// Handles to a node's replicated types. They are good before the start and across restarts.
+/// Handles to a node's replicated types. They are valid before the start and across restarts.
 #[derive(Debug, Clone)]
 pub struct Replicator {
-    /// The types.
+    /// Client of the replicated types.
     pub crdts: Crdts,
     /// RPC service for other nodes.
     pub service: Arc<dyn RequestHandler>,
@@ -57,8 +57,8 @@ impl Replicator {
         self.crdts.0.remember_members_in(path);
     }
 
-    /// Reports evictions of members to the audit of this node. The origin of an eviction is the node that
-    /// has told this one, which may have passed it on.
+    /// Reports evictions of members to the audit of this node. The origin of an eviction is the
+    /// node that has reported it to this one, and may only have forwarded it.
     pub fn report_changes_to(&self, node: NodeId, audit: Arc<dyn ChangeRecorder>) {
         self.crdts.0.outputs().connect_audit(node, audit);
     }
@@ -76,7 +76,7 @@ pub enum BuildError {
     Id(#[from] InvalidId),
 }
 
-/// The child `crdt`, and the handles to it.
+/// Creates the child `crdt`, and the handles to it.
 ///
 /// # Errors
 ///

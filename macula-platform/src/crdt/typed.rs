@@ -20,12 +20,12 @@ use super::traits::{Crdt, Delta};
 use super::types::{GSet, LwwElementSet, LwwRegister, MvRegister, OrSet, PnCounter};
 
 impl<C: Crdt, T> ReplicatedKey<C, T> {
-    fn encoded<B>(&self, bytes: Result<B, SerializeError>) -> Result<B, Error> {
+    fn encode_result<B>(&self, bytes: Result<B, SerializeError>) -> Result<B, Error> {
         bytes.map_err(|error| Error::Encode { key: Arc::clone(&self.key), why: error.to_string() })
     }
 
     /// Encodes a value with the fields of the values it replaces that its type does not know.
-    fn bytes_over<V: Serialize + DeserializeOwned>(
+    fn encode_over<V: Serialize + DeserializeOwned>(
         &self,
         value: &V,
         stored: &[Arc<[u8]>],
@@ -35,10 +35,10 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
             Some(stored) => encode_over(value, stored),
             None => encode_readable(value),
         };
-        Ok(Arc::from(&*self.encoded(bytes)?))
+        Ok(Arc::from(&*self.encode_result(bytes)?))
     }
 
-    fn typed<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<V, Error> {
+    fn decode<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<V, Error> {
         let value = decode(bytes);
         value.map_err(|error| Error::Decode { key: Arc::clone(&self.key), why: error.to_string() })
     }
@@ -47,8 +47,8 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
 impl<C: Crdt, T: Serialize + DeserializeOwned> ReplicatedKey<C, T> {
     /// Prepares the search for an element or a key.
     async fn query(&self, element: &T) -> Result<ElementQuery, Error> {
-        let bytes = Arc::from(&*self.encoded(encode_sorted(element))?);
-        let normal = self.encoded(normal_form(&self.typed::<T>(&bytes)?))?;
+        let bytes = Arc::from(&*self.encode_result(encode_sorted(element))?);
+        let normal = self.encode_result(normal_form(&self.decode::<T>(&bytes)?))?;
         Ok(ElementQuery { bytes, normal, index: self.index(normalize::<T>).await? })
     }
 
@@ -57,7 +57,7 @@ impl<C: Crdt, T: Serialize + DeserializeOwned> ReplicatedKey<C, T> {
         let (mut seen, mut distinct) = (BTreeSet::new(), Vec::new());
         for element in all {
             let element = element?;
-            if seen.insert(self.encoded(normal_form(&element))?) {
+            if seen.insert(self.encode_result(normal_form(&element))?) {
                 distinct.push(element);
             }
         }
@@ -102,14 +102,14 @@ macro_rules! set {
                 self.read(move |set| !query.variants(set).is_empty()).await
             }
 
-            /// The elements, in the order of their bytes.
+            /// Returns the elements, in the order of their bytes.
             ///
             /// # Errors
             ///
             /// [`Error`]; [`Error::Decode`] if a single element is no `T`.
             pub async fn elements(&self) -> Result<Vec<T>, Error> {
                 let all: Vec<_> = self.read(|set| set.iter().cloned().collect()).await?;
-                self.distinct(all.iter().map(|bytes| self.typed(bytes)))
+                self.distinct(all.iter().map(|bytes| self.decode(bytes)))
             }
 
             /// Returns the elements that `T` can read. Others, such as variants of a later release, are skipped.
@@ -119,7 +119,7 @@ macro_rules! set {
             /// [`Error`].
             pub async fn valid_elements(&self) -> Result<Vec<T>, Error> {
                 let all: Vec<_> = self.read(|set| set.iter().cloned().collect()).await?;
-                self.distinct(all.iter().map(|bytes| self.typed(bytes)).filter(Result::is_ok))
+                self.distinct(all.iter().map(|bytes| self.decode(bytes)).filter(Result::is_ok))
             }
 
             $($more)*
@@ -144,7 +144,7 @@ set!(OrSet, {
 });
 
 set!(LwwElementSet, {
-    /// Removes an element, and takes back additions elsewhere that are earlier.
+    /// Removes an element, and overrides earlier additions on other nodes.
     ///
     /// # Errors
     ///
@@ -171,18 +171,18 @@ impl<T: Serialize + DeserializeOwned> ReplicatedKey<LwwRegister, T> {
     /// [`Error`].
     pub async fn set(&self, value: &T) -> Result<UpdateOutcome, Error> {
         let stored = self.peek(|register| register.get().cloned()).await?;
-        let value = self.bytes_over(value, stored.flatten().as_slice())?;
+        let value = self.encode_over(value, stored.flatten().as_slice())?;
         self.update(move |register, write| register.set(value, write)).await
     }
 
-    /// The value; none if it was never written or was removed.
+    /// Returns the value, or `None` if it was never written or was removed.
     ///
     /// # Errors
     ///
     /// [`Error`].
     pub async fn get(&self) -> Result<Option<T>, Error> {
         let bytes = self.read(|register| register.get().cloned()).await?;
-        bytes.map(|bytes| self.typed(&bytes)).transpose()
+        bytes.map(|bytes| self.decode(&bytes)).transpose()
     }
 }
 
@@ -194,7 +194,7 @@ impl<T: Serialize + DeserializeOwned> ReplicatedKey<MvRegister, T> {
     /// [`Error`].
     pub async fn set(&self, value: &T) -> Result<UpdateOutcome, Error> {
         let stored = self.peek(|register| register.values().cloned().collect::<Vec<_>>()).await?;
-        let value = self.bytes_over(value, &stored.unwrap_or_default())?;
+        let value = self.encode_over(value, &stored.unwrap_or_default())?;
         self.update(move |register, write| register.set(value, write)).await
     }
 
@@ -205,7 +205,7 @@ impl<T: Serialize + DeserializeOwned> ReplicatedKey<MvRegister, T> {
     /// [`Error`].
     pub async fn get(&self) -> Result<Vec<T>, Error> {
         let all: Vec<_> = self.read(|register| register.values().cloned().collect()).await?;
-        all.iter().map(|bytes| self.typed(bytes)).collect()
+        all.iter().map(|bytes| self.decode(bytes)).collect()
     }
 }
 
@@ -223,7 +223,7 @@ impl ReplicatedKey<PnCounter, ()> {
         .await
     }
 
-    /// The value.
+    /// Returns the value.
     ///
     /// # Errors
     ///

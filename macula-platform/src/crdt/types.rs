@@ -1,7 +1,7 @@
-//! The types that there are.
+//! Built-in replicated types.
 
-/// Makes a [`Crdt`](crate::crdt::Crdt) of a type that wraps another: `crdt_type!(Type, Store, "kind")`
-/// for a `struct Type(Store)`. What it does not share with its store may follow in braces.
+/// Makes a [`Crdt`](crate::crdt::Crdt) of a type that wraps another: `crdt_type!(Type, Store,
+/// "kind")` for a `struct Type(Store)`. Further methods of the trait may follow in braces.
 ///
 /// The store is another type, such as a [`Pair`](crate::crdt::types::Pair) or an
 /// [`OrMap`](crate::crdt::types::OrMap), or a [`DotFun`](crate::crdt::store::DotFun).

@@ -31,7 +31,7 @@ const PENDING_MAX: usize = 1_024;
 
 /// Maximum time to wait for capacity for one more response, before the caller gets an error.
 /// Shorter than the time after which the actor would count as hung.
-const CAPACITY_WITHIN: Duration = Duration::from_secs(1);
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reply port of a request.
 type RegisterReplyPort<T> = RpcReplyPort<Result<T, Error>>;
@@ -39,11 +39,11 @@ type RegisterReplyPort<T> = RpcReplyPort<Result<T, Error>>;
 /// Request to the actor. [`Registers`](super::Registers) is the convenient interface.
 #[derive(Debug)]
 pub enum Message {
-    /// Give a register a value.
+    /// Write a register.
     Write(Arc<str>, Arc<[u8]>, RegisterReplyPort<ReplicaTimestamp>),
     /// Remove a register's value, as far as it is known here.
     Remove(Arc<str>, RegisterReplyPort<()>),
-    /// Give a register's value.
+    /// Read a register.
     Read(Arc<str>, RegisterReplyPort<Option<Register>>),
     /// List the keys that begin with a prefix.
     Keys(Arc<str>, RegisterReplyPort<Vec<Arc<str>>>),
@@ -136,7 +136,7 @@ impl RegisterServer {
             return drop(port.send(result));
         }
         let capacity = Arc::clone(&self.pending).acquire_owned();
-        match tokio::time::timeout(CAPACITY_WITHIN, capacity).await {
+        match tokio::time::timeout(CAPACITY_TIMEOUT, capacity).await {
             Ok(Ok(permit)) => drop(tokio::spawn(async move {
                 drop(port.send(operation.await));
                 drop(permit);

@@ -1,4 +1,4 @@
-//! The client: a clonable way to one node's registers.
+//! Client of a node's registers.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use super::register::{Register, RegisterSubscription};
 use crate::crdt::Crdts;
 use crate::crdt::replication::Stats;
 
-/// The child with the id `registers`, and a client for it.
+/// Creates the child with the id `registers`, and a client for it.
 ///
-/// It is permanent, and counts as hung after five seconds in one message. Callers wait up to two seconds for
-/// one that is being restarted. All that lasts is in `crdts`.
+/// The child is permanent, and counts as hung after five seconds in one message. Callers wait up to
+/// two seconds while it restarts. All state is in `crdts`.
 ///
 /// # Errors
 ///
@@ -40,7 +40,7 @@ pub fn worker(crdts: Crdts) -> Result<(ChildSpec, Registers), InvalidId> {
 /// registers.put("rooms/7/topic", &"weather").await?;
 /// assert_eq!(registers.get::<String>("rooms/7/topic").await?.as_deref(), Some("weather"));
 ///
-/// // The bad day: the key has no bytes, and the registers are as they were.
+/// // An empty key is refused, and nothing changes.
 /// let refused = registers.put("", &1).await.unwrap_err();
 /// assert_eq!(refused.to_string(), "the key is empty");
 /// # Ok(())
@@ -52,7 +52,7 @@ pub struct Registers {
 }
 
 impl Registers {
-    /// The handle of the actor.
+    /// Returns the handle of the actor.
     #[must_use]
     pub const fn handle(&self) -> &Handle<Message> {
         &self.handle
@@ -85,8 +85,8 @@ impl Registers {
         self.handle.call(|port| Message::Remove(key, port)).await?
     }
 
-    /// A register with its stamp; none if it was never written, or was removed. It is what this
-    /// node knows, and other nodes may know better.
+    /// Returns a register with its timestamp, or `None` if it was never written or was removed.
+    /// Other nodes may have a later value.
     ///
     /// # Errors
     ///
@@ -152,7 +152,7 @@ impl Registers {
         self.write(key, &*bytes).await.map(Some)
     }
 
-    /// The keys of all registers that have a value and begin with `prefix`, in order.
+    /// Returns the keys of all registers that have a value and begin with `prefix`, in order.
     ///
     /// # Errors
     ///

@@ -16,11 +16,11 @@ pub enum Error {
     /// Refused request. Nothing changed.
     #[error(transparent)]
     Refused(#[from] UpdateRefused),
-    /// The actor gave no answer. After a timeout, or when the actor ended with the question, the request may
-    /// have been carried out.
+    /// No response from the actor. After a timeout, or if the actor ended while it had the request,
+    /// the request may have been carried out.
     #[error("the registers did not respond: {0}")]
     Call(#[from] ActorCallError),
-    /// The value cannot be put into bytes. Nothing was sent.
+    /// The value cannot be encoded. Nothing was sent.
     #[error("the value for {key:?} cannot be encoded: {why}")]
     Encode {
         /// The key.

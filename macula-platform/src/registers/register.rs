@@ -9,7 +9,7 @@ use crate::crdt::bucket::KeyDelta;
 use crate::crdt::types::LwwRegister;
 use crate::crdt::{ChangeEvent, Crdts, Error, KeySubscription};
 
-/// The bucket in which they are.
+/// Name of the bucket of the registers.
 pub const BUCKET: &str = "registers";
 
 /// A value with the stamp of its write.
@@ -59,7 +59,7 @@ pub struct RegisterChange {
     pub origin: ChangeOrigin,
 }
 
-/// A change, and how many before it were lost.
+/// Change of a register, with the number of changes that were lost before it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegisterChangeEvent {
     /// The change.
@@ -69,7 +69,8 @@ pub struct RegisterChangeEvent {
     pub lost: u64,
 }
 
-/// Changes as they come. It outlives restarts of the actor, and dropping it ends the subscription.
+/// Subscription to changes. The subscription outlives restarts of the actor, and ends when it is
+/// dropped.
 #[derive(Debug)]
 pub struct RegisterSubscription {
     subscription: KeySubscription,

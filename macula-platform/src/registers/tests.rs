@@ -40,10 +40,12 @@ impl Shared {
 }
 
 async fn kill(registers: &Registers) {
-    let life = registers.handle().incarnation();
+    let incarnation = registers.handle().incarnation();
     registers.handle().actor_ref().unwrap().kill();
-    until(async || registers.handle().incarnation() != life && registers.stats().await.is_ok())
-        .await;
+    until(async || {
+        registers.handle().incarnation() != incarnation && registers.stats().await.is_ok()
+    })
+    .await;
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -22,7 +22,7 @@ type BucketRow<'a> = TableDefinition<'a, (&'static str, &'static str), &'static 
 const ROWS: BucketRow<'_> = TableDefinition::new("rows");
 
 /// Other data of a bucket, by name.
-const FACTS: BucketRow<'_> = TableDefinition::new("facts");
+const METADATA: BucketRow<'_> = TableDefinition::new("facts");
 
 /// Changes since the last checkpoint, by bucket and number.
 const LOG: TableDefinition<'_, (&str, u64), &[u8]> = TableDefinition::new("log");
@@ -30,17 +30,17 @@ const LOG: TableDefinition<'_, (&str, u64), &[u8]> = TableDefinition::new("log")
 const GROUP: &str = "group";
 const CONTEXT: &str = "context";
 
-/// Callback with the result of a write.
-pub(super) type Notice = Box<dyn FnOnce(Result<u64, String>) + Send>;
+/// Callback that receives the result of a write.
+pub(super) type WriteCallback = Box<dyn FnOnce(Result<u64, String>) + Send>;
 
 struct Job {
     bucket: Arc<str>,
     /// Batch to write, or `None` to delete all data of the bucket.
     batch: Option<BucketWriteBatch>,
-    notice: Notice,
+    on_written: WriteCallback,
 }
 
-/// An open file. Clones are the same.
+/// Open file of the durable buckets. Clones share it.
 #[derive(Clone)]
 pub(super) struct BucketFile(Arc<Inner>);
 
@@ -55,7 +55,7 @@ struct BucketWriteQueue {
     is_busy: bool,
     has_failed: bool,
     /// Reason why writes are suspended, if the disk is full.
-    full: Option<Arc<str>>,
+    full_reason: Option<Arc<str>>,
 }
 
 /// Free space in bytes that is required before writes to a full disk resume.
@@ -74,11 +74,11 @@ fn checked_key(table: &str, bucket: &str, key: &[u8]) -> Vec<u8> {
 }
 
 impl BucketFile {
-    /// Opens the file, and looks at all of its pages.
-    pub(super) fn open(medium: &dyn FileStorage) -> Result<Self, StoreError> {
-        let store = DatabaseFile::open(medium, FILE)?;
-        // A full disk does not keep what is there from being read.
-        let is_new = store.read(|read| match read.open_table(FACTS) {
+    /// Opens the file, and verifies all of its pages.
+    pub(super) fn open(storage: &dyn FileStorage) -> Result<Self, StoreError> {
+        let store = DatabaseFile::open(storage, FILE)?;
+        // Only a new file is written, so existing data can be read from a full disk.
+        let is_new = store.read(|read| match read.open_table(METADATA) {
             Ok(_) => Ok(false),
             Err(TableError::TableDoesNotExist(_)) => Ok(true),
             Err(error) => Err(store.failed(error)),
@@ -91,21 +91,21 @@ impl BucketFile {
 
     /// Returns all data of a bucket.
     pub(super) fn load(&self, bucket: &str) -> Result<SavedBucket, StoreError> {
-        self.0.store.read(|read| self.saved(read, bucket))
+        self.0.store.read(|read| self.read_bucket(read, bucket))
     }
 
-    fn saved(&self, read: &ReadTransaction, bucket: &str) -> Result<SavedBucket, StoreError> {
+    fn read_bucket(&self, read: &ReadTransaction, bucket: &str) -> Result<SavedBucket, StoreError> {
         let store = &self.0.store;
-        let whole = |table: &str, key: &[u8], row: &[u8]| {
+        let verify = |table: &str, key: &[u8], row: &[u8]| {
             let what = format!("{table} of {bucket:?}, {}", String::from_utf8_lossy(key));
             let body = open_bytes(&what, &checked_key(table, bucket, key), row);
             body.map(<[u8]>::to_vec).map_err(|damage| store.damaged(damage))
         };
         let mut saved = SavedBucket::default();
-        let facts = read.open_table(FACTS).map_err(|error| store.failed(error))?;
+        let metadata = read.open_table(METADATA).map_err(|error| store.failed(error))?;
         for (name, to) in [(GROUP, &mut saved.group), (CONTEXT, &mut saved.context)] {
-            let row = facts.get((bucket, name)).map_err(|error| store.failed(error))?;
-            *to = row.map(|row| whole("facts", name.as_bytes(), row.value())).transpose()?;
+            let row = metadata.get((bucket, name)).map_err(|error| store.failed(error))?;
+            *to = row.map(|row| verify("facts", name.as_bytes(), row.value())).transpose()?;
         }
         let rows = read.open_table(ROWS).map_err(|error| store.failed(error))?;
         for row in rows.range((bucket, "")..).map_err(|error| store.failed(error))? {
@@ -114,7 +114,7 @@ impl BucketFile {
             if of != bucket {
                 break;
             }
-            saved.rows.push(whole("rows", key.as_bytes(), row.value())?);
+            saved.rows.push(verify("rows", key.as_bytes(), row.value())?);
         }
         let log = read.open_table(LOG).map_err(|error| store.failed(error))?;
         for row in
@@ -122,7 +122,7 @@ impl BucketFile {
         {
             let (at, row) = row.map_err(|error| store.failed(error))?;
             let (_, number) = at.value();
-            saved.records.push(whole("log", &number.to_be_bytes(), row.value())?);
+            saved.records.push(verify("log", &number.to_be_bytes(), row.value())?);
         }
         Ok(saved)
     }
@@ -134,13 +134,18 @@ impl BucketFile {
     }
 
     /// Queues a batch for writing. Must be called within a Tokio runtime.
-    pub(super) fn submit(&self, bucket: &Arc<str>, batch: BucketWriteBatch, notice: Notice) {
-        self.enqueue(Job { bucket: Arc::clone(bucket), batch: Some(batch), notice });
+    pub(super) fn submit(
+        &self,
+        bucket: &Arc<str>,
+        batch: BucketWriteBatch,
+        on_written: WriteCallback,
+    ) {
+        self.enqueue(Job { bucket: Arc::clone(bucket), batch: Some(batch), on_written });
     }
 
     /// Queues the deletion of all data of a bucket. Must be called within a Tokio runtime.
-    pub(super) fn erase(&self, bucket: &Arc<str>, notice: Notice) {
-        self.enqueue(Job { bucket: Arc::clone(bucket), batch: None, notice });
+    pub(super) fn erase(&self, bucket: &Arc<str>, on_written: WriteCallback) {
+        self.enqueue(Job { bucket: Arc::clone(bucket), batch: None, on_written });
     }
 
     fn enqueue(&self, job: Job) {
@@ -155,8 +160,8 @@ impl BucketFile {
     }
 
     /// Returns the reason why writes are suspended, if the disk is full.
-    pub(super) fn full(&self) -> Option<Arc<str>> {
-        self.0.queue.lock().full.clone()
+    pub(super) fn full_reason(&self) -> Option<Arc<str>> {
+        self.0.queue.lock().full_reason.clone()
     }
 
     /// Writes until the queue is empty. Retries a full disk until it has space.
@@ -165,7 +170,7 @@ impl BucketFile {
         loop {
             let disk = self.clone();
             // A panic drops the callbacks, which the waiting callers treat as a failure.
-            let is_done = tokio::task::spawn_blocking(move || disk.work()).await;
+            let is_done = tokio::task::spawn_blocking(move || disk.write_queued()).await;
             if is_done.unwrap_or(true) {
                 return;
             }
@@ -173,9 +178,9 @@ impl BucketFile {
         }
     }
 
-    /// Writes all that waits, together, until nothing waits. Not if the disk is full.
-    fn work(&self) -> bool {
-        if self.full().is_some() && self.0.store.probe(FREE_LEN_MIN).is_err() {
+    /// Writes the queued jobs in groups until none is left. Returns `false` if the disk is full.
+    fn write_queued(&self) -> bool {
+        if self.full_reason().is_some() && self.0.store.probe(FREE_LEN_MIN).is_err() {
             return false;
         }
         loop {
@@ -187,13 +192,13 @@ impl BucketFile {
                 }
                 (std::mem::take(&mut queue.jobs), queue.has_failed)
             };
-            // After a write has failed it is not known what the file has.
+            // After a failed write, the content of the file is unknown.
             let written = if has_failed {
                 Err(StoreError::Failed { file: FILE })
             } else {
                 let store = &self.0.store;
                 store.write(|write| {
-                    let done = jobs.iter().try_for_each(|job| carry_out(write, job));
+                    let done = jobs.iter().try_for_each(|job| write_job(write, job));
                     done.map_err(|error| store.failed(error))
                 })
             };
@@ -206,13 +211,13 @@ impl BucketFile {
             if let Err(error) = &written {
                 tracing::error!(%error, "failed to write replicated data to disk");
                 self.0.queue.lock().has_failed = true;
-            } else if self.0.queue.lock().full.take().is_some() {
+            } else if self.0.queue.lock().full_reason.take().is_some() {
                 tracing::info!("disk has free space again, wrote the waiting replicated data");
             }
-            let why = written.err().map(|error| error.to_string());
-            for Job { batch, notice, .. } in jobs {
+            let reason = written.err().map(|error| error.to_string());
+            for Job { batch, on_written, .. } in jobs {
                 let ticket = batch.map_or(0, |batch| batch.ticket);
-                notice(why.clone().map_or(Ok(ticket), Err));
+                on_written(reason.clone().map_or(Ok(ticket), Err));
             }
         }
     }
@@ -223,23 +228,23 @@ impl BucketFile {
         let mut queue = self.0.queue.lock();
         jobs.append(&mut queue.jobs);
         queue.jobs = jobs;
-        if queue.full.is_none() {
+        if queue.full_reason.is_none() {
             tracing::error!(%error, "disk is full, writes of replicated data wait for free space");
         }
-        queue.full = Some(error.to_string().into());
+        queue.full_reason = Some(error.to_string().into());
     }
 }
 
 fn create_tables(write: &WriteTransaction) -> Result<(), redb::Error> {
     write.open_table(ROWS)?;
-    write.open_table(FACTS)?;
+    write.open_table(METADATA)?;
     write.open_table(LOG)?;
     Ok(())
 }
 
 fn stored_buckets(read: &ReadTransaction) -> Result<Vec<Arc<str>>, redb::Error> {
     let mut buckets: Vec<Arc<str>> = Vec::new();
-    for row in read.open_table(FACTS)?.iter()? {
+    for row in read.open_table(METADATA)?.iter()? {
         let (at, _) = row?;
         let (bucket, _) = at.value();
         if buckets.last().is_none_or(|last| **last != *bucket) {
@@ -249,27 +254,27 @@ fn stored_buckets(read: &ReadTransaction) -> Result<Vec<Arc<str>>, redb::Error> 
     Ok(buckets)
 }
 
-fn carry_out(write: &WriteTransaction, job: &Job) -> Result<(), redb::Error> {
+fn write_job(write: &WriteTransaction, job: &Job) -> Result<(), redb::Error> {
     let bucket: &str = &job.bucket;
-    let mut facts = write.open_table(FACTS)?;
+    let mut metadata = write.open_table(METADATA)?;
     let mut log = write.open_table(LOG)?;
     let records = (bucket, 0)..=(bucket, u64::MAX);
     let Some(batch) = &job.batch else {
         for name in [GROUP, CONTEXT] {
-            facts.remove((bucket, name))?;
+            metadata.remove((bucket, name))?;
         }
         log.retain_in(records, |_, _| false)?;
         return remove_states(write, bucket);
     };
-    let mut put_fact = |name: &str, body: &[u8]| {
+    let mut put_metadata = |name: &str, body: &[u8]| {
         let row = seal_bytes(&checked_key("facts", bucket, name.as_bytes()), body);
-        facts.insert((bucket, name), row.as_slice()).map(drop)
+        metadata.insert((bucket, name), row.as_slice()).map(drop)
     };
     if let Some(group) = &batch.group {
-        put_fact(GROUP, group)?;
+        put_metadata(GROUP, group)?;
     }
     if let Some(checkpoint) = &batch.checkpoint {
-        put_fact(CONTEXT, &checkpoint.context)?;
+        put_metadata(CONTEXT, &checkpoint.context)?;
         log.retain_in(records.clone(), |_, _| false)?;
         put_states(write, bucket, checkpoint)?;
     }
@@ -287,7 +292,7 @@ fn put_states(
     bucket: &str,
     checkpoint: &Checkpoint,
 ) -> Result<(), redb::Error> {
-    if checkpoint.anew {
+    if checkpoint.replaces_all {
         remove_states(write, bucket)?;
     }
     let mut rows = write.open_table(ROWS)?;
@@ -330,6 +335,7 @@ mod tests {
 
     use super::BucketFile;
     use crate::crdt::replication::BucketWriteBatch;
+    use crate::crdt::tests::until;
     use crate::raft::tests::faulty::Faulty;
 
     /// Writes a batch with one record, and returns the receiver of its result.
@@ -340,35 +346,33 @@ mod tests {
     ) -> oneshot::Receiver<Result<u64, String>> {
         let records = vec![vec![7; len]];
         let batch = BucketWriteBatch { ticket, group: None, checkpoint: None, records };
-        let (done, told) = oneshot::channel();
-        disk.submit(&Arc::from("bucket"), batch, Box::new(|how| drop(done.send(how))));
-        told
+        let (done, receiver) = oneshot::channel();
+        disk.submit(&Arc::from("bucket"), batch, Box::new(|result| drop(done.send(result))));
+        receiver
     }
 
     #[tokio::test(start_paused = true)]
     async fn disk_writes_queued_batches_once_space_is_free() {
-        let medium = Faulty::new(1);
-        let disk = BucketFile::open(&medium).unwrap();
+        let storage = Faulty::new(1);
+        let disk = BucketFile::open(&storage).unwrap();
         assert_eq!(submit(&disk, 1, 10).await.unwrap(), Ok(1));
-        medium.fill(true);
+        storage.fill(true);
         let mut waiting = submit(&disk, 2, 8 << 20);
-        while disk.full().is_none() {
-            tokio::task::yield_now().await;
-        }
-        assert!(disk.full().unwrap().contains("no space left on the device"));
+        until(async || disk.full_reason().is_some()).await;
+        assert!(disk.full_reason().unwrap().contains("no space left on the device"));
         assert!(waiting.try_recv().is_err());
         assert_eq!(disk.load("bucket").unwrap().records.len(), 1);
         let last = submit(&disk, 3, 10);
-        medium.fill(false);
+        storage.fill(false);
         assert_eq!((waiting.await.unwrap(), last.await.unwrap()), (Ok(2), Ok(3)));
-        assert_eq!(disk.full(), None);
+        assert_eq!(disk.full_reason(), None);
         assert_eq!(disk.load("bucket").unwrap().records.len(), 3);
     }
 
     #[tokio::test(start_paused = true)]
     async fn checkpoint_removes_rows_of_its_own_bucket_only() {
         let disk = BucketFile::open(&Faulty::new(1)).unwrap();
-        for (bucket, anew, key, row, expected) in [
+        for (bucket, replaces_all, key, row, expected) in [
             ("b", false, "x", Some("9"), "9"),
             ("a", false, "x", Some("1"), "1"),
             ("a", false, "y", Some("2"), "12"),
@@ -377,7 +381,7 @@ mod tests {
             ("b", false, "y", None, "9"),
         ] {
             let rows = vec![(key.into(), row.map(Vec::from))];
-            let checkpoint = Some(super::Checkpoint { anew, rows, context: Vec::new() });
+            let checkpoint = Some(super::Checkpoint { replaces_all, rows, context: Vec::new() });
             let batch =
                 BucketWriteBatch { ticket: 1, group: None, checkpoint, records: Vec::new() };
             let (done, written) = oneshot::channel();

@@ -15,10 +15,10 @@ use crate::crdt::error::Error;
 use crate::crdt::replication::{ConsistencyLevel, Event, Replica, UpdateFailure};
 
 /// Time for which a handover waits for all reachable members. After it, one is enough.
-const ALL_WITHIN: Duration = Duration::from_secs(1);
+const ALL_MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time limit of an attempt to leave a bucket, and maximum number of attempts.
-const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const LEAVE_ATTEMPTS_MAX: usize = 3;
 
 /// Divisor of `buckets_max` that gives the number of buckets which only the node itself may open.
@@ -26,16 +26,17 @@ const RESERVED_PART: usize = 8;
 
 impl BucketStore {
     /// Waits until other nodes have the data of all buckets. Returns the buckets for which that has failed.
-    pub(in crate::crdt) async fn hand_over(&self, within: Duration) -> Vec<Arc<str>> {
-        let until = deadline_after(TokioClock.now(), within);
+    pub(in crate::crdt) async fn hand_over(&self, timeout: Duration) -> Vec<Arc<str>> {
+        let until = deadline_after(TokioClock.now(), timeout);
         let buckets = self.open_buckets();
-        let reached = join_all(buckets.iter().map(|bucket| copy(bucket, 0, until))).await;
-        self.stranded(&buckets, reached)
+        let reached =
+            join_all(buckets.iter().map(|bucket| hand_over_bucket(bucket, 0, until))).await;
+        self.report_stranded(&buckets, reached)
     }
 
     /// Refuses further writes, hands all buckets over, and leaves them. Returns as `hand_over` does.
-    pub(in crate::crdt) async fn leave_all(&self, within: Duration) -> Vec<Arc<str>> {
-        let until = deadline_after(TokioClock.now(), within);
+    pub(in crate::crdt) async fn leave_all(&self, timeout: Duration) -> Vec<Arc<str>> {
+        let until = deadline_after(TokioClock.now(), timeout);
         // Members that leave at the same time may return too, and then count again.
         let mut members = self.members_to_remember();
         let is_alone = self.outputs().reachable().iter().all(|node| *node == self.0.node);
@@ -48,15 +49,15 @@ impl BucketStore {
         for (name, later) in self.members_to_remember() {
             members.entry(name).or_default().join(later);
         }
-        // A bucket without data that the node has left needs no place after the next start.
+        // A bucket without data that the node has left need not be opened after the next start.
         let has_ended = |replica: &Replica| replica.has_left() && replica.bucket().is_empty();
         members.retain(|name, _| {
             self.0.initial.contains(name)
                 || self.0.settings.is_durable(name)
-                || self.get(name).is_none_or(|bucket| bucket.look(has_ended) != Ok(true))
+                || self.get(name).is_none_or(|bucket| bucket.with_replica(has_ended) != Ok(true))
         });
         self.save_members(Some(members)).await;
-        self.stranded(&buckets, reached)
+        self.report_stranded(&buckets, reached)
     }
 
     /// Returns true once the node has begun to leave its buckets.
@@ -79,13 +80,13 @@ impl BucketStore {
     }
 
     /// Logs and returns the buckets whose data has reached no other node, although there are others.
-    fn stranded(&self, buckets: &[Arc<OpenBucket>], reached: Vec<usize>) -> Vec<Arc<str>> {
+    fn report_stranded(&self, buckets: &[Arc<OpenBucket>], reached: Vec<usize>) -> Vec<Arc<str>> {
         let has_peers = self.outputs().reachable().iter().any(|node| *node != self.0.node);
         let matters = |replica: &Replica| {
             !replica.bucket().is_empty() && (has_peers || replica.members().len() > 1)
         };
         let stranded = buckets.iter().zip(reached).filter(|(_, reached)| *reached < 2);
-        let stranded = stranded.filter(|(bucket, _)| bucket.look(matters) == Ok(true));
+        let stranded = stranded.filter(|(bucket, _)| bucket.with_replica(matters) == Ok(true));
         let names: Vec<Arc<str>> = stranded.map(|(bucket, _)| Arc::clone(bucket.name())).collect();
         if !names.is_empty() {
             tracing::warn!(
@@ -102,10 +103,13 @@ fn time_left(until: Instant) -> Duration {
 }
 
 /// Hands a bucket over. Returns the number of members that have its data, including this one.
-async fn copy(bucket: &Arc<OpenBucket>, spare: usize, until: Instant) -> usize {
+async fn hand_over_bucket(bucket: &Arc<OpenBucket>, spare: usize, until: Instant) -> usize {
     loop {
-        let within = time_left(until).min(ALL_WITHIN);
-        match bucket.ask(within, |ticket| Event::HandOver { ticket, spare, within }).await {
+        let timeout = time_left(until).min(ALL_MEMBERS_TIMEOUT);
+        match bucket
+            .request(timeout, |ticket| Event::HandOver { ticket, spare, within: timeout })
+            .await
+        {
             Ok(outcome) => return outcome.reached,
             Err(Error::Failed(UpdateFailure::NotReached { reached, .. })) => {
                 if reached > 1 || time_left(until).is_zero() {
@@ -117,25 +121,30 @@ async fn copy(bucket: &Arc<OpenBucket>, spare: usize, until: Instant) -> usize {
     }
 }
 
-/// Hands a bucket over and leaves it, if a majority of its members is there. Returns as [`copy`] does.
+/// Hands a bucket over and leaves it, if a majority of its members is there. Returns as [`hand_over_bucket`] does.
 async fn leave(bucket: &Arc<OpenBucket>, until: Instant) -> usize {
-    let (level, mut reached) = (ConsistencyLevel::Majority, 1);
+    let level = ConsistencyLevel::Majority;
+    let mut reached = 1;
     for attempt in 0..LEAVE_ATTEMPTS_MAX {
         // An attempt fails if all members leave at once. Then a further node has to take the bucket.
-        reached = copy(bucket, attempt.min(1), until).await;
-        let members = bucket.look(|replica| replica.members().len()).unwrap_or(usize::MAX);
+        reached = hand_over_bucket(bucket, attempt.min(1), until).await;
+        let members = bucket.with_replica(|replica| replica.members().len()).unwrap_or(usize::MAX);
         if reached < level.wanted(members).max(2) {
             break;
         }
-        let within = time_left(until).min(LEAVE_WITHIN);
-        if bucket.ask(within, |ticket| Event::Leave { ticket, level, within }).await.is_ok() {
+        let timeout = time_left(until).min(LEAVE_TIMEOUT);
+        if bucket
+            .request(timeout, |ticket| Event::Leave { ticket, level, within: timeout })
+            .await
+            .is_ok()
+        {
             return reached;
         }
         if time_left(until).is_zero() {
             break;
         }
     }
-    if bucket.look(|replica| replica.members().len() > 1) == Ok(true) {
+    if bucket.with_replica(|replica| replica.members().len() > 1) == Ok(true) {
         tracing::info!(
             bucket = &**bucket.name(),
             "remains a member of the bucket, since no majority confirmed the departure: if this node does not return, run `macula crdt retire` on another member"

@@ -23,7 +23,7 @@ use crate::crdt::replication::{
 };
 
 /// Time to wait for the result of a replica beyond its own timeout.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const RESULT_GRACE: Duration = Duration::from_secs(2);
 
 /// Receiver of changes, each with a flag that is true for local ones.
 pub(crate) type ChangeReceiver = broadcast::Receiver<(Arc<KeyDelta>, bool)>;
@@ -82,21 +82,22 @@ impl OpenBucket {
         &self.name
     }
 
-    /// Waits until the replica has the data of the other nodes. If that fails, a caller goes on for which
-    /// `is_there` finds local data.
+    /// Waits until the replica has the data of the other nodes. If that fails, the call still
+    /// succeeds if `has_local_data` is true.
     pub(crate) async fn load(
         self: &Arc<Self>,
-        within: Duration,
-        is_there: impl Fn(&Bucket) -> bool,
+        timeout: Duration,
+        has_local_data: impl Fn(&Bucket) -> bool,
     ) -> Result<(), Error> {
         let is_ready = || {
             let OpenBucketState { replica, has_load_failed, .. } = &*self.state.lock();
-            replica.is_loaded() || (*has_load_failed && is_there(replica.bucket()))
+            replica.is_loaded() || (*has_load_failed && has_local_data(replica.bucket()))
         };
         if is_ready() {
             return Ok(());
         }
-        let loaded = self.ask(within, |ticket| Event::Load { ticket, within }).await.map(drop);
+        let loaded =
+            self.request(timeout, |ticket| Event::Load { ticket, within: timeout }).await.map(drop);
         if loaded == Err(UpdateFailure::NotLoaded.into())
             && !std::mem::replace(&mut self.state.lock().has_load_failed, true)
         {
@@ -115,35 +116,35 @@ impl OpenBucket {
         if entries.map(|entry| entry.state().weight()).sum::<usize>() < INDEXED_WEIGHT_MIN {
             return ElementIndex::shared(normalize);
         }
-        state.replica.listen(true);
+        state.replica.set_reports_changes(true);
         state.indexes.get(key, normalize)
     }
 
     /// Reads the replica.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&Replica) -> T) -> Result<T, Error> {
+    pub(crate) fn with_replica<T>(&self, reader: impl FnOnce(&Replica) -> T) -> Result<T, Error> {
         let state = self.state.lock();
         match &state.closed {
-            Some(why) => Err(Error::closed(&self.name, why)),
-            None => Ok(look(&state.replica)),
+            Some(reason) => Err(Error::closed(&self.name, reason)),
+            None => Ok(reader(&state.replica)),
         }
     }
 
-    /// Every change from now on.
-    pub(crate) fn listen(&self) -> ChangeReceiver {
+    /// Subscribes to all further changes.
+    pub(crate) fn subscribe(&self) -> ChangeReceiver {
         let changes = self.changes.subscribe();
-        self.state.lock().replica.listen(true);
+        self.state.lock().replica.set_reports_changes(true);
         changes
     }
 
     /// Returns `true` if the bucket has subscribers.
-    pub(super) fn is_listened_to(&self) -> bool {
+    pub(super) fn has_subscribers(&self) -> bool {
         self.changes.receiver_count() > 0
     }
 
     /// Returns the error for writes, if the disk is full.
     fn disk_full(&self) -> Option<Error> {
-        let why = self.disk.as_ref()?.full()?.to_string();
-        Some(Error::DiskFull { bucket: Arc::clone(&self.name), why })
+        let reason = self.disk.as_ref()?.full_reason()?.to_string();
+        Some(Error::DiskFull { bucket: Arc::clone(&self.name), why: reason })
     }
 
     /// Deletes the data of the bucket from disk.
@@ -153,21 +154,21 @@ impl OpenBucket {
         // The caller may have stopped waiting.
         disk.erase(&self.name, Box::new(|result| drop(done.send(result))));
         match erased.await {
-            Ok(result) => result.map(drop).map_err(|why| Error::closed(&self.name, why)),
+            Ok(result) => result.map(drop).map_err(|reason| Error::closed(&self.name, reason)),
             Err(_gone) => Err(Error::closed(&self.name, "the disk writer has ended")),
         }
     }
 
     /// Passes an event to the replica.
-    pub(crate) fn tell(self: &Arc<Self>, event: Event) {
+    pub(crate) fn send_event(self: &Arc<Self>, event: Event) {
         let input = Input { wall: TokioClock.since_epoch(), event };
         self.handle(TokioClock.now(), input, None);
     }
 
     /// Passes a request to the replica, and waits for the result.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         self: &Arc<Self>,
-        within: Duration,
+        timeout: Duration,
         event: impl FnOnce(u64) -> Event,
     ) -> Result<UpdateOutcome, Error> {
         let ticket = self.outputs.next_ticket();
@@ -178,7 +179,7 @@ impl OpenBucket {
         let (done, mut waiting) = oneshot::channel();
         let input = Input { wall: TokioClock.since_epoch(), event };
         self.handle(TokioClock.now(), input, Some((ticket, done)));
-        let closed = || self.look(|_| ()).err().unwrap_or(Error::NoAnswer);
+        let closed = || self.with_replica(|_| ()).err().unwrap_or(Error::NoAnswer);
         match waiting.try_recv() {
             Ok(result) => return Ok(result?),
             // Awaiting the receiver after this result would panic.
@@ -187,7 +188,7 @@ impl OpenBucket {
         }
         let _cancel = CancelGuard { bucket: self, ticket };
         // The replica reports a timeout itself, unless no actor wakes it.
-        match tokio::time::timeout(within.saturating_add(PATIENCE), waiting).await {
+        match tokio::time::timeout(timeout.saturating_add(RESULT_GRACE), waiting).await {
             Ok(Ok(result)) => Ok(result?),
             Ok(Err(_gone)) => Err(closed()),
             Err(_late) => Err(self.disk_full().unwrap_or(Error::NoAnswer)),
@@ -210,7 +211,7 @@ impl OpenBucket {
         }
         state.waiting.extend(caller);
         state.replica.handle(now, input);
-        self.carry_out(&mut state);
+        self.apply_outputs(&mut state);
     }
 
     /// Fires the timers of the replica that are due.
@@ -219,12 +220,12 @@ impl OpenBucket {
         state.timer = None;
         if state.closed.is_none() {
             state.replica.handle_timeout(now);
-            self.carry_out(&mut state);
+            self.apply_outputs(&mut state);
         }
     }
 
     /// Carries out the outputs of the replica.
-    fn carry_out(self: &Arc<Self>, state: &mut OpenBucketState) {
+    fn apply_outputs(self: &Arc<Self>, state: &mut OpenBucketState) {
         while let Some(output) = state.replica.poll_output() {
             match output {
                 Output::Send { to, frame } => self.outputs.send(to, &self.name, frame),
@@ -236,18 +237,18 @@ impl OpenBucket {
                     }
                 }
                 Output::Skewed(skew) => {
-                    self.outputs.warn_of_skew(skew, state.replica.config().skew_ms_max);
+                    self.outputs.log_skew(skew, state.replica.config().skew_ms_max);
                 }
                 Output::Changed { change, is_local } => {
-                    state.indexes.note(&change);
+                    state.indexes.record_change(&change);
                     if self.changes.send((change, is_local)).is_err() && state.indexes.is_empty() {
-                        state.replica.listen(false);
+                        state.replica.set_reports_changes(false);
                     }
                 }
             }
         }
         if state.replica.take_members_change() {
-            self.outputs.note_members_change();
+            self.outputs.notify_members_change();
         }
         if state.replica.take_isolation() {
             let others = state.replica.members_to_remember().members.into_iter();
@@ -272,18 +273,18 @@ impl OpenBucket {
     fn persist(self: &Arc<Self>, batch: BucketWriteBatch) {
         let Some(disk) = &self.disk else { return };
         let bucket = Arc::clone(self);
-        let notice = move |written: Result<u64, String>| match written {
-            Ok(ticket) => bucket.tell(Event::Written(ticket)),
-            Err(why) => bucket.close(why),
+        let on_written = move |written: Result<u64, String>| match written {
+            Ok(ticket) => bucket.send_event(Event::Written(ticket)),
+            Err(reason) => bucket.close(reason),
         };
-        disk.submit(&self.name, batch, Box::new(notice));
+        disk.submit(&self.name, batch, Box::new(on_written));
     }
 
     /// Stops serving the bucket, because its data on disk is unknown or about to be deleted.
-    pub(super) fn close(&self, why: String) {
+    pub(super) fn close(&self, reason: String) {
         let mut state = self.state.lock();
         state.waiting.clear();
-        state.closed = Some(why);
+        state.closed = Some(reason);
     }
 }
 
@@ -295,6 +296,6 @@ struct CancelGuard<'a> {
 
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
-        self.bucket.tell(Event::Cancel(self.ticket));
+        self.bucket.send_event(Event::Cancel(self.ticket));
     }
 }

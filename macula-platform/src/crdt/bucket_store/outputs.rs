@@ -17,10 +17,10 @@ use crate::crdt::replication::{MemberEviction, Skew};
 
 /// Minimum interval between log entries about the clock of a node, and maximum number of nodes in
 /// that time.
-const SKEW_WARN_EVERY: Duration = Duration::from_secs(600);
+const SKEW_LOG_INTERVAL: Duration = Duration::from_secs(600);
 const SKEWS_MAX: usize = 16;
 
-/// A frame on its way to another node.
+/// Outgoing frame of a bucket.
 #[derive(Debug)]
 pub(crate) struct BucketFrame {
     pub(crate) to: NodeId,
@@ -57,7 +57,7 @@ impl ReplicaOutputs {
         self.reachable.lock().keys().copied().collect()
     }
 
-    /// Returns a number for a request that no other one of the node has.
+    /// Returns a request number that is unique on this node.
     pub(super) fn next_ticket(&self) -> u64 {
         self.tickets.fetch_add(1, Ordering::Relaxed)
     }
@@ -111,7 +111,7 @@ impl ReplicaOutputs {
     }
 
     /// Records that the members of a bucket may have changed.
-    pub(super) fn note_members_change(&self) {
+    pub(super) fn notify_members_change(&self) {
         self.members_changed.notify_one();
     }
 
@@ -144,11 +144,11 @@ impl ReplicaOutputs {
         audit.record(RequestedChange { origin, action, name, refusal: None });
     }
 
-    /// Logs that a clock is ahead: once in a while, whatever the number of buckets.
-    pub(super) fn warn_of_skew(&self, Skew { node, is_own, ahead_ms }: Skew, skew_ms_max: u64) {
+    /// Logs that a clock is ahead, at a limited rate for all buckets together.
+    pub(super) fn log_skew(&self, Skew { node, is_own, ahead_ms }: Skew, skew_ms_max: u64) {
         let now = TokioClock.now();
         let mut skews = self.skews.lock();
-        skews.retain(|_, at| now < *at + SKEW_WARN_EVERY);
+        skews.retain(|_, at| now < *at + SKEW_LOG_INTERVAL);
         if skews.len() >= SKEWS_MAX || skews.contains_key(&(is_own, node)) {
             return;
         }
@@ -156,32 +156,32 @@ impl ReplicaOutputs {
         drop(skews);
         let peer =
             self.reachable.lock().get(&node).map_or_else(|| node.to_string(), |id| id.short());
-        let whose = if is_own { "this node's clock" } else { "the clock of a member" };
+        let clock = if is_own { "this node's clock" } else { "the clock of a member" };
         tracing::warn!(
             peer,
             ahead_ms,
             skew_ms_max,
-            "{whose} is ahead by more than `crdt.bucket.skew_max`: writes of that node win over concurrent writes of others; set the clock, for instance with NTP"
+            "{clock} is ahead by more than `crdt.bucket.skew_max`: writes of that node win over concurrent writes of others; set the clock, for instance with NTP"
         );
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ReplicaOutputs, SKEW_WARN_EVERY, SKEWS_MAX, Skew};
+    use super::{ReplicaOutputs, SKEW_LOG_INTERVAL, SKEWS_MAX, Skew};
 
     #[tokio::test(start_paused = true)]
     async fn skew_warnings_are_limited_in_number_and_rate() {
         let outputs = ReplicaOutputs::default();
         let warn = |node| {
-            outputs.warn_of_skew(Skew { node, is_own: false, ahead_ms: 2 }, 1);
+            outputs.log_skew(Skew { node, is_own: false, ahead_ms: 2 }, 1);
             outputs.skews.lock().get(&(false, node)).copied()
         };
         let first = warn(0).unwrap();
-        tokio::time::advance(SKEW_WARN_EVERY / 2).await;
+        tokio::time::advance(SKEW_LOG_INTERVAL / 2).await;
         assert_eq!(warn(0), Some(first));
         assert_eq!((0..100).filter_map(warn).count(), SKEWS_MAX);
-        tokio::time::advance(SKEW_WARN_EVERY / 2).await;
-        assert_eq!(warn(0), Some(first + SKEW_WARN_EVERY));
+        tokio::time::advance(SKEW_LOG_INTERVAL / 2).await;
+        assert_eq!(warn(0), Some(first + SKEW_LOG_INTERVAL));
     }
 }

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::crdt::Crdts;
+use crate::crdt::tests::until;
 use crate::raft::media::Memory;
 use crate::raft::tests::faulty::Faulty;
 use crate::raft::tests::harness::{Files, node};
@@ -21,7 +22,8 @@ async fn bucket_store_serves_other_buckets_while_one_loads_from_disk() {
         ..ReplicationConfig::default()
     };
     let store =
-        BucketStore::on(settings, Kinds::default(), origin, Some(&Memory::default())).unwrap();
+        BucketStore::with_storage(settings, Kinds::default(), origin, Some(&Memory::default()))
+            .unwrap();
     let (done, end) = oneshot::channel::<()>();
     let (begun, loading) = oneshot::channel::<()>();
     let holder = store.clone();
@@ -34,13 +36,11 @@ async fn bucket_store_serves_other_buckets_while_one_loads_from_disk() {
     loading.await.unwrap();
     let (kept, taking) = ("kept".into(), store.clone());
     let held = tokio::spawn(async move { taking.open(&kept).await.map(drop) });
-    while store.0.opening.lock().is_empty() {
-        tokio::task::yield_now().await;
-    }
+    until(async || !store.0.opening.lock().is_empty()).await;
     assert!(store.open(&"others".into()).now_or_never().unwrap().is_ok());
     assert_eq!(store.buckets(), ["others".into()]);
     for (bucket, is_known) in [("others", true), ("kept", true), ("later", true), ("no", false)] {
-        assert_eq!(store.receive(node, bucket, Replica::stranger()), is_known, "{bucket}");
+        assert_eq!(store.receive(node, bucket, Replica::not_member_frame()), is_known, "{bucket}");
     }
     done.send(()).unwrap();
     held.await.unwrap().unwrap();
@@ -54,7 +54,7 @@ fn store_on(disk: Option<&dyn FileStorage>) -> BucketStore {
     let origin = ReplicaOrigin { node: node(1), new_life: 1, seed: 1 };
     let (folder, durable) = (Some("unused".into()), disk.iter().map(|_| "*".to_owned()).collect());
     let settings = ReplicationConfig { folder, durable, ..ReplicationConfig::default() };
-    let store = BucketStore::on(settings, Kinds::default(), origin, disk).unwrap();
+    let store = BucketStore::with_storage(settings, Kinds::default(), origin, disk).unwrap();
     store.set_knows_mesh(true);
     store
 }
@@ -74,7 +74,7 @@ fn mesh_change_does_not_overtake_earlier_state_for_new_bucket() {
         scope.spawn(|| store.open(&"a".into()).now_or_never().unwrap().unwrap());
         wait_until(|| store.get("a").is_some());
         // The replica is locked, so the opening thread reads the state and cannot deliver it.
-        let meanwhile = store.get("a").unwrap().look(|_| {
+        let meanwhile = store.get("a").unwrap().with_replica(|_| {
             drop(left);
             wait_until(|| store.0.mesh_update.is_locked());
             scope.spawn(|| store.set_reachable(&[node(2)].into()));
@@ -85,7 +85,7 @@ fn mesh_change_does_not_overtake_earlier_state_for_new_bucket() {
         });
         assert_eq!(meanwhile, Ok((BTreeSet::new(), true)));
     });
-    let replica = store.get("a").unwrap().look(|replica| format!("{replica:?}")).unwrap();
+    let replica = store.get("a").unwrap().with_replica(|replica| format!("{replica:?}")).unwrap();
     let latest = format!("reachable: {{{}}}, knows_mesh: false", number_of(node(2)));
     assert!(replica.contains(&latest), "{replica}");
 }
@@ -105,7 +105,7 @@ async fn failed_write_closes_each_durable_bucket_that_writes() {
     assert!(matches!(crdts.release_unused("a").await, Err(Error::Closed { .. })));
     assert!(matches!(crdts.counter("c/sum").increment(1).await, Err(Error::Closed { .. })));
     let began = TokioClock.now();
-    crdts.hand_over(PATIENCE).await;
+    crdts.hand_over(RESULT_GRACE).await;
     assert_eq!(TokioClock.now(), began, "the hand-over waited for a closed bucket");
 }
 
@@ -121,7 +121,7 @@ async fn full_disk_refuses_writes_until_space_is_free() {
     assert_eq!(sum.increment(10).await, Err(error));
     assert_eq!(sum.value().await, Ok(1));
     disk.fill(false);
-    crate::crdt::tests::until(async || sum.increment(1).await.is_ok()).await;
+    until(async || sum.increment(1).await.is_ok()).await;
     assert_eq!(sum.value().await, Ok(2));
 }
 

@@ -3,10 +3,10 @@
 use super::error::InvalidEncoding;
 use super::format::ORDERED_BYTE_MAX;
 
-/// The most bytes that a number takes.
+/// Maximum encoded length of a number, in bytes.
 const NUMBER_LEN_MAX: u32 = 10;
 
-/// Bytes that are read one after the other.
+/// Sequential reader of bytes.
 #[derive(Debug, Clone)]
 pub struct ByteCursor<'a> {
     rest: &'a [u8],
@@ -77,7 +77,7 @@ impl<'a> ByteCursor<'a> {
         Err(InvalidEncoding::Form { offset, what: "number not in its shortest form" })
     }
 
-    /// A number that [`put_ordered`](super::put_ordered) wrote.
+    /// Reads a number that [`put_ordered`](super::put_ordered) wrote.
     ///
     /// # Errors
     ///
@@ -145,7 +145,7 @@ impl<'a> ByteCursor<'a> {
         }
     }
 
-    /// A reader of `part`, which has just been read.
+    /// Returns a reader of `part`, which has just been read.
     pub(super) const fn part(&self, part: &'a [u8]) -> Self {
         Self { rest: part, start: self.offset().saturating_sub(part.len()), len: part.len() }
     }

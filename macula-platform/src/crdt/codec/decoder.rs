@@ -32,7 +32,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     ///
-    /// [`InvalidEncoding`], if they are of another version or no replicas are where they must be.
+    /// [`InvalidEncoding`], if the version is not supported or the list of replicas is invalid.
     pub fn new(bytes: &'a [u8]) -> Result<Self, InvalidEncoding> {
         let mut cursor = ByteCursor::new(bytes);
         let found = cursor.byte()?;
@@ -81,7 +81,7 @@ impl<'a> Decoder<'a> {
         self.cursor.offset()
     }
 
-    /// A byte.
+    /// Reads a byte.
     ///
     /// # Errors
     ///
@@ -90,7 +90,7 @@ impl<'a> Decoder<'a> {
         self.cursor.byte()
     }
 
-    /// A number.
+    /// Reads a number.
     ///
     /// # Errors
     ///
@@ -99,7 +99,7 @@ impl<'a> Decoder<'a> {
         self.cursor.number()
     }
 
-    /// Some bytes after their length.
+    /// Reads length-prefixed bytes.
     ///
     /// # Errors
     ///
@@ -264,7 +264,7 @@ impl<'a> Decoder<'a> {
         Ok((tag, len))
     }
 
-    /// Reads what a map has, or a part of one.
+    /// Reads the entries of a map, or of a part of one, one level deeper.
     pub(crate) fn nested<T>(
         &mut self,
         tag: Tag,
@@ -277,12 +277,12 @@ impl<'a> Decoder<'a> {
         let (depth, whole) = (self.depth, self.whole);
         self.depth += 1;
         self.whole |= matches!(tag, Tag::Map | Tag::Range);
-        let made = read(self);
+        let result = read(self);
         (self.depth, self.whole) = (depth, whole);
-        made
+        result
     }
 
-    /// A reader of a payload.
+    /// Returns a reader of a payload.
     pub(crate) fn payload(&mut self, len_max: usize) -> Result<ByteCursor<'a>, InvalidEncoding> {
         let payload = self.cursor.bytes("a payload", len_max)?;
         Ok(self.cursor.part(payload))

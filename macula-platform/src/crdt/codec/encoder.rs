@@ -12,8 +12,7 @@ use crate::crdt::kind::Kind;
 /// Encoded length of a node's number in bytes.
 const NODE_LEN: usize = 8;
 
-/// Writes states, contexts and what goes with them into one run of bytes, in which each replica is
-/// named once.
+/// Encoder of states, contexts and related data. The output names each replica only once.
 #[derive(Debug, Clone, Default)]
 pub struct Encoder {
     replicas: Vec<ReplicaId>,
@@ -55,7 +54,8 @@ impl Encoder {
         RewindPoint { replicas, replicas_len: self.replicas_len, kinds, body }
     }
 
-    /// Takes back what was written since a mark was made. A mark that lies behind is of no effect.
+    /// Discards everything that was written after a mark. A mark beyond the current position has no
+    /// effect.
     pub fn rewind(&mut self, mark: RewindPoint) {
         let ahead = mark.replicas > self.replicas.len() || mark.kinds > self.kinds.len();
         if ahead || mark.body > self.body.len() {
@@ -85,7 +85,7 @@ impl Encoder {
         out
     }
 
-    /// The hash of all that was written.
+    /// Returns the hash of all that was written.
     #[must_use]
     pub fn digest(self) -> StateDigest {
         hash(&[&self.finish()])
@@ -101,7 +101,7 @@ impl Encoder {
         put_number(&mut self.body, number);
     }
 
-    /// Writes some bytes after their length.
+    /// Writes length-prefixed bytes.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.number(count(bytes.len()));
         self.body.extend_from_slice(bytes);
@@ -118,7 +118,7 @@ impl Encoder {
         self.number(count(index));
     }
 
-    /// Writes the name of a kind. It takes its length only once.
+    /// Writes the name of a kind. A repeated name is written as its index.
     pub fn kind(&mut self, kind: &Kind) {
         let index = self.kind_indexes.get(kind).copied();
         self.number(count(index.unwrap_or(self.kinds.len())));
@@ -145,7 +145,8 @@ impl Encoder {
                 self.replica(first.replica);
             }
             self.number(count(spans.len()));
-            // The first begins at 1 or later, and each other two after the end of the one before it.
+            // The first span begins at 1 or later, and each further one at least 2 after the
+            // previous end.
             let mut free = 1;
             for (first, last) in spans {
                 self.number(first.counter.saturating_sub(free));
@@ -194,7 +195,7 @@ impl Encoder {
         self.number((count(len) << 3) | tag as u64);
     }
 
-    /// Writes a payload: what `write` puts at the end of a buffer.
+    /// Writes the bytes that `write` appends to a buffer as a payload.
     pub(crate) fn payload(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut payload = std::mem::take(&mut self.payload);
         payload.clear();

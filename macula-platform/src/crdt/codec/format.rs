@@ -49,7 +49,8 @@ pub(crate) fn hash<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
 
 /// Writes a number at the end of a buffer, in 1 to 9 bytes that sort like the numbers.
 ///
-/// A small number is one byte. Another one follows the number of its bytes, the highest first.
+/// A small number is one byte. A greater one is a length byte, and then its bytes in big-endian
+/// order.
 pub fn put_ordered(out: &mut Vec<u8>, number: u64) {
     let bytes = number.to_be_bytes();
     match u8::try_from(number) {

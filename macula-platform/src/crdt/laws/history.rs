@@ -115,12 +115,12 @@ impl<C: ModeledCrdt> ReplicaGroup<C> {
                 replica.seen = replica.seen.and(seen);
             }
             ReplicaStep::Deliver(back, to) => {
-                let place = self.events.len().checked_sub(back + 1);
-                if let Some((place, event)) = place.and_then(|at| Some((at, self.events.get(at)?)))
+                let index = self.events.len().checked_sub(back + 1);
+                if let Some((index, event)) = index.and_then(|at| Some((at, self.events.get(at)?)))
                 {
                     let replica = &mut self.replicas[*to];
                     replica.causal.join(&event.delta.state, &event.delta.context);
-                    replica.seen.insert(place);
+                    replica.seen.insert(index);
                 }
             }
             ReplicaStep::Restart(at, forgets) => {
@@ -137,7 +137,7 @@ impl<C: ModeledCrdt> ReplicaGroup<C> {
         }
     }
 
-    /// A replica does something. Calendars show anything, so that stamps do too.
+    /// A replica does something. Wall clocks are arbitrary, and so are timestamps.
     fn act(&mut self, at: usize, act: &Act<C::Op>, now: u64) {
         let (id, replica) = (self.events.len(), &mut self.replicas[at]);
         let (stamps, now) = (WriteClock::default(), Duration::from_millis(now));
@@ -168,15 +168,15 @@ impl<C: ModeledCrdt> ReplicaGroup<C> {
     /// All events in another order, with some of them twice.
     pub(super) fn shuffled(&self) -> impl Iterator<Item = &Event<C>> {
         let mut entropy = SeededRng::from_seed(self.seed);
-        let mut places: Vec<(u64, usize)> = Vec::new();
-        for place in 0..self.events.len() {
-            places.push((entropy.next_u64(), place));
+        let mut order: Vec<(u64, usize)> = Vec::new();
+        for index in 0..self.events.len() {
+            order.push((entropy.next_u64(), index));
             if entropy.gen_bool(0.2) {
-                places.push((entropy.next_u64(), place));
+                order.push((entropy.next_u64(), index));
             }
         }
-        places.sort_unstable();
-        places.into_iter().map(|(_, place)| &self.events[place])
+        order.sort_unstable();
+        order.into_iter().map(|(_, index)| &self.events[index])
     }
 
     /// The events that any replica has seen.

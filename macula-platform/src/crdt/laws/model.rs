@@ -1,4 +1,4 @@
-//! Events, who has seen which, and what follows from that.
+//! Reference model: events, their visibility, and the resulting values.
 
 use macula_core::hlc::Timestamp;
 use macula_core::replica::ReplicaId;

@@ -1,4 +1,4 @@
-//! A bug that is put in on purpose, which the laws have to find.
+//! Planted bugs, which the laws must detect.
 
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
@@ -7,7 +7,7 @@ use super::history::{CrdtLawDefect, History};
 use super::{ModeledCrdt, lawful};
 use crate::crdt::types::{EwFlag, LwwElementSet, LwwRegister, OrMap, OrSet};
 
-/// In how many histories a bug is looked for at most.
+/// Maximum number of histories in which a bug is searched.
 const TRIES_MAX: usize = 20_000;
 
 /// The first law that a history with a bug breaks.

@@ -100,7 +100,7 @@ impl KeyDelta {
     ///
     /// # Errors
     ///
-    /// [`InvalidEncoding`], if it is not that.
+    /// [`InvalidEncoding`] if the bytes are invalid.
     pub fn decode(kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
         let (key, state) = take_state(kinds, from)?;
         Ok(Self { key, delta: Delta { state, context: from.context()? } })
@@ -118,7 +118,7 @@ pub fn put_state(out: &mut Encoder, key: &str, state: &State) {
 ///
 /// # Errors
 ///
-/// [`InvalidEncoding`], if it is not that.
+/// [`InvalidEncoding`] if the bytes are invalid.
 pub fn take_state(
     kinds: &Kinds,
     from: &mut Decoder<'_>,
@@ -144,7 +144,7 @@ pub fn take_state(
 /// bucket.update("topic", now, |topic: &LwwRegister, write| topic.set(*b"cheese", write))?;
 /// assert_eq!(bucket.read::<LwwRegister>("topic")?.and_then(|topic| topic.get()), Some(&(*b"cheese").into()));
 ///
-/// // The bad day: the key is in use for something else, and is as it was.
+/// // An update of another type is refused, and changes nothing.
 /// use macula_platform::crdt::types::OrSet;
 /// let refused = bucket.update("topic", now, |set: &OrSet, write| set.add(*b"ada", write));
 /// assert_eq!(
@@ -158,7 +158,7 @@ pub struct Bucket {
     limits: Limits,
     kinds: Arc<Kinds>,
     replica: ReplicaId,
-    /// The last dot that was used, and the last that may be.
+    /// Counter of the last used dot, and greatest counter that may be used.
     counter: u64,
     counter_max: u64,
     /// Number of times that other replicas knew updates that this one had lost.
@@ -171,7 +171,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// An empty bucket that writes as `replica`, which has never written to it.
+    /// Creates an empty bucket that writes as `replica`, which has never written to it.
     ///
     /// # Errors
     ///
@@ -193,14 +193,14 @@ impl Bucket {
         })
     }
 
-    /// The same bucket, with other kinds. It is for a bucket that is empty.
+    /// Sets the kinds that the bucket can read. The bucket must be empty.
     #[must_use]
     pub fn with_kinds(mut self, kinds: Arc<Kinds>) -> Self {
         self.kinds = kinds;
         self
     }
 
-    /// The same bucket, with another clock.
+    /// Sets the clock.
     #[must_use]
     pub const fn with_stamps(mut self, stamps: WriteClock) -> Self {
         self.stamps = stamps;
@@ -225,7 +225,7 @@ impl Bucket {
         self.replica
     }
 
-    /// The last dot of its own that it has used, and the last that it may use.
+    /// Returns the counter of the last used dot, and the greatest counter that may be used.
     #[must_use]
     pub const fn counter(&self) -> (u64, u64) {
         (self.counter, self.counter_max)
@@ -249,7 +249,7 @@ impl Bucket {
         &self.context
     }
 
-    /// The clock, with its counts of what it refused.
+    /// Returns the clock, which counts the timestamps that it refused.
     #[must_use]
     pub const fn stamps(&self) -> &WriteClock {
         &self.stamps
@@ -263,7 +263,7 @@ impl Bucket {
         self.lost_own_writes
     }
 
-    /// About how many bytes the states and their keys take.
+    /// Returns the approximate size of all keys and states, in bytes.
     #[must_use]
     pub const fn weight(&self) -> usize {
         self.weight
@@ -293,7 +293,7 @@ impl Bucket {
         self.slots.range::<str, _>((from, Bound::Unbounded)).map(|(key, _)| key)
     }
 
-    /// The state of a key; none if it is bottom.
+    /// Returns the state of a key, or `None` if it is bottom.
     ///
     /// # Errors
     ///
@@ -319,8 +319,8 @@ impl Bucket {
         self.summary.update(&mut self.slots)
     }
 
-    /// Changes the state of a key by `change`, which is given the state, or bottom, and makes a
-    /// delta. The delta is applied, and given back for others. It is empty if nothing changed.
+    /// Changes the state of a key. `change` gets the state, or bottom, and returns a delta. The
+    /// delta is applied, and returned for the other replicas. It is empty if nothing changed.
     ///
     /// # Errors
     ///
@@ -345,7 +345,7 @@ impl Bucket {
             }
         };
         let mut write = self.mutation(now);
-        let delta = named(change(state, &mut write)?, self.counter, &mut write)?;
+        let delta = with_own_dot(change(state, &mut write)?, self.counter, &mut write)?;
         // Updates that only remove data always pass.
         if !delta.state.is_bottom() {
             let (weight, Limits { weight_max, key_weight_max, .. }) = (self.weight, self.limits);
@@ -469,17 +469,17 @@ impl Bucket {
         context: &DotSet,
         now: Duration,
     ) -> Result<bool, UpdateRefused> {
-        // Their gaps are closed once all is claimed, and there are not more than the weight allows.
+        // The claim closes the gaps between these dots, and the size limit bounds their number.
         let live = theirs.dots();
         let changed = self.join_checked(key, theirs, context, now)?;
         self.context.join(&live);
         Ok(changed)
     }
 
-    /// Believes to have seen all of `context`: every state was joined that differed from those of the
-    /// replica that had seen it.
+    /// Marks all of `context` as seen. Every state that differed from those of the context's
+    /// replica must have been joined before.
     pub fn claim(&mut self, context: &DotSet) {
-        self.note_own(context);
+        self.skip_own_dots(context);
         self.context.join(context);
     }
 
@@ -499,11 +499,11 @@ impl Bucket {
         if let Some(latest) = theirs.latest() {
             self.stamps.observe(latest, now);
         }
-        self.note_own(context);
+        self.skip_own_dots(context);
         Ok(changed)
     }
 
-    /// Joins a state with that of its key and kind. None if they cannot be joined.
+    /// Joins a state with that of its key and kind. Returns `None` if they cannot be joined.
     fn join_slot(&mut self, key: &Arc<str>, theirs: &State, context: &DotSet) -> Option<bool> {
         let found = self.slots.get_mut(key).and_then(|slot| {
             slot.iter_mut().find_map(|entry| {
@@ -542,7 +542,7 @@ impl Bucket {
         Some(())
     }
 
-    /// Drops entries of a key that came to be bottom.
+    /// Drops entries of a key that have become bottom.
     fn drop_bottom(&mut self, key: &Arc<str>) {
         let Some(slot) = self.slots.get_mut(key) else { return };
         slot.retain(|entry| {
@@ -561,7 +561,7 @@ impl Bucket {
 
     /// Skips own dots that another replica has seen, so that they are not reused even if this
     /// replica has lost them.
-    fn note_own(&mut self, context: &DotSet) {
+    fn skip_own_dots(&mut self, context: &DotSet) {
         let seen = context.last(self.replica);
         if seen > self.counter {
             self.counter = seen;
@@ -593,7 +593,7 @@ impl Bucket {
 
 /// Adds a dot to a change that only removes data, so that the context shows whether a replica has
 /// seen the change. `before` is the last dot before the change.
-fn named<C: Crdt>(
+fn with_own_dot<C: Crdt>(
     mut delta: Delta<C>,
     before: u64,
     write: &mut MutationContext<'_>,
@@ -615,11 +615,13 @@ fn weight_of(key: &str, state: &State) -> usize {
     ENTRY_WEIGHT + key.len() + state.weight()
 }
 
-fn other_kind(key: &Arc<str>, slot: &[CrdtEntry], asked: Kind) -> UpdateRefused {
+fn other_kind(key: &Arc<str>, slot: &[CrdtEntry], requested: Kind) -> UpdateRefused {
     let key = Arc::clone(key);
     match slot.first().map(|entry| entry.state.kind()) {
-        Some(there) if there != asked => UpdateRefused::OtherKind { key, there, asked },
-        Some(_) | None => UpdateRefused::UnknownKind(asked),
+        Some(existing) if existing != requested => {
+            UpdateRefused::OtherKind { key, there: existing, asked: requested }
+        }
+        Some(_) | None => UpdateRefused::UnknownKind(requested),
     }
 }
 

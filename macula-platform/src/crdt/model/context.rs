@@ -11,12 +11,12 @@ use super::dot::Dot;
 /// A set of dots, as spans of consecutive ones.
 ///
 /// The span of a replica that begins at 1 is its entry in a version vector. All others are the
-/// cloud: dots that arrived before some older ones. Spans that touch are one span, always, so that
-/// two equal sets are equal in memory and in bytes. The memory is proportional to the spans: in a
+/// cloud: dots that arrived before some older ones. Adjacent spans are always merged, so that two
+/// equal sets are equal in memory and in bytes. The memory is proportional to the spans: in a
 /// bucket that is in step with its peers, one for each replica that ever wrote.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct DotSet {
-    /// From the first dot of a span to the counter of its last.
+    /// Last counter of each span, by its first dot.
     spans: BTreeMap<Dot, u64>,
 }
 
@@ -45,12 +45,12 @@ impl DotSet {
         self.spans.len()
     }
 
-    /// The spans in order: the first dot of each, and the counter of its last.
+    /// Returns the spans in order: the first dot of each, and the counter of its last.
     pub fn spans(&self) -> impl Iterator<Item = (Dot, u64)> {
         self.spans.iter().map(|(&first, &last)| (first, last))
     }
 
-    /// The replicas of which something has been seen, in order.
+    /// Returns the replicas of which something has been seen, in order.
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaId> {
         let mut last = None;
         self.spans.keys().map(|dot| dot.replica).filter(move |&replica| {
@@ -93,7 +93,7 @@ impl DotSet {
             }
             start = before;
         }
-        // Spans that touch are one span.
+        // Merge adjacent spans.
         let touched = Dot { replica: first.replica, counter: last.saturating_add(1) };
         let after = (Bound::Excluded(start), Bound::Included(touched));
         while let Some((&next, &until)) = self.spans.range(after).next() {
@@ -143,7 +143,7 @@ impl DotSet {
         Self { spans: spans.collect() }
     }
 
-    /// The same dots in parts of at most `spans_max` spans.
+    /// Splits the dots into parts of at most `spans_max` spans.
     pub fn parts(&self, spans_max: usize) -> impl Iterator<Item = Self> {
         let mut spans = self.spans().peekable();
         std::iter::from_fn(move || {
@@ -157,7 +157,7 @@ impl DotSet {
         self.spans.retain(|first, _| first.replica != replica);
     }
 
-    /// The span of the same replica that begins at `dot` or before it.
+    /// Returns the span of the same replica that begins at `dot` or before it.
     fn before(&self, dot: Dot) -> Option<(Dot, u64)> {
         let (&first, &last) = self.spans.range(..=dot).next_back()?;
         (first.replica == dot.replica).then_some((first, last))

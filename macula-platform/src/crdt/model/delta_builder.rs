@@ -1,10 +1,11 @@
-//! Several changes of one state at once.
+//! Atomic updates that consist of several changes.
 
 use super::context::DotSet;
 use super::traits::{Crdt, Delta};
 use crate::crdt::limits::UpdateRefused;
 
-/// Changes of one state that become one delta: all of them, or if one is refused none.
+/// Builder that combines several changes of one state into one delta. If one change is refused,
+/// none applies.
 ///
 /// ```
 /// use macula_platform::crdt::DeltaBuilder;
@@ -16,7 +17,7 @@ use crate::crdt::limits::UpdateRefused;
 ///
 /// let mut bucket = Bucket::new(ReplicaId { node: 1, incarnation: 1 }, Default::default())?;
 /// bucket.update("team", now, |team: &OrSet, write| team.add(*b"ada", write))?;
-/// // Ben takes the place of ada: nobody ever sees both, or none.
+/// // Ben replaces ada atomically: no reader sees both, or neither.
 /// bucket.update("team", now, |team: &OrSet, write| {
 ///     let mut changes = DeltaBuilder::of(team);
 ///     changes.make(|team| Ok(team.remove(b"ada")))?;
@@ -36,7 +37,7 @@ pub struct DeltaBuilder<'a, C> {
 }
 
 impl<'a, C: Crdt> DeltaBuilder<'a, C> {
-    /// No changes yet.
+    /// Creates a builder without changes.
     #[must_use]
     pub const fn of(before: &'a C) -> Self {
         Self { before, after: None, delta: None }
@@ -67,7 +68,7 @@ impl<'a, C: Crdt> DeltaBuilder<'a, C> {
         Ok(())
     }
 
-    /// The delta of all changes. It is empty if there were none.
+    /// Returns the delta of all changes. It is empty if there were none.
     #[must_use]
     pub fn finish(self) -> Delta<C> {
         self.delta.unwrap_or_default()

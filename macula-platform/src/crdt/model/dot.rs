@@ -1,4 +1,4 @@
-//! The name of one update.
+//! Identifiers of updates.
 
 use std::fmt::Display;
 

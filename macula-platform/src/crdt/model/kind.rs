@@ -17,34 +17,34 @@ pub struct Kind(NameRepr);
 #[derive(Clone)]
 enum NameRepr {
     Constant(&'static str),
-    Made(Arc<str>),
+    Owned(Arc<str>),
 }
 
 impl Kind {
-    /// The kind of this name, which is 1 to 128 bytes of printable ASCII without spaces. One of
-    /// another name can be used on this node, and no other node takes it.
+    /// Creates a kind. The name must be 1 to 128 bytes of printable ASCII without spaces. A kind
+    /// with any other name works on this node, but other nodes refuse it.
     #[must_use]
     pub const fn new(name: &'static str) -> Self {
         Self(NameRepr::Constant(name))
     }
 
-    /// The kind of maps to values of this one.
+    /// Returns the kind of maps to values of this one.
     #[must_use]
     pub fn mapped(&self) -> Self {
-        Self(NameRepr::Made(format!("or-map({self})").into()))
+        Self(NameRepr::Owned(format!("or-map({self})").into()))
     }
 
-    /// The kind of pairs of this one and another.
+    /// Returns the kind of pairs of this one and another.
     #[must_use]
     pub fn paired(&self, other: &Self) -> Self {
-        Self(NameRepr::Made(format!("pair({self},{other})").into()))
+        Self(NameRepr::Owned(format!("pair({self},{other})").into()))
     }
 
-    /// A name that came from elsewhere; none if it cannot be one.
+    /// Parses a received name. Returns `None` if the name is invalid.
     pub(crate) fn checked(name: &[u8]) -> Option<Self> {
-        let good = !name.is_empty() && name.iter().all(u8::is_ascii_graphic);
-        let name = std::str::from_utf8(name).ok().filter(|_| good)?;
-        Some(Self(NameRepr::Made(name.into())))
+        let is_valid = !name.is_empty() && name.iter().all(u8::is_ascii_graphic);
+        let name = std::str::from_utf8(name).ok().filter(|_| is_valid)?;
+        Some(Self(NameRepr::Owned(name.into())))
     }
 
     /// Returns the name.
@@ -52,7 +52,7 @@ impl Kind {
     pub fn as_str(&self) -> &str {
         match &self.0 {
             NameRepr::Constant(name) => name,
-            NameRepr::Made(name) => name,
+            NameRepr::Owned(name) => name,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The clock that stamps updates.
+//! Clock for the timestamps of updates.
 
 use std::time::Duration;
 

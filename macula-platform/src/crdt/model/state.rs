@@ -29,7 +29,7 @@ pub(crate) use node::UntypedState;
 pub struct State(Box<dyn Erased>);
 
 impl State {
-    /// A state of a type.
+    /// Wraps a typed state.
     #[must_use]
     pub fn new<C: Crdt>(state: C) -> Self {
         Self(Box::new(ErasedValue { foreign: None, state }))
@@ -41,13 +41,13 @@ impl State {
         self.0.kind()
     }
 
-    /// The state, if it is of that type.
+    /// Returns the typed state, if it is a `C`.
     #[must_use]
     pub fn of<C: Crdt>(&self) -> Option<&C> {
         Some(&self.0.as_any().downcast_ref::<ErasedValue<C>>()?.state)
     }
 
-    /// Bottom, of the same kind.
+    /// Returns bottom of the same kind.
     #[must_use]
     pub fn bottom(&self) -> Self {
         Self(self.0.bottom())
@@ -64,7 +64,7 @@ impl State {
         self.0.visit(each);
     }
 
-    /// The live dots.
+    /// Returns the live dots.
     #[must_use]
     pub fn dots(&self) -> DotSet {
         let mut dots = DotSet::default();
@@ -80,13 +80,13 @@ impl State {
         self.0.is_bottom()
     }
 
-    /// About how many bytes it takes.
+    /// Returns the approximate size in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.0.weight()
     }
 
-    /// The latest stamp in it; none if it has no stamps, or it is not known which they are.
+    /// Returns the latest timestamp, or `None` if the state has none or its kind is not registered.
     #[must_use]
     pub fn latest(&self) -> Option<Timestamp> {
         self.0.latest()
@@ -109,7 +109,7 @@ impl State {
         self.0.encode(out);
     }
 
-    /// The hash of the kind and the state: equal on two replicas if and only if both are.
+    /// Returns the hash of the kind and the state: equal on two replicas if and only if both are.
     #[must_use]
     pub fn digest(&self) -> StateDigest {
         let mut out = Encoder::default();
@@ -158,7 +158,7 @@ trait Erased: Debug + Send + Sync {
     fn as_any(&self) -> &dyn Any;
 }
 
-/// A state, and the name of its kind if that is one that is not known here.
+/// State, with the name of its kind if that is not registered.
 #[derive(Debug, Clone, PartialEq)]
 struct ErasedValue<C> {
     foreign: Option<Arc<Kind>>,
@@ -184,8 +184,8 @@ impl<C: Crdt> Erased for ErasedValue<C> {
 
     fn join(&mut self, ours: &DotSet, theirs: &dyn Any, context: &DotSet) -> Option<bool> {
         let theirs: &Self = theirs.downcast_ref()?;
-        let alike = self.foreign == theirs.foreign;
-        alike.then(|| self.state.join(ours, &theirs.state, context))
+        let is_same_kind = self.foreign == theirs.foreign;
+        is_same_kind.then(|| self.state.join(ours, &theirs.state, context))
     }
 
     fn visit(&self, each: &mut dyn FnMut(Dot)) {

@@ -13,7 +13,7 @@ use super::write::MutationContext;
 use crate::crdt::codec::{ByteCursor, Decoder, Encoder, InvalidEncoding, Tag};
 use crate::crdt::limits::{UpdateRefused, VALUE_LEN_CAP};
 
-/// The most bytes that a payload has beside a value.
+/// Maximum length of a payload beyond its value, in bytes.
 const PAYLOAD_EXTRA_LEN_MAX: usize = 64;
 
 /// Maximum encoded size of a dot in bytes, beyond its size in memory.
@@ -26,14 +26,14 @@ pub trait Payload: Debug + Clone + Ord + Send + Sync + 'static {
     /// True if the payload is empty, so that only the dots are written.
     const UNIT: bool = false;
 
-    /// Puts it at the end of a buffer.
+    /// Appends the payload to a buffer.
     fn encode(&self, out: &mut Vec<u8>);
 
-    /// Reads it. Whatever is left over is an error.
+    /// Reads a payload. The caller refuses trailing bytes.
     ///
     /// # Errors
     ///
-    /// [`InvalidEncoding`], if it is not one that `encode` writes.
+    /// [`InvalidEncoding`] if the bytes are not an output of `encode`.
     fn decode(from: &mut ByteCursor<'_>) -> Result<Self, InvalidEncoding>;
 
     /// Returns the size in bytes beyond the size of the type itself.
@@ -82,7 +82,7 @@ impl<P> Default for DotFun<P> {
 }
 
 impl<P: Payload> DotFun<P> {
-    /// The live dots in order, with their payloads.
+    /// Returns the live dots in order, with their payloads.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (Dot, &P)> {
         self.live.iter().map(|(dot, payload)| (*dot, payload))
     }
@@ -168,7 +168,7 @@ impl<P: Payload> DotFun<P> {
         self.live.iter().map(of_one).sum()
     }
 
-    /// See [`Crdt::piece`](super::traits::Crdt::piece): it is not cut.
+    /// See [`Crdt::piece`](super::traits::Crdt::piece). The state is never split.
     #[must_use]
     pub fn piece(&self, _from: &[Arc<[u8]>], _weight_max: usize) -> StateChunk<Self> {
         StateChunk { state: self.clone(), next: None }
@@ -193,7 +193,7 @@ impl<P: Payload> DotFun<P> {
     ///
     /// # Errors
     ///
-    /// [`InvalidEncoding`], if it is not one that `encode` writes.
+    /// [`InvalidEncoding`] if the bytes are not an output of `encode`.
     pub fn decode(from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
         let (tag, len) = from.node()?;
         let expected = if P::UNIT || len == 0 { Tag::Dots } else { Tag::Payloads };

@@ -37,7 +37,7 @@ use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};
 /// Mutators are functions of the state that change nothing and return a [`Delta`]. The caller
 /// applies the delta by joining it.
 pub trait Crdt: Debug + Clone + Default + PartialEq + Send + Sync + 'static {
-    /// The name of the type, the same on all nodes.
+    /// Returns the name of the type, the same on all nodes.
     fn kind() -> Kind;
 
     /// Joins `theirs`, with the context `context`, into this state, with the context `ours`.
@@ -46,14 +46,14 @@ pub trait Crdt: Debug + Clone + Default + PartialEq + Send + Sync + 'static {
     /// `theirs` is a state or a delta; both are joined in the same way.
     fn join(&mut self, ours: &DotSet, theirs: &Self, context: &DotSet) -> bool;
 
-    /// Calls `each` with every live dot, in no certain order.
+    /// Calls `each` with every live dot, in any order.
     fn visit(&self, each: &mut dyn FnMut(Dot));
 
     /// Returns `true` if no dot is live. The state is then like one that was never written.
     fn is_bottom(&self) -> bool;
 
-    /// About how many bytes it takes in memory, and no less than it takes encoded, but for what
-    /// [an encoder](Encoder) writes once. It costs no walk over elements.
+    /// Returns the approximate size in memory, in bytes, without iterating over elements. The size
+    /// is at least the encoded length, apart from what [an encoder](Encoder) writes only once.
     fn weight(&self) -> usize;
 
     /// Writes the state as one node, see [`codec`](crate::crdt::codec).
@@ -63,7 +63,7 @@ pub trait Crdt: Debug + Clone + Default + PartialEq + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`InvalidEncoding`], if it is not one that `encode` writes.
+    /// [`InvalidEncoding`] if the bytes are not an output of `encode`.
     fn decode(from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding>;
 
     /// Returns the chunk of the state that begins at `from` and has at most the size `weight_max`,
@@ -76,7 +76,7 @@ pub trait Crdt: Debug + Clone + Default + PartialEq + Send + Sync + 'static {
         StateChunk { state: self.clone(), next: None }
     }
 
-    /// The latest stamp in it; none if it has no stamps.
+    /// Returns the latest timestamp, or `None` if the state has none.
     fn latest(&self) -> Option<Timestamp> {
         None
     }
@@ -87,7 +87,7 @@ pub trait Crdt: Debug + Clone + Default + PartialEq + Send + Sync + 'static {
         None
     }
 
-    /// The live dots.
+    /// Returns the live dots.
     #[must_use]
     fn dots(&self) -> DotSet {
         let mut dots = DotSet::default();
@@ -97,14 +97,14 @@ pub trait Crdt: Debug + Clone + Default + PartialEq + Send + Sync + 'static {
         dots
     }
 
-    /// A delta that removes all that is here, and nothing that another replica does meanwhile.
+    /// Returns a delta that removes all local data, and no concurrent updates.
     #[must_use]
     fn reset(&self) -> Delta<Self> {
         Delta { state: Self::default(), context: self.dots() }
     }
 }
 
-/// A piece of a state.
+/// Chunk of a state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateChunk<S> {
     /// Part of the state, with the range for which it is complete.
@@ -117,7 +117,7 @@ pub struct StateChunk<S> {
 pub type StatePath = Vec<Arc<[u8]>>;
 
 impl<S> StateChunk<S> {
-    /// The same piece of something that the state is wrapped in.
+    /// Converts the chunk to one of a type that wraps the state.
     #[must_use]
     pub fn map<T>(self, wrap: impl FnOnce(S) -> T) -> StateChunk<T> {
         StateChunk { state: wrap(self.state), next: self.next }
@@ -133,12 +133,12 @@ impl<S> StateChunk<S> {
 pub struct Delta<S> {
     /// New data.
     pub state: S,
-    /// The dots of what is new, and of what it replaces.
+    /// Dots of the new data, and of the data that it replaces.
     pub context: DotSet,
 }
 
 impl<S> Delta<S> {
-    /// The same change of something that the state is wrapped in.
+    /// Converts the delta to one of a type that wraps the state.
     #[must_use]
     pub fn map<T>(self, wrap: impl FnOnce(S) -> T) -> Delta<T> {
         Delta { state: wrap(self.state), context: self.context }

@@ -9,14 +9,14 @@ use super::dot::Dot;
 use super::stamps::WriteClock;
 use crate::crdt::limits::{Limits, UpdateRefused};
 
-/// The right to make an update: fresh dots of one replica, and a clock.
+/// Context of one update: new dots of one replica, a clock and the limits.
 ///
-/// A [`Bucket`](super::bucket::Bucket) hands it out, and takes note of what was used only if the
-/// update is taken.
+/// A [`Bucket`](super::bucket::Bucket) creates the context, and records the used dots only if the
+/// update succeeds.
 #[derive(Debug)]
 pub struct MutationContext<'a> {
     replica: ReplicaId,
-    /// The last dot that was used, and the last that may be.
+    /// Counter of the last used dot, and greatest counter that may be used.
     counter: u64,
     counter_max: u64,
     stamps: WriteClock,
@@ -25,8 +25,8 @@ pub struct MutationContext<'a> {
 }
 
 impl<'a> MutationContext<'a> {
-    /// A right to dots of `replica` after `counter` and up to `counter_max`, when `now` has passed
-    /// since the Unix epoch.
+    /// Creates a context for the dots of `replica` after `counter`, up to `counter_max`. `now` is
+    /// the time since the Unix epoch.
     #[must_use]
     pub const fn new(
         replica: ReplicaId,
@@ -64,7 +64,7 @@ impl<'a> MutationContext<'a> {
         Ok(Dot { replica: self.replica, counter: self.counter })
     }
 
-    /// The last dot that was used.
+    /// Returns the last dot that was used.
     #[must_use]
     pub const fn last(&self) -> Dot {
         Dot { replica: self.replica, counter: self.counter }

@@ -17,26 +17,26 @@ use crate::crdt::state::Kinds;
 use crate::crdt::traits::{Crdt, Delta};
 use crate::crdt::write::MutationContext;
 
-/// A change of the state of one key, to be made by the machine.
+/// Mutation of one key, which the replica applies.
 pub struct KeyMutation(pub(super) Box<MutationFn>);
 
 type MutationFn =
     dyn FnOnce(&mut Bucket, &str, Duration) -> Result<Vec<KeyDelta>, UpdateRefused> + Send;
 
 impl KeyMutation {
-    /// Makes a change of a key's state of one type.
+    /// Creates a mutation of a key's state of one type.
     pub fn of<C: Crdt>(
         change: impl FnOnce(&C, &mut MutationContext<'_>) -> Result<Delta<C>, UpdateRefused>
         + Send
         + 'static,
     ) -> Self {
         Self(Box::new(move |bucket, key, wall| {
-            let made = bucket.update(key, wall, change)?;
-            Ok(if made.delta.is_empty() { Vec::new() } else { vec![made] })
+            let change = bucket.update(key, wall, change)?;
+            Ok(if change.delta.is_empty() { Vec::new() } else { vec![change] })
         }))
     }
 
-    /// Removes the key, whatever it is.
+    /// Creates a mutation that removes the key, whatever its type.
     #[must_use]
     pub fn removal() -> Self {
         Self(Box::new(|bucket, key, _wall| bucket.remove(key)))
@@ -107,7 +107,7 @@ pub enum Event {
         /// Maximum time to wait for them.
         within: Duration,
     },
-    /// Wait until something has been seen. [`Output::Done`]
+    /// Wait until all updates of a token have been seen. Answered by [`Output::Done`].
     Cover {
         /// Ticket that the output returns.
         ticket: u64,
@@ -155,9 +155,9 @@ pub enum Event {
     },
     /// Cancellation of a waiting operation.
     Cancel(u64),
-    /// A node is there and takes no frames.
+    /// A reachable node refuses the frames of the bucket.
     Declined(u64),
-    /// A node is gone for good, or is to count as that.
+    /// Request to evict a member.
     Retire(u64),
 }
 
@@ -173,14 +173,14 @@ pub enum Output {
     },
     /// Batch to write to disk. The caller reports when it is written.
     Persist(BucketWriteBatch),
-    /// A write, read or wait has come to its end.
+    /// A write, read or wait is complete.
     Done {
         /// Ticket of the operation.
         ticket: u64,
         /// Result of the operation.
         result: Result<UpdateOutcome, UpdateFailure>,
     },
-    /// Change of the state of a key. Emitted only if [enabled](super::Replica::listen).
+    /// Change of the state of a key. Emitted only if [enabled](super::Replica::set_reports_changes).
     Changed {
         /// Delta of the key.
         change: Arc<KeyDelta>,
@@ -199,7 +199,7 @@ pub struct BucketWriteBatch {
     pub ticket: u64,
     /// Encoded metadata of the group, if changed.
     pub group: Option<Vec<u8>>,
-    /// The states that changed since the last ones were written. The log is empty then.
+    /// States that changed since the last checkpoint. A checkpoint empties the log.
     pub checkpoint: Option<Checkpoint>,
     /// Records to append to the log.
     pub records: Vec<Vec<u8>>,
@@ -209,8 +209,8 @@ pub struct BucketWriteBatch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
     /// True if all existing states are deleted first.
-    pub anew: bool,
-    /// The keys that changed: what they have, or nothing.
+    pub replaces_all: bool,
+    /// Changed keys with their encoded states, or `None` for removed keys.
     pub rows: Vec<(Arc<str>, Option<Vec<u8>>)>,
     /// The context.
     pub context: Vec<u8>,
@@ -223,7 +223,7 @@ pub struct Skew {
     pub node: u64,
     /// True if the clock of this node is ahead of the other one's.
     pub is_own: bool,
-    /// By how many milliseconds.
+    /// Lead of the clock, in milliseconds.
     pub ahead_ms: u64,
 }
 
@@ -249,9 +249,9 @@ pub struct Stats {
     pub malformed: u64,
     /// Number of messages lost because the disk was busy.
     pub dropped: u64,
-    /// Number of completed anti-entropy sessions, and of aborted ones.
+    /// Number of completed anti-entropy sessions.
     pub compared: u64,
-    /// See there.
+    /// Number of aborted anti-entropy sessions.
     pub given_up: u64,
     /// Number of states received by anti-entropy.
     pub fetched: u64,
@@ -264,20 +264,19 @@ pub struct Stats {
     pub tidied: u64,
     /// Number of keys.
     pub keys: usize,
-    /// About how many bytes they take.
+    /// Approximate size of the keys, in bytes.
     pub weight: usize,
     /// Number of spans in the context.
     pub spans: usize,
-    /// About how many bytes of changes wait for acknowledgements.
+    /// Approximate size of the unacknowledged changes, in bytes.
     pub buffered: usize,
-    /// Number of members, and of those that are connected.
+    /// Number of members.
     pub members: usize,
-    /// See there.
+    /// Number of connected members.
     pub in_touch: usize,
-    /// Number of timestamps that were too far ahead to be followed, and number of times that the
-    /// wall clock was set back.
+    /// Number of timestamps that were too far ahead to be followed.
     pub skewed: u64,
-    /// See there.
+    /// Number of times that the wall clock was set back.
     pub set_back: u64,
 }
 
@@ -308,7 +307,7 @@ pub struct RememberedMembers {
 }
 
 impl RememberedMembers {
-    /// Adds the members of another time.
+    /// Merges the members that were remembered at another time.
     pub(crate) fn join(&mut self, other: Self) {
         if self.members.is_empty() {
             *self = other;

@@ -12,10 +12,10 @@ use crate::crdt::dot::Dot;
 /// Maximum size in bytes of a change into which others are merged.
 const JOINED_LEN_MAX: usize = 4 << 10;
 
-/// About how many bytes a span of a context takes.
+/// Approximate encoded size of a span of a context, in bytes.
 const SPAN_LEN: usize = 12;
 
-/// Sequence numbers, as the spans of a context have them.
+/// Set of sequence numbers, stored as spans.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct SeqSet(pub(super) DotSet);
 
@@ -32,7 +32,7 @@ impl SeqSet {
         self.0.insert(Self::dot(number));
     }
 
-    /// Up to and with a number: all that were ever given.
+    /// Inserts all numbers from 1 to `number`.
     pub(super) fn insert_to(&mut self, number: u64) {
         self.0.insert_span(Self::dot(1), number);
     }
@@ -49,7 +49,7 @@ impl SeqSet {
         self.0.is_empty()
     }
 
-    /// All of them in order.
+    /// Returns the numbers in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         self.0.spans().flat_map(|(first, last)| first.counter..=last)
     }
@@ -61,7 +61,7 @@ struct UnackedChange {
     len: usize,
 }
 
-/// About how many bytes a change has on the wire.
+/// Returns the approximate encoded size of a change, in bytes.
 pub(super) fn len_of(change: &KeyDelta) -> usize {
     let delta = &change.delta;
     16 + change.key.len() + delta.state.weight() + SPAN_LEN * delta.context.spans_len()
@@ -79,33 +79,33 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
-    /// An empty one that goes on after a number.
+    /// Creates an empty buffer whose numbers continue after `last`.
     pub(super) fn after(last: u64) -> Self {
         Self { last, ..Self::default() }
     }
 
-    /// The number of the last change.
+    /// Returns the number of the last change.
     pub(super) const fn last(&self) -> u64 {
         self.last
     }
 
-    /// About how many bytes there are.
+    /// Returns the approximate size of the changes, in bytes.
     pub(super) const fn len(&self) -> usize {
         self.len
     }
 
-    /// The first number that is still here, or the next that there will be.
+    /// Returns the number of the oldest change, or the next number if the buffer is empty.
     pub(super) fn first(&self) -> u64 {
         self.items.first_key_value().map_or(self.last + 1, |(&number, _)| number)
     }
 
-    /// The number of the last change, to which nothing is added from now on.
+    /// Returns the number of the last change. Later changes are not merged into the buffered ones.
     pub(super) fn seal(&mut self) -> u64 {
         self.unsent.clear();
         self.last
     }
 
-    /// Takes a change, and gives its number: that of an earlier one of which it has become a part.
+    /// Adds a change, and returns its number. A merged change has the number of the earlier one.
     pub(super) fn push(&mut self, change: Arc<KeyDelta>) -> u64 {
         let len = len_of(&change);
         if let Some(&number) = self.unsent.get(&change.key)
@@ -151,7 +151,7 @@ impl Buffer {
         (changes, numbers)
     }
 
-    /// Drops all before a number.
+    /// Drops all changes before a number.
     pub(super) fn drop_before(&mut self, number: u64) {
         while let Some(first) = self.items.first_entry().filter(|first| *first.key() < number) {
             let (gone, item) = first.remove_entry();
@@ -170,7 +170,7 @@ impl Buffer {
         }
     }
 
-    /// Takes a replica out of what changes replace.
+    /// Removes replicas from the contexts of all changes.
     pub(super) fn forget(&mut self, replicas: &[ReplicaId]) {
         for item in self.items.values_mut() {
             let of_any = |dot: Dot| replicas.contains(&dot.replica);

@@ -58,7 +58,7 @@ impl CausalToken {
         Self(BTreeMap::from([(epoch, context)]))
     }
 
-    /// Adds what another one has.
+    /// Adds the updates of another token.
     pub fn join(&mut self, other: &Self) {
         for (epoch, context) in &other.0 {
             self.0.entry(*epoch).or_default().join(context);
@@ -105,7 +105,8 @@ pub enum UpdateFailure {
     /// Refused operation. Nothing changed.
     #[error(transparent)]
     Refused(#[from] UpdateRefused),
-    /// Too few members were reached in time. What was written stays written, and goes on to the others.
+    /// Too few members were reached in time. Data that was written is kept, and still sent to the
+    /// others.
     #[error("{reached} of {members} members were reached in time, and {wanted} were requested")]
     NotReached {
         /// Number of members reached, including this one.
@@ -136,7 +137,7 @@ pub enum UpdateFailure {
     /// Refused because this node is leaving the bucket. Nothing changed.
     #[error("this node is leaving the bucket")]
     Leaving,
-    /// The bucket has something in it, or had. It is held as it was.
+    /// The bucket has data, or was written here. The node still holds it.
     #[error("the bucket is in use")]
     Used,
     /// Unknown value: this node has just begun to hold the bucket, and the other nodes have not sent
@@ -155,7 +156,7 @@ pub(super) enum QuorumGoal {
     /// Enough members have all earlier changes: the write itself changed nothing.
     Nothing(CausalToken),
     /// Enough members have answered a query of a key. The query is repeated at `again`.
-    Read { key: Arc<str>, answered: BTreeSet<u64>, again: Instant },
+    Read { key: Arc<str>, answered: BTreeSet<u64>, retry_at: Instant },
     /// All updates of a token were seen here.
     Cover(CausalToken),
     /// The replica is loaded.
@@ -184,7 +185,7 @@ pub(super) struct HandOverProgress {
     /// Nodes that were invited to hold the bucket, in order.
     pub(super) invited: Vec<u64>,
     /// Time at which the next node is invited, if the last one does not respond.
-    pub(super) again: Instant,
+    pub(super) retry_at: Instant,
 }
 
 /// Operation that waits for other members.

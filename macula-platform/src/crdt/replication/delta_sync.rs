@@ -59,7 +59,7 @@ impl Replica {
         self.send(to, &Message::Push { changes, numbers });
     }
 
-    pub(super) fn push_again(&mut self, now: Instant, to: u64) {
+    pub(super) fn retry_push(&mut self, now: Instant, to: u64) {
         let tries_max = self.config.push_tries_max;
         let Some(peer) = self.peers.get_mut(&to).filter(|peer| peer.active) else { return };
         peer.tries += 1;
@@ -80,13 +80,7 @@ impl Replica {
         self.set_hello_timer(now);
     }
 
-    pub(super) fn acknowledged(
-        &mut self,
-        now: Instant,
-        from: u64,
-        numbers: &SeqSet,
-        refused: &SeqSet,
-    ) {
+    pub(super) fn on_ack(&mut self, now: Instant, from: u64, numbers: &SeqSet, refused: &SeqSet) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.acked.join(numbers);
         peer.settled.join(numbers);
@@ -96,7 +90,7 @@ impl Replica {
     }
 
     /// Records that anti-entropy has brought a member all local changes up to a number.
-    pub(super) fn has_all_to(&mut self, now: Instant, node: u64, number: u64) {
+    pub(super) fn mark_synced_to(&mut self, now: Instant, node: u64, number: u64) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.acked.insert_to(number);
             peer.settled.insert_to(number);
@@ -116,7 +110,7 @@ impl Replica {
     }
 
     /// Joins the changes of a member, and acknowledges them.
-    pub(super) fn pushed(
+    pub(super) fn on_push(
         &mut self,
         now: Instant,
         from: u64,
@@ -124,7 +118,7 @@ impl Replica {
         numbers: SeqSet,
     ) {
         // The data accepted now would be lost with this replica.
-        if self.is_out() {
+        if self.has_announced_leave() {
             return;
         }
         if self.is_early(changes.iter().map(|change| &change.delta.state)) {
@@ -139,7 +133,7 @@ impl Replica {
         let skewed = self.bucket.stamps().refused();
         for (change, number) in changes.iter().zip(numbers.iter()) {
             match self.bucket.join(change, wall) {
-                Ok(true) => self.changed_there(change),
+                Ok(true) => self.record_remote_change(change),
                 // The change was already seen, which is recorded on disk.
                 Ok(false) => self.journal.claim(&change.delta.context),
                 Err(_refused) => {
@@ -162,9 +156,9 @@ impl Replica {
     }
 
     /// Handles the changes that have arrived during an anti-entropy session.
-    pub(super) fn take_deferred(&mut self, now: Instant) {
+    pub(super) fn replay_deferred(&mut self, now: Instant) {
         for (from, changes, numbers) in std::mem::take(&mut self.deferred) {
-            self.pushed(now, from, changes, numbers);
+            self.on_push(now, from, changes, numbers);
         }
     }
 

@@ -19,7 +19,7 @@ const PART_HEAD_LEN: usize = 1 + 8 + 4 + 4;
 /// Maximum number of incomplete messages of one sender. Beyond it the oldest is dropped.
 const MESSAGES_MAX: usize = 3;
 
-/// A message as frames of `frame_len_max` bytes at most.
+/// Splits a message into frames of `frame_len_max` bytes at most.
 pub(super) fn split(message: &[u8], frame_len_max: usize) -> Vec<Bytes> {
     if message.len() < frame_len_max {
         return vec![Bytes::from([&[WHOLE], message].concat())];
@@ -54,11 +54,12 @@ pub(super) struct Fragments {
 pub(super) struct InvalidCrdtFrame;
 
 impl Fragments {
-    /// Takes a frame. Gives a message if one is complete.
+    /// Adds a frame. Returns a message once it is complete.
     pub(super) fn take(
         &mut self,
         frame: &Bytes,
-        (frame_len_max, message_len_max): (usize, usize),
+        frame_len_max: usize,
+        message_len_max: usize,
     ) -> Result<Option<Bytes>, InvalidCrdtFrame> {
         let (&kind, rest) = frame.split_first().ok_or(InvalidCrdtFrame)?;
         match kind {
@@ -77,13 +78,14 @@ impl Fragments {
         if index >= parts || parts > message_len_max.div_ceil(part_len_max).saturating_add(1) {
             return Err(InvalidCrdtFrame);
         }
-        self.put(name, (parts, index), frame.slice_ref(part), message_len_max)
+        self.put(name, parts, index, frame.slice_ref(part), message_len_max)
     }
 
     fn put(
         &mut self,
         name: [u8; 8],
-        (parts, index): (usize, usize),
+        parts: usize,
+        index: usize,
         part: Bytes,
         message_len_max: usize,
     ) -> Result<Option<Bytes>, InvalidCrdtFrame> {
@@ -131,7 +133,8 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
 
-    const BOUNDS: (usize, usize) = (64, 4096);
+    const FRAME_LEN_MAX: usize = 64;
+    const MESSAGE_LEN_MAX: usize = 4096;
 
     proptest! {
         /// However its parts come, doubled and in any order, a message is put together once.
@@ -140,8 +143,8 @@ mod tests {
             message in prop::collection::vec(any::<u8>(), 0..2000),
             order in any::<prop::sample::Index>(),
         ) {
-            let mut frames = split(&message, BOUNDS.0);
-            prop_assert!(frames.iter().all(|frame| frame.len() <= BOUNDS.0));
+            let mut frames = split(&message, FRAME_LEN_MAX);
+            prop_assert!(frames.iter().all(|frame| frame.len() <= FRAME_LEN_MAX));
             let at = order.index(frames.len());
             frames.rotate_left(at);
             let mut fragments = Fragments::default();
@@ -149,9 +152,9 @@ mod tests {
             for (n, frame) in frames.iter().enumerate() {
                 prop_assert!(whole.is_none());
                 if n < last {
-                    prop_assert_eq!(fragments.take(frame, BOUNDS), Ok(None));
+                    prop_assert_eq!(fragments.take(frame, FRAME_LEN_MAX, MESSAGE_LEN_MAX), Ok(None));
                 }
-                whole = fragments.take(frame, BOUNDS).unwrap();
+                whole = fragments.take(frame, FRAME_LEN_MAX, MESSAGE_LEN_MAX).unwrap();
             }
             prop_assert_eq!(whole, Some(Bytes::from(message)));
         }
@@ -159,27 +162,37 @@ mod tests {
         #[test]
         fn fragments_survive_random_bytes(frame in prop::collection::vec(any::<u8>(), 0..80)) {
             let mut fragments = Fragments::default();
-            drop(fragments.take(&Bytes::from(frame), BOUNDS));
+            drop(fragments.take(&Bytes::from(frame), FRAME_LEN_MAX, MESSAGE_LEN_MAX));
         }
     }
 
     #[test]
     fn fragments_reject_oversized_message_before_buffering() {
         let message = vec![7; 5000];
-        let frames = split(&message, BOUNDS.0);
-        assert_eq!(Fragments::default().take(&frames[0], BOUNDS), Err(InvalidCrdtFrame));
-        assert_eq!(Fragments::default().take(&Bytes::new(), BOUNDS), Err(InvalidCrdtFrame));
+        let frames = split(&message, FRAME_LEN_MAX);
+        assert_eq!(
+            Fragments::default().take(&frames[0], FRAME_LEN_MAX, MESSAGE_LEN_MAX),
+            Err(InvalidCrdtFrame)
+        );
+        assert_eq!(
+            Fragments::default().take(&Bytes::new(), FRAME_LEN_MAX, MESSAGE_LEN_MAX),
+            Err(InvalidCrdtFrame)
+        );
     }
 
     #[test]
     fn fragments_reject_damaged_or_slightly_oversized_message() {
-        let mut damaged = split(&[7; 100], BOUNDS.0);
+        let mut damaged = split(&[7; 100], FRAME_LEN_MAX);
         damaged[0].truncate(40);
-        for frames in [damaged, split(&[7; BOUNDS.1 + 1], BOUNDS.0)] {
+        for frames in [damaged, split(&[7; MESSAGE_LEN_MAX + 1], FRAME_LEN_MAX)] {
             let (mut fragments, (last, others)) =
                 (Fragments::default(), frames.split_last().unwrap());
-            assert!(others.iter().all(|frame| fragments.take(frame, BOUNDS) == Ok(None)));
-            assert_eq!(fragments.take(last, BOUNDS), Err(InvalidCrdtFrame));
+            assert!(others.iter().all(|frame| fragments.take(
+                frame,
+                FRAME_LEN_MAX,
+                MESSAGE_LEN_MAX
+            ) == Ok(None)));
+            assert_eq!(fragments.take(last, FRAME_LEN_MAX, MESSAGE_LEN_MAX), Err(InvalidCrdtFrame));
             assert!(fragments.partial.is_empty());
         }
     }
@@ -188,7 +201,10 @@ mod tests {
     fn fragments_drop_oldest_of_too_many_partial_messages() {
         let mut fragments = Fragments::default();
         let mut completes = |byte, part: usize| {
-            fragments.take(&split(&[byte; 80], BOUNDS.0)[part], BOUNDS).unwrap().is_some()
+            fragments
+                .take(&split(&[byte; 80], FRAME_LEN_MAX)[part], FRAME_LEN_MAX, MESSAGE_LEN_MAX)
+                .unwrap()
+                .is_some()
         };
         assert_eq!([0, 1, 2, 3].map(|byte| completes(byte, 0)), [false; 4]);
         assert_eq!([3, 2, 1, 0].map(|byte| completes(byte, 1)), [true, true, true, false]);

@@ -48,18 +48,18 @@ impl Replica {
         self.group.members.holders().next() == Some(self.node)
     }
 
-    fn is_there(&self, node: u64) -> bool {
+    fn is_reachable(&self, node: u64) -> bool {
         node == self.node || self.reachable.contains(&node)
     }
 
     /// Returns `true` if this is the first reachable member. The first of all may be unreachable.
     pub(crate) fn is_first_reachable(&self) -> bool {
-        self.group.members.holders().find(|node| self.is_there(*node)) == Some(self.node)
+        self.group.members.holders().find(|node| self.is_reachable(*node)) == Some(self.node)
     }
 
     /// Returns `true` if this member evicts unreachable ones.
     fn runs_evictions(&self) -> bool {
-        self.is_first_reachable() || self.known_members().any(|node| !self.is_there(node))
+        self.is_first_reachable() || self.known_members().any(|node| !self.is_reachable(node))
     }
 
     pub(crate) fn plan_survey(&mut self, now: Instant) {
@@ -89,7 +89,7 @@ impl Replica {
     }
 
     pub(crate) fn survey(&mut self, now: Instant) {
-        let patience = Config::ms(self.config.collect_ms);
+        let interval = Config::ms(self.config.collect_ms);
         if self.runs_evictions() {
             self.evict_unreachable(now);
         }
@@ -98,22 +98,22 @@ impl Replica {
         }
         let members = self.group.members.hash();
         let round = self.stability.round.as_ref();
-        if !round.is_some_and(|round| round.members == members && now < round.began + patience) {
+        if !round.is_some_and(|round| round.members == members && now < round.began + interval) {
             self.begin_survey(now, members);
         }
         let Some(round) = &self.stability.round else {
-            return self.timers.set(Timer::Survey, now + patience);
+            return self.timers.set(Timer::Survey, now + interval);
         };
         let (departed, missing) = (round.departed.clone(), self.missing_reports());
         let all_reachable = missing.iter().all(|member| self.reachable.contains(member));
-        let wait = if all_reachable { Config::ms(self.config.step_ms) } else { patience };
+        let wait = if all_reachable { Config::ms(self.config.step_ms) } else { interval };
         self.timers.set(Timer::Survey, now + wait);
         let round = self.stability.rounds;
         // The survey has no result while a member is unreachable.
         for member in missing.into_iter().filter(|_| all_reachable) {
             self.send(member, &Message::Survey { round, members, departed: departed.clone() });
         }
-        self.conclude(now);
+        self.conclude_survey(now);
     }
 
     /// Begins a survey, unless nothing has changed since the last one.
@@ -134,11 +134,12 @@ impl Replica {
     }
 
     /// Handles a survey of another member.
-    pub(crate) fn surveyed(
+    pub(crate) fn on_survey(
         &mut self,
         now: Instant,
         from: u64,
-        (round, theirs): (u64, u64),
+        round: u64,
+        theirs: u64,
         departed: &[ReplicaId],
     ) {
         let members = self.group.members.hash();
@@ -150,11 +151,12 @@ impl Replica {
     }
 
     /// Handles the response to a survey.
-    pub(crate) fn reported(
+    pub(crate) fn on_report(
         &mut self,
         now: Instant,
         from: u64,
-        (number, members): (u64, u64),
+        number: u64,
+        members: u64,
         report: SurveyReport,
     ) {
         if members != self.group.members.hash() {
@@ -163,19 +165,19 @@ impl Replica {
         let round = self.stability.round.as_mut().filter(|round| round.members == members);
         if let Some(round) = round.filter(|_| number == self.stability.rounds) {
             round.add(from, report);
-            self.conclude(now);
+            self.conclude_survey(now);
         }
     }
 
     /// Collects garbage as far as the reports allow, if all are there.
-    fn conclude(&mut self, now: Instant) {
+    fn conclude_survey(&mut self, now: Instant) {
         // A possible member that has not reported yet may have data that this group is about to
         // forget.
-        let is_whole = self.missing_reports().is_empty() && self.possible_members() == 0
+        let is_complete = self.missing_reports().is_empty() && self.possible_members() == 0
             || planted!(self.bug, super::ReplicationDefect::EarlyCollection);
         let members = self.group.members.hash();
         let round = self.stability.round.take_if(|round| {
-            is_whole && round.members == members && round.is_covered_by(self.bucket.context())
+            is_complete && round.members == members && round.is_covered_by(self.bucket.context())
         });
         let Some(round) = round else { return };
         self.timers.set(Timer::Survey, now + Config::ms(self.config.collect_ms));
@@ -210,7 +212,7 @@ impl Replica {
         for key in &keys {
             let tidy = Tidy { stable: &compaction.stable, departed: &compaction.departed };
             for change in self.bucket.tidy(key, &tidy, wall) {
-                self.compacted(Arc::new(change));
+                self.record_compaction(Arc::new(change));
             }
         }
         compaction.after = keys.last().cloned();

@@ -20,14 +20,14 @@ const COPIES: usize = 2;
 const INVITATIONS_MAX: usize = 2;
 
 impl Replica {
-    pub(super) fn hand_over(&mut self, now: Instant, ticket: u64, spare: usize, within: Duration) {
+    pub(super) fn hand_over(&mut self, now: Instant, ticket: u64, spare: usize, timeout: Duration) {
         let usual = COPIES.min(self.group.members.holders().count());
         let copies = usual.max(self.active_peers().len() + spare);
         let copies = if self.bucket.is_empty() { 0 } else { copies };
         let number = self.buffer.seal();
         self.sync_with_all(now);
-        let progress = HandOverProgress { number, copies, invited: Vec::new(), again: now };
-        self.wait(now, ticket, QuorumGoal::HandOver(progress), (ConsistencyLevel::All, within));
+        let progress = HandOverProgress { number, copies, invited: Vec::new(), retry_at: now };
+        self.wait(now, ticket, QuorumGoal::HandOver(progress), ConsistencyLevel::All, timeout);
     }
 
     /// Starts anti-entropy with each connected member.
@@ -48,7 +48,7 @@ impl Replica {
 
     /// Returns how many members have all data, including this one, and how many are to have it.
     pub(super) fn hand_over_counts(&self, progress: &HandOverProgress) -> (usize, usize) {
-        let has_all = |node: &u64| self.has_all(*node, progress.number);
+        let has_all = |node: &u64| self.is_up_to_date(*node, progress.number);
         let members = self.group.members.holders().filter(|node| self.may_hold(*node));
         let (done, behind): (Vec<u64>, Vec<u64>) = members.partition(has_all);
         let may_follow = self.candidates(progress).next().is_some()
@@ -78,16 +78,16 @@ impl Replica {
     /// Invites a node if too few members are connected, unless the last one may still respond.
     pub(super) fn invite_next(&mut self, now: Instant, progress: &mut HandOverProgress) {
         let is_open = |node: &u64| self.may_hold(*node) && !self.is_connected(*node);
-        if now < progress.again && progress.invited.last().is_some_and(is_open) {
+        if now < progress.retry_at && progress.invited.last().is_some_and(is_open) {
             return;
         }
-        progress.again = now + Config::ms(self.config.step_ms);
+        progress.retry_at = now + Config::ms(self.config.step_ms);
         if self.active_peers().len() >= progress.copies {
             return;
         }
         // Former members come last, since they may be stopping. Random order spreads the buckets of a node.
-        let lot = self.rng.next_u64();
-        let rank = |node: &u64| (self.group.members.entry(*node).is_some(), node ^ lot);
+        let salt = self.rng.next_u64();
+        let rank = |node: &u64| (self.group.members.entry(*node).is_some(), node ^ salt);
         let Some(to) = self.candidates(progress).min_by_key(rank) else { return };
         progress.invited.push(to);
         self.peers.entry(to).or_default().lacks_bucket = false;

@@ -77,7 +77,7 @@ pub(super) struct Journal {
     dirty: BTreeSet<Arc<str>>,
     /// True if a checkpoint is due, and if it deletes all existing states first.
     is_checkpoint_due: bool,
-    anew: bool,
+    replaces_all: bool,
     /// True if the metadata changed.
     is_group_dirty: bool,
 }
@@ -126,7 +126,7 @@ impl Journal {
             self.is_checkpoint_due = true;
             match keys {
                 Some(keys) => self.dirty.extend(keys),
-                None => self.anew = true,
+                None => self.replaces_all = true,
             }
         }
     }
@@ -142,11 +142,11 @@ impl Journal {
         self.done
     }
 
-    pub(super) fn written(&mut self, ticket: u64) {
+    pub(super) fn on_written(&mut self, ticket: u64) {
         self.done = self.done.max(ticket.min(self.emitted));
     }
 
-    /// The next batch, if there is anything to be written and the disk is free.
+    /// Returns the next batch, if data waits and no write is in progress.
     pub(super) fn next(
         &mut self,
         bucket: &Bucket,
@@ -163,7 +163,7 @@ impl Journal {
             records: std::mem::take(&mut self.records).into(),
         };
         if self.log_len >= LOG_LEN_MAX || self.is_checkpoint_due {
-            // All of them are in the states.
+            // The checkpoint includes all records.
             batch.records = Vec::new();
             batch.checkpoint = Some(self.checkpoint(bucket));
             self.log_len = 0;
@@ -173,15 +173,15 @@ impl Journal {
 
     fn checkpoint(&mut self, bucket: &Bucket) -> Checkpoint {
         self.is_checkpoint_due = false;
-        let anew = std::mem::take(&mut self.anew);
+        let replaces_all = std::mem::take(&mut self.replaces_all);
         let mut dirty = std::mem::take(&mut self.dirty);
-        if anew {
+        if replaces_all {
             dirty = bucket.keys(Bound::Unbounded).cloned().collect();
         }
         let rows = dirty.into_iter().map(|key| (Arc::clone(&key), row(bucket, &key))).collect();
         let mut out = Encoder::default();
         out.context(bucket.context());
-        Checkpoint { anew, rows, context: out.finish() }
+        Checkpoint { replaces_all, rows, context: out.finish() }
     }
 }
 

@@ -23,16 +23,17 @@ impl Replica {
         &mut self,
         now: Instant,
         ticket: u64,
-        (level, within): (ConsistencyLevel, Duration),
+        level: ConsistencyLevel,
+        timeout: Duration,
     ) {
         if self.leaving.is_some() {
-            return self.end(ticket, Err(UpdateFailure::Leaving));
+            return self.complete(ticket, Err(UpdateFailure::Leaving));
         }
         if let Some(failed) = self.has_no_successor(level) {
-            return self.end(ticket, Err(failed));
+            return self.complete(ticket, Err(failed));
         }
         let step = LeaveStep::HandingOver;
-        self.leaving = Some(Leaving { ticket, level, until: deadline_after(now, within), step });
+        self.leaving = Some(Leaving { ticket, level, until: deadline_after(now, timeout), step });
         if level != ConsistencyLevel::Local {
             self.sync_with_all(now);
         }
@@ -48,14 +49,14 @@ impl Replica {
 
     pub(super) fn leave_unused(&mut self, now: Instant, ticket: u64) {
         if !self.bucket.is_empty() || self.buffer.last() > 0 {
-            return self.end(ticket, Err(UpdateFailure::Used));
+            return self.complete(ticket, Err(UpdateFailure::Used));
         }
         // Connected members are notified until one has confirmed, so that none waits for this
         // member.
         let is_alone = self.active_peers().is_empty();
         let level = if is_alone { ConsistencyLevel::Local } else { ConsistencyLevel::N(2) };
-        let within = Config::ms(self.config.step_ms) * self.config.step_tries_max;
-        self.leave(now, ticket, (level, within));
+        let timeout = Config::ms(self.config.step_ms) * self.config.step_tries_max;
+        self.leave(now, ticket, level, timeout);
     }
 
     /// Returns `true` if leaving has come to a step.
@@ -70,7 +71,7 @@ impl Replica {
     }
 
     /// Returns `true` if a member has all data of this replica, with the local changes up to a number.
-    pub(super) fn has_all(&self, node: u64, number: u64) -> bool {
+    pub(super) fn is_up_to_date(&self, node: u64, number: u64) -> bool {
         let mut all = SeqSet::default();
         if number > 0 {
             all.insert_to(number);
@@ -80,15 +81,15 @@ impl Replica {
     }
 
     /// Returns `true` if the replica has announced that it is no longer a member.
-    pub(super) fn is_out(&self) -> bool {
+    pub(super) fn has_announced_leave(&self) -> bool {
         self.leaving.is_some() && !self.is_leaving_at(LeaveStep::HandingOver)
     }
 
     /// Returns how many members have all data of this replica, including itself, and how many must
     /// have it.
-    pub(super) fn have_all(&self, level: ConsistencyLevel) -> (usize, usize) {
+    pub(super) fn up_to_date_counts(&self, level: ConsistencyLevel) -> (usize, usize) {
         let last = self.buffer.last();
-        let has = self.group.members.holders().filter(|node| self.has_all(*node, last));
+        let has = self.group.members.holders().filter(|node| self.is_up_to_date(*node, last));
         // Except at level `Local`, at least one other member must have the data.
         let least = if level == ConsistencyLevel::Local { 1 } else { 2 };
         (1 + has.count(), level.wanted(self.members_at(level)).max(least))
@@ -100,7 +101,7 @@ impl Replica {
         if step == LeaveStep::Gone {
             return;
         }
-        let (reached, wanted) = self.have_all(level);
+        let (reached, wanted) = self.up_to_date_counts(level);
         let (members, knows_members) = (self.members_at(level), self.knows_members_at(level));
         let failed = match now >= until {
             true if knows_members => Some(UpdateFailure::NotReached { reached, wanted, members }),
@@ -113,8 +114,8 @@ impl Replica {
             false => None,
         };
         if let Some(failed) = failed {
-            self.stay(now);
-            return self.end(ticket, Err(failed));
+            self.abort_leaving(now);
+            return self.complete(ticket, Err(failed));
         }
         if step == LeaveStep::HandingOver && knows_members && reached >= wanted {
             self.announce_leaving(now, level);
@@ -127,13 +128,13 @@ impl Replica {
     fn announce_leaving(&mut self, now: Instant, level: ConsistencyLevel) {
         let known = known_of_member(self.bucket.context(), self.node);
         let (last, members) = (self.buffer.last(), self.group.members.holders());
-        let successors: Vec<u64> = members.filter(|node| self.has_all(*node, last)).collect();
+        let successors: Vec<u64> = members.filter(|node| self.is_up_to_date(*node, last)).collect();
         for (node, peer) in &mut self.peers {
             peer.is_successor = successors.contains(node);
         }
         self.set_leave_step(LeaveStep::Notifying);
         self.group.members.retire(self.node, known);
-        self.members_changed(now);
+        self.on_members_changed(now);
         self.notify_leaving(now);
         if level == ConsistencyLevel::Local || self.active_peers().is_empty() {
             self.finish_leaving();
@@ -157,7 +158,7 @@ impl Replica {
     }
 
     /// Repeats the notification if necessary, and checks the progress.
-    pub(super) fn leave_again(&mut self, now: Instant) {
+    pub(super) fn on_leave_timeout(&mut self, now: Instant) {
         if self.is_leaving_at(LeaveStep::Notifying) {
             self.notify_leaving(now);
         }
@@ -165,7 +166,7 @@ impl Replica {
     }
 
     /// Records that another member has the same member table as this one.
-    pub(super) fn members_confirmed(&mut self, by: u64) {
+    pub(super) fn on_members_confirmed(&mut self, by: u64) {
         if self.is_leaving_at(LeaveStep::Notifying) && self.is_successor(by) {
             self.finish_leaving();
         }
@@ -180,22 +181,22 @@ impl Replica {
         self.timers.clear(Timer::Leave);
         if let Some(Leaving { ticket, level, .. }) = self.leaving {
             let members = self.group.members.holders().count();
-            let (reached, token) = (self.have_all(level).0, CausalToken::default());
-            self.end(ticket, Ok(UpdateOutcome { reached, members, token }));
+            let (reached, token) = (self.up_to_date_counts(level).0, CausalToken::default());
+            self.complete(ticket, Ok(UpdateOutcome { reached, members, token }));
         }
     }
 
     /// Cancels leaving, unless it is complete.
     pub(super) fn cancel_leaving(&mut self, now: Instant, ticket: u64) {
-        let goes_on =
+        let is_in_progress =
             |leaving: Leaving| leaving.ticket == ticket && leaving.step != LeaveStep::Gone;
-        if self.leaving.is_some_and(goes_on) {
-            self.stay(now);
+        if self.leaving.is_some_and(is_in_progress) {
+            self.abort_leaving(now);
         }
     }
 
-    fn stay(&mut self, now: Instant) {
-        let was_out = self.is_out();
+    fn abort_leaving(&mut self, now: Instant) {
+        let was_out = self.has_announced_leave();
         self.leaving = None;
         self.timers.clear(Timer::Leave);
         if was_out {

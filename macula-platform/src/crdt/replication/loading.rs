@@ -12,7 +12,7 @@ use super::replica::Replica;
 use crate::crdt::config::Config;
 
 /// Time for which a replica waits for all reachable nodes, in steps of anti-entropy.
-const PATIENCE_STEPS: u32 = 2;
+const LOAD_WAIT_STEPS: u32 = 2;
 
 impl Replica {
     /// Returns `true` if the replica has the data of the reachable members, or has its own from disk.
@@ -31,7 +31,7 @@ impl Replica {
     }
 
     /// Returns the time from which one member with data is enough, if that is still to come.
-    pub(super) fn load_patience(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn load_deadline(&self, now: Instant) -> Option<Instant> {
         let LoadState::Waiting(until) = self.loading else { return None };
         until.filter(|until| *until > now)
     }
@@ -39,7 +39,7 @@ impl Replica {
     /// Checks whether the replica is loaded by now.
     pub(super) fn update_loading(&mut self, now: Instant) {
         let LoadState::Waiting(until) = &mut self.loading else { return };
-        let until = *until.get_or_insert(now + Config::ms(self.config.step_ms) * PATIENCE_STEPS);
+        let until = *until.get_or_insert(now + Config::ms(self.config.step_ms) * LOAD_WAIT_STEPS);
         let is_settled = |node: &u64| {
             self.peers.get(node).is_some_and(|peer| {
                 peer.has_synced || peer.lacks_bucket || (!peer.active && peer.hellos >= HELLOS_MAX)

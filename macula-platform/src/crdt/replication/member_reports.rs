@@ -1,14 +1,14 @@
-//! Reports of a member about others: which of them this replica believes.
+//! Validation of what a member reports about others.
 //!
-//! A node says itself that it holds the bucket. What others report about it counts less, so that one
-//! member cannot invent members for which all writes and garbage collections would wait:
+//! Each node announces itself that it holds the bucket. Reports of others about it count less, so
+//! that one member cannot invent members for which all writes and garbage collections would wait:
 //!
-//! - A reachable node of the mesh is believed to be a member, but only up to an eighth of the member
-//!   table on the word of one member. Its own hello message frees the place.
-//! - A node that is not reachable is believed to be a member once most of those members report it that
-//!   are reachable. So a new member also counts members that are away.
-//! - Only members that may do so evict a connected member. Otherwise the replica tells that member,
-//!   which then says that it is still there.
+//! - A reachable node of the mesh is accepted as a member. But one member's reports fill at most an
+//!   eighth of the member table. A node's own hello message takes it out of that share.
+//! - An unreachable node is accepted once most of the reachable members report it. So a new member
+//!   also counts members that are away.
+//! - Only authorized members can evict a connected member. Otherwise the replica notifies that
+//!   member, which then announces itself again.
 //!
 //! So two member tables may differ for long. Garbage collection waits until they are equal.
 
@@ -23,38 +23,39 @@ use super::replica::Replica;
 use crate::crdt::config::Config;
 use reports::share;
 
-/// Maximum increase of an entry's version on the word of another member. Versions grow by one, and could
-/// be exhausted otherwise.
+/// Maximum increase of an entry's version by the report of another member. Versions grow by one,
+/// and could be exhausted otherwise.
 const VERSION_STEP_MAX: u64 = 1 << 32;
 
 impl Replica {
-    /// Returns the entries of a member's table that this replica believes.
-    pub(super) fn believed(
+    /// Returns the entries of a member's table that this replica accepts.
+    pub(super) fn accepted_entries(
         &mut self,
         now: Instant,
-        (from, may_evict): (u64, bool),
+        from: u64,
+        may_evict: bool,
         table: &BucketMemberTable,
     ) -> BucketMemberTable {
         let members = &self.group.members;
         self.reports.unconfirmed.retain(|node, _| members.holds(*node));
-        let (mut believed, mut absent) = (BucketMemberTable::default(), BTreeMap::new());
+        let (mut accepted, mut absent) = (BucketMemberTable::default(), BTreeMap::new());
         let absent_max = share(self.config.members_max);
         for (node, entry) in table.entries() {
             let own = self.group.members.entry(node);
             let version = own.map_or(0, |own| own.version);
             let is_member = own.is_some_and(|own| own.incarnation().is_some());
-            let is_own_word = node == from || node == self.node;
-            let is_believed = if is_own_word || entry.version < version {
+            let is_first_hand = node == from || node == self.node;
+            let is_accepted = if is_first_hand || entry.version < version {
                 true
             } else if entry.version > version.saturating_add(VERSION_STEP_MAX) {
                 false
             } else if let BucketMemberStatus::Retired(_) = entry.status {
                 let is_connected = self.peers.get(&node).is_some_and(|peer| peer.active);
-                let may = may_evict || !is_member || !is_connected;
-                if !may {
+                let is_allowed = may_evict || !is_member || !is_connected;
+                if !is_allowed {
                     self.report_eviction(now, node, entry);
                 }
-                may
+                is_allowed
             } else if is_member {
                 true
             } else if self.reachable.contains(&node) {
@@ -65,8 +66,8 @@ impl Replica {
                 }
                 false
             };
-            if is_believed {
-                believed.join_entry(node, entry, usize::MAX);
+            if is_accepted {
+                accepted.join_entry(node, entry, usize::MAX);
             }
         }
         if absent.is_empty() {
@@ -75,7 +76,7 @@ impl Replica {
             self.reports.absent.insert(from, absent);
             self.pending.stale = true;
         }
-        believed
+        accepted
     }
 
     /// Tells a connected member that another one reports its eviction.
@@ -92,7 +93,7 @@ impl Replica {
 
     /// Sends the member table in response to a different one with the hash `theirs`. The same response is
     /// repeated only after a while, since a difference may last.
-    pub(super) fn answer_members(&mut self, now: Instant, to: u64, theirs: u64) {
+    pub(super) fn reply_with_members(&mut self, now: Instant, to: u64, theirs: u64) {
         let difference = Some((self.group.members.hash(), theirs));
         let Some(peer) = self.peers.get_mut(&to) else { return };
         let is_repeated = peer.members_difference == difference;
@@ -110,24 +111,26 @@ impl Replica {
             return;
         }
         let members = &self.group.members;
-        let is_there = |node: &u64| self.reachable.contains(node) && members.holds(*node);
-        self.reports.absent.retain(|node, _| is_there(node));
-        let voices = members.holders().filter(is_there).count() + self.unanswered_nodes().count();
+        let is_reachable_member =
+            |node: &u64| self.reachable.contains(node) && members.holds(*node);
+        self.reports.absent.retain(|node, _| is_reachable_member(node));
+        let reporters =
+            members.holders().filter(is_reachable_member).count() + self.unanswered_nodes().count();
         let mut reports = BTreeMap::<u64, (usize, BucketMemberEntry)>::new();
         for (node, entry) in self.reports.absent.values().flatten() {
             let (count, latest) = reports.entry(*node).or_insert_with(|| (0, entry.clone()));
             *count += 1;
             latest.join(entry);
         }
-        let is_known = |(_, (count, _)): &(u64, (usize, BucketMemberEntry))| *count * 2 > voices;
+        let is_known = |(_, (count, _)): &(u64, (usize, BucketMemberEntry))| *count * 2 > reporters;
         let mut has_changed = false;
         for (node, (_, entry)) in reports.into_iter().filter(is_known) {
             self.reports.absent.values_mut().for_each(|absent| drop(absent.remove(&node)));
             has_changed |= self.group.members.join_entry(node, &entry, self.config.members_max);
         }
         if has_changed {
-            self.members_changed(now);
-            self.note_unreachable(now);
+            self.on_members_changed(now);
+            self.record_unreachable(now);
             self.plan_survey(now);
         }
     }

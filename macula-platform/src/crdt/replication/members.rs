@@ -14,7 +14,7 @@ pub(super) const ALL_BEFORE: u64 = u64::MAX;
 
 /// Number of nodes that stay in the table after they have left in order, although nothing of them is
 /// in the context.
-pub(super) const LEFT_KEPT: usize = 16;
+pub(super) const DEPARTURES_RETAINED: usize = 16;
 
 /// Greatest version that orders departures. A greater one stems from a faulty member.
 const ORDERED_VERSION_MAX: u64 = 1 << 31;
@@ -174,7 +174,7 @@ impl BucketMemberTable {
     pub(super) fn drop_left(&mut self, context: &DotSet) {
         let left = self.ordered(|entry| entry.left_as().is_some());
         let writers: Vec<u64> = context.replicas().map(|replica| replica.node).collect();
-        for (_, node) in left.iter().rev().skip(LEFT_KEPT) {
+        for (_, node) in left.iter().rev().skip(DEPARTURES_RETAINED) {
             if writers.binary_search(node).is_err() {
                 self.remove(*node);
             }

@@ -34,7 +34,7 @@ const TABLE_KNOWN_AFTER: u32 = 2;
 const EVICTIONS_MAX: usize = 256;
 
 impl Replica {
-    /// The nodes that hold the bucket, as far as this one knows, itself among them.
+    /// Returns the known members of the bucket, including this node.
     #[must_use]
     pub fn members(&self) -> Vec<u64> {
         let mut members: Vec<u64> = self.known_members().collect();
@@ -44,7 +44,7 @@ impl Replica {
 
     /// Returns `true` if the members may have changed since the last call.
     pub fn take_members_change(&mut self) -> bool {
-        std::mem::take(&mut self.has_other_members)
+        std::mem::take(&mut self.have_members_changed)
     }
 
     /// Returns the evictions since the last call, at most 256.
@@ -53,7 +53,7 @@ impl Replica {
     }
 
     /// Records the eviction of a member for [`take_evictions`](Self::take_evictions).
-    pub(super) fn note_eviction(&mut self, by: u64, member: u64) {
+    pub(super) fn record_eviction(&mut self, by: u64, member: u64) {
         if self.evictions.len() < EVICTIONS_MAX {
             self.evictions.push(MemberEviction { by, member });
         }
@@ -74,18 +74,18 @@ impl Replica {
 
     /// Sends a hello message: this node is reachable and holds the bucket. Messages that request a
     /// response are sent at a limited rate.
-    pub(super) fn greet(&mut self, now: Instant, to: u64, asks: bool) {
-        if !asks {
+    pub(super) fn greet(&mut self, now: Instant, to: u64, wants_reply: bool) {
+        if !wants_reply {
             self.peers.entry(to).or_default();
-            self.send_hello(to, asks);
-        } else if self.may_ask(now, to) {
-            self.send_hello(to, asks);
+            self.send_hello(to, wants_reply);
+        } else if self.begin_hello_request(now, to) {
+            self.send_hello(to, wants_reply);
             self.set_hello_timer(now);
         }
     }
 
     /// Returns true if a request for a hello message is due, and counts it.
-    fn may_ask(&mut self, now: Instant, to: u64) -> bool {
+    fn begin_hello_request(&mut self, now: Instant, to: u64) -> bool {
         let interval = Config::ms(self.config.greet_ms);
         let interval_max = Config::ms(self.config.greet_ms_max);
         let peer = self.peers.entry(to).or_default();
@@ -99,15 +99,15 @@ impl Replica {
     }
 
     /// Sends the identity of this node, and hashes of its data.
-    pub(super) fn send_hello(&mut self, to: u64, asks: bool) {
-        let hello = self.hello(asks);
+    pub(super) fn send_hello(&mut self, to: u64, wants_reply: bool) {
+        let hello = self.hello(wants_reply);
         self.send(to, &hello);
     }
 
-    fn hello(&mut self, asks: bool) -> Message {
+    fn hello(&mut self, wants_reply: bool) -> Message {
         let version = self.group.members.entry(self.node).map_or(0, |entry| entry.version);
         Message::Hello {
-            asks,
+            wants_reply,
             version,
             incarnation: self.group.incarnation,
             members: self.group.members.hash(),
@@ -130,10 +130,10 @@ impl Replica {
     }
 
     pub(super) fn greet_silent(&mut self, now: Instant) {
-        // A mesh may have many thousands of nodes that do not hold the bucket, so nothing here takes a time for
-        // each of them that grows with their number.
+        // A mesh may have many thousands of nodes that do not hold the bucket, so the cost of this
+        // function must stay linear in their number.
         let mut due: Vec<u64> = self.silent_nodes().collect();
-        due.retain(|node| self.may_ask(now, *node));
+        due.retain(|node| self.begin_hello_request(now, *node));
         if !due.is_empty() {
             let hello = self.hello(true);
             due.into_iter().for_each(|node| self.send(node, &hello));
@@ -157,7 +157,7 @@ impl Replica {
         self.reachable.remove(&self.node);
         self.pending.stale = true;
         self.drop_departed_peers();
-        self.note_unreachable(now);
+        self.record_unreachable(now);
         self.greet_silent(now);
         self.plan_survey(now);
     }
@@ -170,7 +170,7 @@ impl Replica {
     }
 
     /// Records the current time for members that have become unreachable.
-    pub(super) fn note_unreachable(&mut self, now: Instant) {
+    pub(super) fn record_unreachable(&mut self, now: Instant) {
         let is_unreachable = |node: &u64| *node != self.node && !self.reachable.contains(node);
         for node in self.known_members().filter(is_unreachable).collect::<Vec<_>>() {
             self.peers.entry(node).or_default().unreachable_since.get_or_insert(now);
@@ -182,7 +182,7 @@ impl Replica {
     /// The report is a response, and a hello message that the node sent later can overtake it. So a
     /// node in the member table, even an evicted one, is asked again as if it had not answered. A
     /// member that keeps denying it has restarted without the bucket, and is evicted.
-    pub(super) fn not_a_member(&mut self, now: Instant, from: u64) {
+    pub(super) fn on_not_member(&mut self, now: Instant, from: u64) {
         let pause = Config::ms(self.config.greet_ms_max) * NOT_MEMBER_PAUSE;
         let peer = self.peers.entry(from).or_default();
         let was_active = std::mem::replace(&mut peer.active, false);
@@ -202,7 +202,7 @@ impl Replica {
     }
 
     /// Records that a node accepts no frames, so that it is no member.
-    pub(super) fn declined(&mut self, from: u64) {
+    pub(super) fn on_declined(&mut self, from: u64) {
         let peer = self.peers.entry(from).or_default();
         (peer.has_reported, peer.lacks_bucket) = (true, true);
         self.forget_remembered(from);
@@ -225,14 +225,15 @@ impl Replica {
     }
 
     /// Handles a hello message from a node that holds the bucket.
-    pub(super) fn hello_received(
+    pub(super) fn on_hello(
         &mut self,
         now: Instant,
         from: u64,
         header: CrdtHeader,
         message: Message,
     ) {
-        let Message::Hello { asks, version, incarnation, members, summary, ancestry } = message
+        let Message::Hello { wants_reply, version, incarnation, members, summary, ancestry } =
+            message
         else {
             return;
         };
@@ -251,7 +252,7 @@ impl Replica {
             return self.send_members(now, from);
         }
         if self.group.members.join_entry(from, &entry, self.config.members_max) {
-            self.members_changed(now);
+            self.on_members_changed(now);
         }
         if epoch == self.group.epoch {
             self.join_ancestry(&ancestry);
@@ -274,14 +275,14 @@ impl Replica {
         }
         peer.needs_sync |= differs;
         let needs_sync = peer.needs_sync;
-        if asks {
+        if wants_reply {
             self.greet(now, from, false);
         }
         if epoch < self.group.epoch {
             self.send_epoch(from, epoch, &ancestry);
         }
         if holds && members == self.group.members.hash() {
-            self.members_confirmed(from);
+            self.on_members_confirmed(from);
         } else if epoch == self.group.epoch {
             // A node in another epoch would ignore the table.
             self.send_members(now, from);
@@ -305,28 +306,29 @@ impl Replica {
         }
     }
 
-    /// Merges the member table of another member, as far as it is believed.
+    /// Merges the member table of another member, as far as its entries are accepted.
     pub(super) fn join_members(
         &mut self,
         now: Instant,
-        (from, may_evict): (u64, bool),
+        from: u64,
+        may_evict: bool,
         table: &BucketMemberTable,
     ) {
         let before = self.group.members.hash();
         let version = |table: &BucketMemberTable| table.entry(self.node).map(|entry| entry.version);
-        let is_news = version(table) >= version(&self.group.members);
-        if is_news && table.known_of(self.node).is_some() && !self.is_out() {
+        let is_current = version(table) >= version(&self.group.members);
+        if is_current && table.known_of(self.node).is_some() && !self.has_announced_leave() {
             // While this node was no member, the others may have dropped the entries of further ones.
             self.unconfirm_members(|node| table.entry(node).is_none());
         }
         self.review_remembered(table);
         let holders: Vec<u64> = self.group.members.holders().collect();
-        let believed = self.believed(now, (from, may_evict), table);
+        let believed = self.accepted_entries(now, from, may_evict, table);
         if self.group.members.join(&believed, self.config.members_max) {
             for member in holders {
                 // A member that leaves reports that itself.
                 if member != from && !self.group.members.holds(member) {
-                    self.note_eviction(from, member);
+                    self.record_eviction(from, member);
                 }
             }
             let own = self.group.members.incarnation(self.node);
@@ -336,20 +338,20 @@ impl Replica {
                 self.group.incarnation = own;
                 self.begin_incarnation(now);
             } else {
-                self.members_changed(now);
+                self.on_members_changed(now);
             }
         }
         if table.hash() != self.group.members.hash() {
-            self.answer_members(now, from, table.hash());
+            self.reply_with_members(now, from, table.hash());
         }
         if before != self.group.members.hash() {
-            self.note_unreachable(now);
+            self.record_unreachable(now);
             self.plan_survey(now);
         }
     }
 
-    pub(super) fn members_changed(&mut self, now: Instant) {
-        let stays = !self.is_out();
+    pub(super) fn on_members_changed(&mut self, now: Instant) {
+        let stays = !self.has_announced_leave();
         let was_evicted = stays && self.group.members.join_self(self.node, self.group.incarnation);
         self.group.members.trim(self.config.retired_max);
         if self.is_table_known_to_all(now) {
@@ -357,7 +359,7 @@ impl Replica {
         }
         self.remembered.members.retain(|node| !self.group.members.holds(*node));
         self.journal.group_changed();
-        (self.has_other_members, self.pending.stale) = (true, true);
+        (self.have_members_changed, self.pending.stale) = (true, true);
         let mut restarted = Vec::new();
         for (node, peer) in &mut self.peers {
             let incarnation = self.group.members.incarnation(*node);
@@ -405,11 +407,11 @@ impl Replica {
         }
         // One member evicts after the other, so that usually only the first one does. The first one may not
         // know a member that was away when it joined.
-        let patience = Config::ms(self.config.retire_ms);
-        let patience = if self.is_first_reachable() { patience } else { patience * 9 / 8 };
+        let timeout = Config::ms(self.config.retire_ms);
+        let timeout = if self.is_first_reachable() { timeout } else { timeout * 9 / 8 };
         let is_lost = |node: &u64| {
             let since = self.peers.get(node).and_then(|peer| peer.unreachable_since);
-            !reachable.contains(node) && since.is_some_and(|since| now >= since + patience)
+            !reachable.contains(node) && since.is_some_and(|since| now >= since + timeout)
         };
         let lost: Vec<u64> = self.known_members().filter(is_lost).collect();
         lost.into_iter().for_each(|node| self.evict(now, node));
@@ -427,8 +429,8 @@ impl Replica {
         if node == self.node || !self.group.members.retire(node, known) {
             return;
         }
-        self.note_eviction(self.node, node);
-        self.members_changed(now);
+        self.record_eviction(self.node, node);
+        self.on_members_changed(now);
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.active = false;
         }

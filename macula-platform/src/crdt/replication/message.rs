@@ -40,7 +40,7 @@ pub(crate) enum Message {
     /// The sender holds the bucket.
     Hello {
         /// True if a response is requested.
-        asks: bool,
+        wants_reply: bool,
         /// Version of the sender's entry in its member table.
         version: u64,
         incarnation: u64,
@@ -60,8 +60,8 @@ pub(crate) enum Message {
     /// those refused.
     Ack { start: u64, numbers: SeqSet, refused: SeqSet },
     /// Request for an anti-entropy session, with the number of keys and the summary of the sender.
-    /// `whole` requires a session even if the summaries are equal.
-    Open { session: u64, keys: u64, summary: u64, whole: bool },
+    /// `is_forced` requires a session even if the summaries are equal.
+    Open { session: u64, keys: u64, summary: u64, is_forced: bool },
     /// Both sides have the same data.
     Equal { session: u64 },
     /// Rejection or end of a session. `refused` means that the sender has no capacity for the
@@ -86,8 +86,8 @@ pub(crate) enum Message {
     /// Ids of the keys that the receiver lacks, and the sum of the hashes that both sides had. The
     /// sender has all data of the receiver.
     Offer { session: u64, common: u64, ids: Vec<u64> },
-    /// End of a session. `good` means that the sender has all data of the receiver too.
-    Done { session: u64, good: bool },
+    /// End of a session. `success` means that the sender has all data of the receiver too.
+    Done { session: u64, success: bool },
     /// Request for the receiver's context, and for those of the given replicas that have live dots
     /// there.
     Survey { round: u64, members: u64, departed: Vec<ReplicaId> },
@@ -149,12 +149,12 @@ macro_rules! messages {
 }
 
 messages! {
-    1 Hello { asks, version, incarnation, [members, summary], ancestry }
+    1 Hello { wants_reply, version, incarnation, [members, summary], ancestry }
     2 NotMember
     3 Members { table }
     4 Push { changes, numbers }
     5 Ack { start, numbers, refused }
-    6 Open { [session, summary], keys, whole }
+    6 Open { [session, summary], keys, is_forced }
     7 Equal { [session] }
     8 Close { [session], refused }
     9 Begin { [session], context, keys, pages }
@@ -165,7 +165,7 @@ messages! {
     14 Page { [session], after }
     15 Paged { [session], after, slots, last }
     16 Offer { [session, common], ids }
-    17 Done { [session], good }
+    17 Done { [session], success }
     18 Survey { round, [members], departed }
     19 Report { round, [members], context, live }
     20 Collect { collection, ancestry }
@@ -176,7 +176,7 @@ messages! {
 }
 
 impl Message {
-    /// The message in bytes.
+    /// Encodes the message.
     pub(crate) fn encode(&self, header: CrdtHeader) -> Vec<u8> {
         let mut out = Encoder::default();
         out.byte(self.tag());

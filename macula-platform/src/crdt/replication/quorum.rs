@@ -25,22 +25,23 @@ impl Replica {
         now: Instant,
         ticket: u64,
         goal: QuorumGoal,
-        (level, within): (ConsistencyLevel, Duration),
+        level: ConsistencyLevel,
+        timeout: Duration,
     ) {
         let waits_max = self.config.waits_max;
-        let operation = PendingOperation { goal, level, until: deadline_after(now, within) };
+        let operation = PendingOperation { goal, level, until: deadline_after(now, timeout) };
         let members = self.members_at(level);
         if let Some(result) = self.outcome(&operation, members, now) {
-            self.end(ticket, result);
+            self.complete(ticket, result);
         } else if self.pending.operations.len() >= waits_max {
-            self.end(ticket, Err(UpdateFailure::Busy { waits_max }));
+            self.complete(ticket, Err(UpdateFailure::Busy { waits_max }));
         } else {
             self.pending.operations.insert(ticket, operation);
             self.pending.stale = true;
         }
     }
 
-    pub(super) fn end(&mut self, ticket: u64, result: Result<UpdateOutcome, UpdateFailure>) {
+    pub(super) fn complete(&mut self, ticket: u64, result: Result<UpdateOutcome, UpdateFailure>) {
         self.emit(Output::Done { ticket, result });
     }
 
@@ -69,7 +70,7 @@ impl Replica {
                 let has = self.peers.iter().filter(|(_, peer)| peer.acked.has(*number));
                 (1 + has.filter(|(node, _)| holds(node)).count(), token.clone())
             }
-            QuorumGoal::Nothing(token) => (self.have_all(level).0, token.clone()),
+            QuorumGoal::Nothing(token) => (self.up_to_date_counts(level).0, token.clone()),
             QuorumGoal::Read { answered, .. } => {
                 (1 + answered.iter().filter(|node| holds(node)).count(), CausalToken::default())
             }
@@ -139,18 +140,18 @@ impl Replica {
         let members = self.members_at(ConsistencyLevel::All);
         for (ticket, mut operation) in std::mem::take(&mut self.pending.operations) {
             match self.outcome(&operation, members, now) {
-                Some(result) => self.end(ticket, result),
+                Some(result) => self.complete(ticket, result),
                 None => {
-                    self.query_again(now, ticket, &mut operation.goal);
+                    self.repeat_query(now, ticket, &mut operation.goal);
                     self.pending.operations.insert(ticket, operation);
                 }
             }
         }
         let next = self.pending.operations.values().map(|operation| match &operation.goal {
-            QuorumGoal::Read { again, .. } => operation.until.min(*again),
-            QuorumGoal::HandOver(progress) => operation.until.min(progress.again),
+            QuorumGoal::Read { retry_at, .. } => operation.until.min(*retry_at),
+            QuorumGoal::HandOver(progress) => operation.until.min(progress.retry_at),
             QuorumGoal::Load => {
-                operation.until.min(self.load_patience(now).unwrap_or(operation.until))
+                operation.until.min(self.load_deadline(now).unwrap_or(operation.until))
             }
             QuorumGoal::Write { .. } | QuorumGoal::Nothing(_) | QuorumGoal::Cover(_) => {
                 operation.until
@@ -160,16 +161,16 @@ impl Replica {
         self.schedule(Timer::Wait, next);
     }
 
-    fn query_again(&mut self, now: Instant, ticket: u64, goal: &mut QuorumGoal) {
-        let (key, answered, again) = match goal {
-            QuorumGoal::Read { key, answered, again } => (key, answered, again),
+    fn repeat_query(&mut self, now: Instant, ticket: u64, goal: &mut QuorumGoal) {
+        let (key, answered, retry_at) = match goal {
+            QuorumGoal::Read { key, answered, retry_at } => (key, answered, retry_at),
             QuorumGoal::HandOver(progress) => return self.invite_next(now, progress),
             _ => return,
         };
-        if now < *again {
+        if now < *retry_at {
             return;
         }
-        *again = now + Config::ms(self.config.step_ms);
+        *retry_at = now + Config::ms(self.config.step_ms);
         let digests: Vec<StateDigest> =
             self.bucket.slot(key).iter().map(CrdtEntry::digest).collect();
         for node in self.active_peers().into_iter().filter(|node| !answered.contains(node)) {
@@ -179,14 +180,8 @@ impl Replica {
     }
 
     /// Handles a query of the states of a key.
-    pub(super) fn read_requested(
-        &mut self,
-        from: u64,
-        read: u64,
-        key: Arc<str>,
-        digests: &[StateDigest],
-    ) {
-        if self.is_out() {
+    pub(super) fn on_read(&mut self, from: u64, read: u64, key: Arc<str>, digests: &[StateDigest]) {
+        if self.has_announced_leave() {
             return;
         }
         let own = self.bucket.slot(&key).iter().map(CrdtEntry::digest);
@@ -197,7 +192,7 @@ impl Replica {
     }
 
     /// Handles the response to a query.
-    pub(super) fn read_answered(
+    pub(super) fn on_read_result(
         &mut self,
         now: Instant,
         from: u64,

@@ -1,14 +1,14 @@
 //! Members that a node remembers from before its restart.
 //!
 //! A replica in memory starts with an empty member table, and would take the nodes that it reaches
-//! for all members. So the node stores who the members were. A remembered node counts for levels and
-//! for garbage collection, until it is in the table again or is known to be gone.
+//! for all members. So the node stores the members. A remembered node counts for levels and for
+//! garbage collection, until it is in the table again or is known to be gone.
 //!
 //! Remembered nodes are not in the table, so no other member learns of them. They may have left long
 //! ago, and the others may have dropped their entries since.
 
 use super::api::RememberedMembers;
-use super::members::{BucketMemberTable, LEFT_KEPT};
+use super::members::{BucketMemberTable, DEPARTURES_RETAINED};
 use super::message::Message;
 use super::replica::Replica;
 
@@ -46,17 +46,17 @@ impl Replica {
 
     /// Moves unreachable members from the table to the remembered ones, because this node has been away.
     pub(super) fn unconfirm_members(&mut self, is_unconfirmed: impl Fn(u64) -> bool) {
-        let doubted =
+        let unconfirmed =
             self.members_where(|node| !self.reachable.contains(&node) && is_unconfirmed(node));
-        doubted.members.iter().for_each(|node| self.group.members.remove(*node));
-        self.remember(doubted);
+        unconfirmed.members.iter().for_each(|node| self.group.members.remove(*node));
+        self.remember(unconfirmed);
         self.journal.group_changed();
     }
 
     /// Forgets a remembered member. Returns `true` if the node was one.
     pub(super) fn forget_remembered(&mut self, node: u64) -> bool {
         let was_remembered = self.remembered.members.remove(&node);
-        self.has_other_members |= was_remembered;
+        self.have_members_changed |= was_remembered;
         was_remembered
     }
 
@@ -66,15 +66,15 @@ impl Replica {
             return;
         }
         // A table without an entry proves nothing, unless enough later departures have displaced it.
-        let has_dropped = table.left_after(self.remembered.last_departure) >= LEFT_KEPT;
+        let has_dropped = table.left_after(self.remembered.last_departure) >= DEPARTURES_RETAINED;
         let is_gone =
             |node| table.entry(node).map_or(has_dropped, |entry| entry.incarnation().is_none());
         self.remembered.members.retain(|node| !is_gone(*node));
-        (self.has_other_members, self.pending.stale) = (true, true);
+        (self.have_members_changed, self.pending.stale) = (true, true);
     }
 
     /// Requests the table of a member, as long as there are remembered ones.
-    pub(super) fn ask_about_remembered(&mut self, member: u64) {
+    pub(super) fn request_member_table(&mut self, member: u64) {
         if !self.remembered.members.is_empty() {
             // A member responds to a table that differs from its own.
             self.send(member, &Message::Members { table: BucketMemberTable::default() });

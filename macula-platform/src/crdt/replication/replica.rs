@@ -10,7 +10,7 @@ use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
 use macula_core::replica::ReplicaId;
 
-use super::anti_entropy::session::{SyncInitiator, SyncResponder};
+use super::anti_entropy::session::{SyncInitiator, SyncResponder, SyncSessionId};
 use super::api::{
     Event, Input, KeyMutation, MemberEviction, Output, RememberedMembers, ReplicaParts,
     ReplicaStartError, Stats,
@@ -135,7 +135,7 @@ pub struct Replica {
     /// Members from before a restart that are not in the member table.
     pub(super) remembered: RememberedMembers,
     /// True if the members may have changed since [`Self::take_members_change`].
-    pub(super) has_other_members: bool,
+    pub(super) have_members_changed: bool,
     pub(super) loading: LoadState,
     /// Reachable nodes, whether they hold the bucket or not.
     pub(super) reachable: BTreeSet<u64>,
@@ -147,8 +147,8 @@ pub struct Replica {
     pub(super) catches_up_until: Option<Instant>,
     /// Anti-entropy session that this replica has started.
     pub(super) initiated: Option<SyncInitiator>,
-    /// Sessions that other members have started, by member and session.
-    pub(super) responding: BTreeMap<(u64, u64), SyncResponder>,
+    /// Sessions that other members have started.
+    pub(super) responding: BTreeMap<SyncSessionId, SyncResponder>,
     /// Changes of other members that wait for the end of a session.
     pub(super) deferred: VecDeque<(u64, Vec<Arc<KeyDelta>>, SeqSet)>,
     /// Time of the next anti-entropy session that no known difference causes, and number of such
@@ -174,7 +174,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// A replica with what is on disk, or with nothing. Each start begins a new incarnation.
+    /// Creates a replica, with its data from disk if there is any. Each start begins a new
+    /// incarnation.
     ///
     /// # Errors
     ///
@@ -194,7 +195,8 @@ impl Replica {
         let mut bucket = bucket.with_kinds(kinds).with_stamps(stamps);
         restore(&mut journal, &mut bucket, &saved)?;
         bucket.write_as(replica, 0, u64::MAX);
-        let (has_left, has_data) = (group.members.has_left(node), !bucket.context().is_empty());
+        let has_left = group.members.has_left(node);
+        let has_data = !bucket.context().is_empty();
         let mut replica = Self {
             config,
             node,
@@ -205,7 +207,7 @@ impl Replica {
             peers: BTreeMap::new(),
             reports: MemberReports::default(),
             remembered: RememberedMembers::default(),
-            has_other_members: true,
+            have_members_changed: true,
             loading: if has_data { LoadState::Loaded } else { LoadState::Waiting(None) },
             reachable: BTreeSet::new(),
             knows_mesh: true,
@@ -240,7 +242,7 @@ impl Replica {
 
     /// Returns the frame with which a node reports that it does not hold a bucket.
     #[must_use]
-    pub fn stranger() -> Bytes {
+    pub fn not_member_frame() -> Bytes {
         let header = CrdtHeader { epoch: GcGeneration::default(), start: 0, lineage: 0 };
         let message = Message::NotMember.encode(header);
         fragments::split(&message, usize::MAX).into_iter().next().unwrap_or_default()
@@ -259,8 +261,8 @@ impl Replica {
     }
 
     /// Enables or disables [`Output::Changed`].
-    pub const fn listen(&mut self, listens: bool) {
-        self.reports_changes = listens;
+    pub const fn set_reports_changes(&mut self, is_enabled: bool) {
+        self.reports_changes = is_enabled;
     }
 
     /// Returns the size and the statistics of the replica.
@@ -307,39 +309,39 @@ impl Replica {
         let mut number = 0;
         for change in changes {
             seen.join(&change.delta.context);
-            number = self.changed_here(Arc::new(change));
+            number = self.record_local_change(Arc::new(change));
         }
         self.push_all(now);
-        self.settle();
+        self.flush_outputs();
         Ok((number, CausalToken::of(self.group.epoch, seen)))
     }
 
     /// Records a local change, and returns its sequence number.
-    pub(super) fn changed_here(&mut self, change: Arc<KeyDelta>) -> u64 {
+    pub(super) fn record_local_change(&mut self, change: Arc<KeyDelta>) -> u64 {
         if self.group.ancestry.name().is_none() {
             let lineage = self.rng.next_u64();
             self.group.ancestry.add_current(lineage);
             self.journal.group_changed();
         }
         self.stats.written += 1;
-        self.changed(&change, true);
+        self.record_change(&change, true);
         self.buffer.push(change)
     }
 
     /// Records the removal of unneeded data from a key, which no caller on this node has requested.
-    pub(super) fn compacted(&mut self, change: Arc<KeyDelta>) {
+    pub(super) fn record_compaction(&mut self, change: Arc<KeyDelta>) {
         self.stats.tidied += 1;
-        self.changed(&change, false);
+        self.record_change(&change, false);
         self.buffer.push(change);
     }
 
     /// Records a change of another replica that was joined.
-    pub(super) fn changed_there(&mut self, change: &Arc<KeyDelta>) {
+    pub(super) fn record_remote_change(&mut self, change: &Arc<KeyDelta>) {
         self.stats.joined += 1;
-        self.changed(change, false);
+        self.record_change(change, false);
     }
 
-    fn changed(&mut self, change: &Arc<KeyDelta>, is_local: bool) {
+    fn record_change(&mut self, change: &Arc<KeyDelta>, is_local: bool) {
         self.journal.change(change);
         if self.reports_changes {
             self.out.push_back(Output::Changed { change: Arc::clone(change), is_local });
@@ -365,7 +367,7 @@ impl Replica {
                 let mut dots = before.minus(&self.dots_of(key, theirs));
                 dots.join(&theirs.dots());
                 let delta = Delta { state: theirs.clone(), context: dots };
-                self.changed_there(&Arc::new(KeyDelta { key: Arc::clone(key), delta }));
+                self.record_remote_change(&Arc::new(KeyDelta { key: Arc::clone(key), delta }));
                 self.pending.stale = true;
             }
         }
@@ -428,7 +430,7 @@ impl Replica {
     }
 
     /// Emits the next batch for the disk, and all outputs whose batches are written.
-    fn settle(&mut self) {
+    fn flush_outputs(&mut self) {
         if let Some(batch) = self.journal.next(&self.bucket, &self.group) {
             self.out.push_back(Output::Persist(batch));
         }
@@ -438,13 +440,13 @@ impl Replica {
         }
     }
 
-    fn frame(&mut self, now: Instant, (from, may_evict): (u64, bool), frame: &Bytes) {
+    fn on_frame(&mut self, now: Instant, from: u64, may_evict: bool, frame: &Bytes) {
         if from == self.node {
             return;
         }
-        let bounds = (self.config.frame_len_max, self.config.message_len_max);
+        let Config { frame_len_max, message_len_max, .. } = self.config;
         let peer = self.peers.entry(from).or_default();
-        let message = match peer.fragments.take(frame, bounds) {
+        let message = match peer.fragments.take(frame, frame_len_max, message_len_max) {
             Ok(Some(message)) => Message::decode(self.bucket.kinds(), &message).ok(),
             Ok(None) => return,
             Err(InvalidCrdtFrame) => None,
@@ -454,20 +456,20 @@ impl Replica {
                 // An evicted member must learn of its eviction only from members that know which of its
                 // updates are known.
                 if header.epoch == self.group.epoch {
-                    self.join_members(now, (from, may_evict), &table);
+                    self.join_members(now, from, may_evict, &table);
                 }
             }
-            Some((header, message)) => self.message(now, from, header, message),
+            Some((header, message)) => self.on_message(now, from, header, message),
             None => self.stats.malformed += 1,
         }
     }
 
-    fn message(&mut self, now: Instant, from: u64, header: CrdtHeader, message: Message) {
+    fn on_message(&mut self, now: Instant, from: u64, header: CrdtHeader, message: Message) {
         match message {
-            Message::Hello { .. } => return self.hello_received(now, from, header, message),
-            Message::NotMember => return self.not_a_member(now, from),
+            Message::Hello { .. } => return self.on_hello(now, from, header, message),
+            Message::NotMember => return self.on_not_member(now, from),
             Message::Collect { collection, ancestry } => {
-                return self.collection_reported(now, from, &collection, &ancestry);
+                return self.on_collect(now, from, &collection, &ancestry);
             }
             Message::Resync { collection, known, ancestry } => {
                 return self.resync(now, collection, known.as_ref(), &ancestry);
@@ -490,28 +492,28 @@ impl Replica {
             self.journal.group_changed();
         }
         match message {
-            Message::Push { changes, numbers } => self.pushed(now, from, changes, numbers),
+            Message::Push { changes, numbers } => self.on_push(now, from, changes, numbers),
             Message::Ack { start, numbers, refused } if start == self.start => {
-                self.acknowledged(now, from, &numbers, &refused);
+                self.on_ack(now, from, &numbers, &refused);
             }
             Message::Ack { .. } => {}
             Message::Survey { round, members, departed } => {
-                self.surveyed(now, from, (round, members), &departed);
+                self.on_survey(now, from, round, members, &departed);
             }
             Message::Report { round, members, context, live } => {
-                self.reported(now, from, (round, members), SurveyReport { context, live });
+                self.on_report(now, from, round, members, SurveyReport { context, live });
             }
             Message::Skewed { ahead_ms } => self.report_skew(from, true, ahead_ms),
-            Message::Read { read, key, digests } => self.read_requested(from, read, key, &digests),
-            Message::ReadResult { read, other } => self.read_answered(now, from, read, other),
-            other => self.sync_message(now, from, other),
+            Message::Read { read, key, digests } => self.on_read(from, read, key, &digests),
+            Message::ReadResult { read, other } => self.on_read_result(now, from, read, other),
+            other => self.on_sync_message(now, from, other),
         }
     }
 
-    fn event(&mut self, now: Instant, event: Event) {
+    fn on_event(&mut self, now: Instant, event: Event) {
         match event {
-            Event::Frame { from, frame } => self.frame(now, (from, true), &frame),
-            Event::RestrictedFrame { from, frame } => self.frame(now, (from, false), &frame),
+            Event::Frame { from, frame } => self.on_frame(now, from, true, &frame),
+            Event::RestrictedFrame { from, frame } => self.on_frame(now, from, false, &frame),
             Event::Near(reachable) => self.set_reachable(now, reachable),
             Event::KnowsMesh(knows) => {
                 self.knows_mesh = knows;
@@ -520,38 +522,41 @@ impl Replica {
                     self.survey_soon(now);
                 }
             }
-            Event::Written(ticket) => self.journal.written(ticket),
+            Event::Written(ticket) => self.journal.on_written(ticket),
             Event::Write { ticket, .. } if self.leaving.is_some() => {
-                self.end(ticket, Err(UpdateFailure::Leaving));
+                self.complete(ticket, Err(UpdateFailure::Leaving));
             }
-            Event::Write { ticket, key, change, level, within } => {
+            Event::Write { ticket, key, change, level, within: timeout } => {
                 let goal = match self.write(now, self.wall(now), &key, change) {
                     Ok((0, token)) => QuorumGoal::Nothing(token),
                     Ok((number, token)) => QuorumGoal::Write { number, token },
-                    Err(refused) => return self.end(ticket, Err(refused.into())),
+                    Err(refused) => return self.complete(ticket, Err(refused.into())),
                 };
-                self.wait(now, ticket, goal, (level, within));
+                self.wait(now, ticket, goal, level, timeout);
             }
-            Event::Read { ticket, key, level, within } => {
-                let goal = QuorumGoal::Read { key, answered: BTreeSet::new(), again: now };
-                self.wait(now, ticket, goal, (level, within));
+            Event::Read { ticket, key, level, within: timeout } => {
+                let goal = QuorumGoal::Read { key, answered: BTreeSet::new(), retry_at: now };
+                self.wait(now, ticket, goal, level, timeout);
             }
-            Event::Cover { ticket, token, within } => {
-                let (goal, level) = (QuorumGoal::Cover(token), ConsistencyLevel::Local);
-                self.wait(now, ticket, goal, (level, within));
+            Event::Cover { ticket, token, within: timeout } => {
+                self.wait(now, ticket, QuorumGoal::Cover(token), ConsistencyLevel::Local, timeout);
             }
-            Event::Load { ticket, within } => {
-                self.wait(now, ticket, QuorumGoal::Load, (ConsistencyLevel::Local, within));
+            Event::Load { ticket, within: timeout } => {
+                self.wait(now, ticket, QuorumGoal::Load, ConsistencyLevel::Local, timeout);
             }
-            Event::HandOver { ticket, spare, within } => self.hand_over(now, ticket, spare, within),
+            Event::HandOver { ticket, spare, within: timeout } => {
+                self.hand_over(now, ticket, spare, timeout);
+            }
             Event::Remembered(members) => self.remember(members),
-            Event::Leave { ticket, level, within } => self.leave(now, ticket, (level, within)),
+            Event::Leave { ticket, level, within: timeout } => {
+                self.leave(now, ticket, level, timeout);
+            }
             Event::LeaveUnused { ticket } => self.leave_unused(now, ticket),
             Event::Cancel(ticket) => {
                 self.pending.operations.remove(&ticket);
                 self.cancel_leaving(now, ticket);
             }
-            Event::Declined(node) => self.declined(node),
+            Event::Declined(node) => self.on_declined(node),
             Event::Retire(node) => self.evict(now, node),
         }
     }
@@ -563,9 +568,9 @@ impl Machine for Replica {
 
     fn handle(&mut self, now: Instant, Input { wall, event }: Input) {
         self.wall_clock = Some((now, wall));
-        self.event(now, event);
+        self.on_event(now, event);
         self.check_pending(now);
-        self.settle();
+        self.flush_outputs();
     }
 
     fn handle_timeout(&mut self, now: Instant) {
@@ -574,19 +579,19 @@ impl Machine for Replica {
             any = true;
             match timer {
                 Timer::Hello => self.greet_silent(now),
-                Timer::Push(node) => self.push_again(now, node),
+                Timer::Push(node) => self.retry_push(now, node),
                 Timer::Sync => self.sync(now),
                 Timer::SyncStep => self.repeat_step(now),
                 Timer::SyncSessions => self.drop_sessions(now),
                 Timer::Survey => self.survey(now),
                 Timer::Compact => self.compact(now),
                 Timer::Wait => self.pending.stale = true,
-                Timer::Leave => self.leave_again(now),
+                Timer::Leave => self.on_leave_timeout(now),
             }
         }
         if any {
             self.check_pending(now);
-            self.settle();
+            self.flush_outputs();
         }
     }
 

@@ -21,7 +21,7 @@ impl ChangeRecorder for ReportedChanges {
 }
 
 #[tokio::test(start_paused = true)]
-async fn eviction_is_reported_on_each_member_with_the_node_that_has_told_it() {
+async fn eviction_is_reported_on_each_member_with_its_reporter() {
     let mut mesh = Mesh::default();
     let nodes = mesh.three().await;
     let audits = [1, 2].map(|number: u8| {

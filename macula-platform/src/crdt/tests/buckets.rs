@@ -11,9 +11,9 @@ use super::{Mesh, SOON, end, settings, until};
 #[tokio::test(start_paused = true)]
 async fn log_records_are_in_checkpoints_of_later_incarnations() {
     let mut mesh = Mesh::default();
-    for life in 1..=3 {
+    for incarnation in 1..=3 {
         let node = mesh.start(1, settings()).await;
-        assert_eq!(node.crdts.counter("disk/score").value().await.unwrap(), life - 1);
+        assert_eq!(node.crdts.counter("disk/score").value().await.unwrap(), incarnation - 1);
         node.crdts.counter("disk/score").increment(1).await.unwrap();
         end(node).await;
         // Enough data for a checkpoint, in a run that does not touch the key.
@@ -111,7 +111,7 @@ async fn replicas_report_metrics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_subscriber_is_told_of_gap_when_only_other_keys_follow() {
+async fn slow_subscriber_is_notified_of_gap_when_only_other_keys_follow() {
     let mut mesh = Mesh::default();
     let node = mesh.start(1, ReplicationConfig { changes_len_max: 4, ..settings() }).await;
     let mut changes = node.crdts.subscribe("game", "game/rare").await.unwrap();

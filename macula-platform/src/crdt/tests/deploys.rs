@@ -65,7 +65,7 @@ impl Fleet {
         settings.durable.retain(|_| number < 10);
         let disk = (number < 10).then(|| self.disks.entry(number).or_default().clone());
         let disk = disk.as_ref().map(|disk| disk as _);
-        let store = BucketStore::on(settings, <_>::default(), origin, disk).unwrap();
+        let store = BucketStore::with_storage(settings, <_>::default(), origin, disk).unwrap();
         if let Some(folder) = &self.folder {
             store.remember_members_in(folder.join(number.to_string()));
         }
@@ -286,8 +286,10 @@ async fn tables_stay_flat_while_nodes_come_and_go() {
         tokio::time::sleep(COLLECT * 3).await;
         fleet.stop(&[number - 5]).await;
         let bucket = fleet.nodes[&number].crdts.0.get("cart").unwrap();
-        let (stats, tables) =
-            (bucket.look(Replica::stats).unwrap(), bucket.look(Replica::table_lens).unwrap());
+        let (stats, tables) = (
+            bucket.with_replica(Replica::stats).unwrap(),
+            bucket.with_replica(Replica::table_lens).unwrap(),
+        );
         spans.push(stats.spans);
         // Garbage collection may be some departures behind.
         assert!(stats.spans <= 16 && stats.weight < 1_200, "node {number}: {stats:?}");

@@ -69,10 +69,10 @@ impl<V: Crdt, K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<V>, K> {
     pub async fn read_entry<R>(
         &self,
         key: &K,
-        look: impl FnOnce(&V) -> R,
+        reader: impl FnOnce(&V) -> R,
     ) -> Result<Option<R>, Error> {
         let query = self.query(key).await?;
-        self.read(|map| joined(map, &query.variants(map)).map(|value| look(&value))).await
+        self.read(|map| joined(map, &query.variants(map)).map(|value| reader(&value))).await
     }
 
     /// Reads the values of all entries, and returns the results with their keys.
@@ -82,16 +82,16 @@ impl<V: Crdt, K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<V>, K> {
     /// As [`read`](Self::read), and [`Error::Decode`] if a key is of another type.
     pub async fn read_entries<R>(
         &self,
-        mut look: impl FnMut(&V) -> R,
+        mut reader: impl FnMut(&V) -> R,
     ) -> Result<Vec<(K, R)>, Error> {
         let map = self.read(Clone::clone).await?;
         let mut keys = BTreeMap::new();
         for (bytes, _) in map.iter() {
-            let key: K = self.typed(bytes)?;
-            let normal = self.encoded(normal_form(&key))?;
+            let key: K = self.decode(bytes)?;
+            let normal = self.encode_result(normal_form(&key))?;
             keys.entry(normal).or_insert((key, Vec::new())).1.push(Arc::clone(bytes));
         }
-        let read = |(key, variants): (K, Vec<_>)| Some((key, look(&*joined(&map, &variants)?)));
+        let read = |(key, variants): (K, Vec<_>)| Some((key, reader(&*joined(&map, &variants)?)));
         Ok(keys.into_values().filter_map(read).collect())
     }
 
@@ -123,7 +123,7 @@ impl<K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<LwwRegister>, K> {
     ) -> Result<UpdateOutcome, Error> {
         let query = self.query(key).await?;
         let stored = self.peek(|map| joined(map, &query.variants(map))?.get().cloned()).await?;
-        let value = self.bytes_over(value, stored.flatten().as_slice())?;
+        let value = self.encode_over(value, stored.flatten().as_slice())?;
         self.update_entry(key, move |register, write| register.set(value, write)).await
     }
 
@@ -134,6 +134,6 @@ impl<K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<LwwRegister>, K> {
     /// [`Error`].
     pub async fn get_entry<T: DeserializeOwned>(&self, key: &K) -> Result<Option<T>, Error> {
         let bytes = self.read_entry(key, |register| register.get().cloned()).await?;
-        bytes.flatten().map(|bytes| self.typed(&bytes)).transpose()
+        bytes.flatten().map(|bytes| self.decode(&bytes)).transpose()
     }
 }

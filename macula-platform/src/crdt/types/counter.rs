@@ -16,8 +16,8 @@ trait ReplicaTotal: Payload + Copy + Default {
     /// Returns the sum, or `None` if it overflows.
     fn plus(self, more: Self) -> Option<Self>;
 
-    /// The greatest of its numbers.
-    fn most(self) -> u64;
+    /// Returns the largest component of the total.
+    fn largest(self) -> u64;
 }
 
 impl Payload for u64 {
@@ -35,7 +35,7 @@ impl ReplicaTotal for u64 {
         self.checked_add(more)
     }
 
-    fn most(self) -> u64 {
+    fn largest(self) -> u64 {
         self
     }
 }
@@ -64,27 +64,27 @@ impl ReplicaTotal for PnTotal {
         Some(Self { up: up?, down: down? })
     }
 
-    fn most(self) -> u64 {
+    fn largest(self) -> u64 {
         self.up.max(self.down)
     }
 }
 
 /// Returns the total of each replica. Reordered deltas can leave several dots of one replica, of
 /// which the last includes the others.
-fn tallies<T: ReplicaTotal>(of: &DotFun<T>) -> impl Iterator<Item = (Dot, T)> {
+fn totals<T: ReplicaTotal>(of: &DotFun<T>) -> impl Iterator<Item = (Dot, T)> {
     let mut live = of.iter().peekable();
     std::iter::from_fn(move || {
-        let (mut dot, mut tally) = live.next()?;
+        let (mut dot, mut total) = live.next()?;
         while let Some((later, more)) = live.next_if(|(next, _)| next.replica == dot.replica) {
-            (dot, tally) = (later, more);
+            (dot, total) = (later, more);
         }
-        Some((dot, *tally))
+        Some((dot, *total))
     })
 }
 
-fn tally_of<T: ReplicaTotal>(replica: ReplicaId, of: &DotFun<T>) -> T {
+fn total_of<T: ReplicaTotal>(replica: ReplicaId, of: &DotFun<T>) -> T {
     let own = of.iter().rev().find(|(dot, _)| dot.replica == replica);
-    own.map_or_else(T::default, |(_, tally)| *tally)
+    own.map_or_else(T::default, |(_, total)| *total)
 }
 
 fn count<T: ReplicaTotal>(
@@ -93,8 +93,8 @@ fn count<T: ReplicaTotal>(
     write: &mut MutationContext<'_>,
 ) -> Result<Delta<DotFun<T>>, UpdateRefused> {
     let replica = write.replica();
-    let before = tally_of(replica, of);
-    let full = UpdateRefused::CounterFull { counted: before.most(), more: more.most() };
+    let before = total_of(replica, of);
+    let full = UpdateRefused::CounterFull { counted: before.largest(), more: more.largest() };
     let after = before.plus(more).ok_or(full)?;
     of.put(after, write, |dot| dot.replica == replica)
 }
@@ -103,18 +103,18 @@ fn count<T: ReplicaTotal>(
 /// them. All nodes that have left the bucket count as one.
 fn fold<T: ReplicaTotal>(of: &DotFun<T>, tidy: &Tidy<'_>) -> Option<Delta<DotFun<T>>> {
     let mut by_node: BTreeMap<Option<u64>, Vec<(Vec<Dot>, T)>> = BTreeMap::new();
-    for (dot, tally) in tallies(of).filter(|(dot, _)| tidy.departed.contains(&dot.replica)) {
+    for (dot, total) in totals(of).filter(|(dot, _)| tidy.departed.contains(&dot.replica)) {
         // All dots of the replica, of which the last includes the others.
         let of_replica = of.iter().map(|(dot, _)| dot).filter(|one| one.replica == dot.replica);
         let node = Some(dot.replica.node).filter(|_| !tidy.has_left(dot.replica));
         let groups = by_node.entry(node).or_default();
         // Totals whose sum would overflow stay separate.
-        match groups.last_mut().and_then(|group| Some((group.1.plus(tally)?, group))) {
+        match groups.last_mut().and_then(|group| Some((group.1.plus(total)?, group))) {
             Some((sum, group)) => {
                 group.1 = sum;
                 group.0.extend(of_replica);
             }
-            None => groups.push((of_replica.collect(), tally)),
+            None => groups.push((of_replica.collect(), total)),
         }
     }
     let groups = by_node.into_values().flatten().filter(|(dots, _)| dots.len() > 1);
@@ -133,13 +133,13 @@ fn fold<T: ReplicaTotal>(of: &DotFun<T>, tidy: &Tidy<'_>) -> Option<Delta<DotFun
 pub struct GCounter(DotFun<u64>);
 
 impl GCounter {
-    /// The value.
+    /// Returns the value.
     #[must_use]
     pub fn value(&self) -> u128 {
-        tallies(&self.0).map(|(_, total)| u128::from(total)).sum()
+        totals(&self.0).map(|(_, total)| u128::from(total)).sum()
     }
 
-    /// A delta that adds to it.
+    /// Returns a delta that adds to the counter.
     ///
     /// # Errors
     ///
@@ -167,13 +167,13 @@ crdt_type!(GCounter, DotFun<u64>, "g-counter", {
 pub struct PnCounter(DotFun<PnTotal>);
 
 impl PnCounter {
-    /// The value.
+    /// Returns the value.
     #[must_use]
     pub fn value(&self) -> i128 {
-        tallies(&self.0).map(|(_, total)| i128::from(total.up) - i128::from(total.down)).sum()
+        totals(&self.0).map(|(_, total)| i128::from(total.up) - i128::from(total.down)).sum()
     }
 
-    /// A delta that adds to it.
+    /// Returns a delta that adds to the counter.
     ///
     /// # Errors
     ///

@@ -19,7 +19,7 @@ impl DwFlag {
         self.0.is_bottom()
     }
 
-    /// A delta that disables it.
+    /// Returns a delta that disables the flag.
     ///
     /// # Errors
     ///
@@ -28,7 +28,7 @@ impl DwFlag {
         Ok(self.0.put((), write, |_| true)?.map(Self))
     }
 
-    /// A delta that enables it, as far as it is known here to be disabled.
+    /// Returns a delta that enables the flag, as far as it is known here to be disabled.
     #[must_use]
     pub fn enable(&self) -> Delta<Self> {
         self.reset()

@@ -19,7 +19,7 @@ impl EwFlag {
         !self.0.is_bottom()
     }
 
-    /// A delta that enables it.
+    /// Returns a delta that enables the flag.
     ///
     /// # Errors
     ///
@@ -28,7 +28,7 @@ impl EwFlag {
         Ok(self.0.put((), write, |_| true)?.map(Self))
     }
 
-    /// A delta that disables it, as far as it is known here to be enabled.
+    /// Returns a delta that disables the flag, as far as it is known here to be enabled.
     #[must_use]
     pub fn disable(&self) -> Delta<Self> {
         self.reset()

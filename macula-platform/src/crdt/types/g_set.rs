@@ -22,7 +22,7 @@ impl GSet {
         self.0.contains(element)
     }
 
-    /// The elements in order.
+    /// Returns the elements in order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<[u8]>> {
         self.0.iter()
     }

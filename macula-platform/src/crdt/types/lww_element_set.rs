@@ -51,7 +51,8 @@ crdt_type!(ElementRecord, DotFun<Stamped<bool>>, "lww-mark", {
         self.0.latest()
     }
 
-    /// Takes out what lost and every member has seen, and all of it if that is a removal.
+    /// Removes losing writes that every member has seen. Removes all writes if these are stable and
+    /// a removal has won.
     fn tidy(&self, tidy: &Tidy<'_>, _write: &mut MutationContext<'_>) -> Option<Delta<Self>> {
         let is_stable = tidy.stable.includes(&self.dots());
         if is_stable && !self.is_added() && !self.is_bottom() {
@@ -80,7 +81,7 @@ impl LwwElementSet {
         self.0.get(element).is_some_and(ElementRecord::is_added)
     }
 
-    /// The elements in order. Those that were removed and are still remembered are passed over.
+    /// Returns the elements in order. Removed elements that are still stored are skipped.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<[u8]>> {
         self.0.iter().filter(|(_, mark)| mark.is_added()).map(|(element, _)| element)
     }
@@ -104,8 +105,8 @@ impl LwwElementSet {
         self.mark(element, true, write)
     }
 
-    /// A delta that removes an element, and takes back additions elsewhere that are earlier and not
-    /// known here.
+    /// Returns a delta that removes an element, and overrides earlier additions that have not
+    /// arrived yet.
     ///
     /// # Errors
     ///

@@ -42,18 +42,17 @@ impl<V: Payload> Payload for Stamped<V> {
 }
 
 impl<V: Payload> DotFun<Stamped<V>> {
-    /// The write with the greatest stamp: of equal ones that of the greatest replica, and of its the
-    /// last.
+    /// Returns the write with the greatest timestamp. The greater dot breaks ties.
     pub(super) fn winner(&self) -> Option<(Dot, &Stamped<V>)> {
         self.iter().max_by_key(|(dot, stamped)| (stamped.at, *dot))
     }
 
-    /// The latest stamp.
+    /// Returns the latest stamp.
     pub(super) fn latest(&self) -> Option<Timestamp> {
         self.iter().map(|(_, stamped)| stamped.at).max()
     }
 
-    /// A delta that takes out the losers that every member has seen.
+    /// Returns a delta that removes the losing writes that every member has seen.
     pub(super) fn without_losers(&self, tidy: &Tidy<'_>) -> Option<Delta<Self>> {
         let (winner, _) = self.winner()?;
         let losers = self.iter().map(|(dot, _)| dot).filter(|&dot| dot != winner);
@@ -78,7 +77,7 @@ impl<V: Payload> DotFun<Stamped<V>> {
 pub struct LwwRegister(DotFun<Stamped<Arc<[u8]>>>);
 
 impl LwwRegister {
-    /// The value; none if it was never written or was cleared.
+    /// Returns the value, or `None` if it was never written or was cleared.
     #[must_use]
     pub fn get(&self) -> Option<&Arc<[u8]>> {
         self.0.winner().map(|(_, stamped)| &stamped.value)
@@ -92,7 +91,7 @@ impl LwwRegister {
             .map(|(dot, stamped)| ReplicaTimestamp { at: stamped.at, replica: dot.replica })
     }
 
-    /// A delta that writes a value.
+    /// Returns a delta that writes a value.
     ///
     /// # Errors
     ///

@@ -7,8 +7,8 @@ use crate::crdt::store::DotFun;
 use crate::crdt::traits::{Crdt, Delta};
 use crate::crdt::write::MutationContext;
 
-/// A value that each write replaces. Of writes that did not see each other all values are there, until
-/// a write has seen them.
+/// Multi-value register. The values of concurrent writes all stay, until a write that has seen them
+/// replaces them.
 ///
 /// As in Shapiro, Preguiça, Baquero and Zawirski, *A comprehensive study of Convergent and Commutative
 /// Replicated Data Types* (INRIA RR-7506, 2011), section 3.2.2.
@@ -16,8 +16,8 @@ use crate::crdt::write::MutationContext;
 pub struct MvRegister(DotFun<Arc<[u8]>>);
 
 impl MvRegister {
-    /// The values, in the order of their writers. There are none if the register was never written or
-    /// was cleared, and several after concurrent writes.
+    /// Returns the values, in the order of their writers. There are none if the register was never
+    /// written or was cleared, and several after concurrent writes.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &Arc<[u8]>> {
         self.0.iter().map(|(_, value)| value)
     }

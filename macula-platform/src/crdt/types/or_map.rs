@@ -15,8 +15,8 @@ use crate::crdt::limits::{ELEMENT_LEN_CAP, UpdateRefused};
 use crate::crdt::traits::{Crdt, Delta, StateChunk, Tidy};
 use crate::crdt::write::MutationContext;
 
-/// About how many bytes an entry takes beside its key and its value: its pointers and its share of
-/// the map's nodes.
+/// Approximate size of an entry in bytes, without its key and its value: its pointers and its share
+/// of the map's nodes.
 const ENTRY_WEIGHT: usize = 64;
 
 /// Size of the ends of a range in bytes, without their keys.
@@ -50,7 +50,7 @@ enum KeyCoverage {
     Range(Arc<[u8]>, Option<Arc<[u8]>>),
 }
 
-/// A key and all that are greater.
+/// Returns the range of all keys from `key` on.
 const fn from_key(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Included(key), Bound::Unbounded)
 }
@@ -62,7 +62,7 @@ impl<V> Default for OrMap<V> {
 }
 
 impl<V: Crdt> OrMap<V> {
-    /// The value of a key.
+    /// Returns the value of a key.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&V> {
         self.entries.get(key)
@@ -74,7 +74,7 @@ impl<V: Crdt> OrMap<V> {
         self.entries.contains_key(key)
     }
 
-    /// The keys and their values, in the order of the keys.
+    /// Returns the keys and their values, in the order of the keys.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Arc<[u8]>, &V)> {
         self.entries.iter()
     }
@@ -109,7 +109,7 @@ impl<V: Crdt> OrMap<V> {
         let delta = match self.entries.get(&key) {
             Some(value) => change(value, write)?,
             None => {
-                write.limits().check_room(self.entries.len())?;
+                write.limits().check_capacity(self.entries.len())?;
                 change(&V::default(), write)?
             }
         };
@@ -137,13 +137,8 @@ impl<V: Crdt> OrMap<V> {
         ENTRY_WEIGHT + key.len() + value.weight()
     }
 
-    /// Joins the value of one key, and drops it if it comes to nothing.
-    fn join_entry(
-        &mut self,
-        ours: &DotSet,
-        (key, theirs): (&Arc<[u8]>, &V),
-        context: &DotSet,
-    ) -> bool {
+    /// Joins the value of one key, and drops it if it becomes bottom.
+    fn join_entry(&mut self, ours: &DotSet, key: &Arc<[u8]>, theirs: &V, context: &DotSet) -> bool {
         let keeps_bottom = self.extent == KeyCoverage::Part;
         match self.entries.entry(Arc::clone(key)) {
             Entry::Occupied(mut own) => {
@@ -158,17 +153,17 @@ impl<V: Crdt> OrMap<V> {
                 changed
             }
             // Deltas have no dots of keys that they lack, so nothing needs to be joined.
-            Entry::Vacant(free) if keeps_bottom => {
+            Entry::Vacant(vacant) if keeps_bottom => {
                 self.weight += Self::weight_of(key, theirs);
-                free.insert(theirs.clone());
+                vacant.insert(theirs.clone());
                 true
             }
-            Entry::Vacant(free) => {
+            Entry::Vacant(vacant) => {
                 let mut value = V::default();
                 let changed = value.join(ours, theirs, context);
                 if !value.is_bottom() {
                     self.weight += Self::weight_of(key, &value);
-                    free.insert(value);
+                    vacant.insert(value);
                 }
                 changed
             }
@@ -257,13 +252,14 @@ impl<V: Crdt> OrMap<V> {
             from.split_first().map_or((None, from), |(key, rest)| (Some(key), rest));
         let start: &[u8] = start.map_or(&[], |key| key);
         let (key, value) = self.entries.range::<[u8], _>(from_key(start)).next()?;
-        let is_begun = !inside.is_empty() && **key == *start;
-        if !is_begun && Self::weight_of(key, value) <= weight_max {
+        let is_continued = !inside.is_empty() && **key == *start;
+        if !is_continued && Self::weight_of(key, value) <= weight_max {
             return None;
         }
-        let (inside, overhead) = (if is_begun { inside } else { &[] }, ENTRY_WEIGHT + key.len());
+        let (inside, overhead) =
+            (if is_continued { inside } else { &[] }, ENTRY_WEIGHT + key.len());
         let StateChunk { state, next } = value.piece(inside, weight_max.saturating_sub(overhead));
-        if next.is_none() && !is_begun {
+        if next.is_none() && !is_continued {
             return None;
         }
         if **key != *start && self.extent != KeyCoverage::Part {
@@ -272,7 +268,7 @@ impl<V: Crdt> OrMap<V> {
             let state = Self { extent, ..Self::default() };
             return Some(StateChunk { state, next: Some(vec![Arc::clone(key)]) });
         }
-        // After the last piece of this value it goes on with the first key that is greater.
+        // The next greater key follows the last chunk of this value.
         let after: Arc<[u8]> = [key, &[0][..]].concat().into();
         let is_last = self.extent == KeyCoverage::Part
             && self.entries.range::<[u8], _>(from_key(&after)).next().is_none();
@@ -293,7 +289,7 @@ impl<V: Crdt> Crdt for OrMap<V> {
     fn join(&mut self, ours: &DotSet, theirs: &Self, context: &DotSet) -> bool {
         let mut changed = match &theirs.extent {
             KeyCoverage::Part => false,
-            // Nothing has been seen there, so that nothing is gone.
+            // An empty context removes nothing.
             _ if context.is_empty() => false,
             KeyCoverage::Whole => {
                 self.extent = KeyCoverage::Whole;
@@ -304,8 +300,8 @@ impl<V: Crdt> Crdt for OrMap<V> {
                 self.join_absent(ours, theirs, context, (Bound::Included(from), to))
             }
         };
-        for entry in &theirs.entries {
-            changed |= self.join_entry(ours, entry, context);
+        for (key, value) in &theirs.entries {
+            changed |= self.join_entry(ours, key, value, context);
         }
         changed
     }
@@ -369,8 +365,8 @@ impl<V: Crdt> Crdt for OrMap<V> {
         let (mut piece, mut end) = (Self::default(), None);
         for (key, value) in self.entries.range::<[u8], _>(from_key(&start)) {
             let weight = Self::weight_of(key, value);
-            let heavier = piece.weight + weight + RANGE_WEIGHT + start.len() + key.len();
-            if piece.weight > 0 && heavier > weight_max {
+            let next_weight = piece.weight + weight + RANGE_WEIGHT + start.len() + key.len();
+            if piece.weight > 0 && next_weight > weight_max {
                 end = Some(Arc::clone(key));
                 break;
             }

@@ -8,8 +8,8 @@ use crate::crdt::write::MutationContext;
 
 use super::{EwFlag, OrMap};
 
-/// A set where an addition wins over a removal that has not seen it. A removed element leaves nothing
-/// behind.
+/// Observed-remove set: an addition wins over a concurrent removal. A removed element leaves
+/// nothing behind.
 ///
 /// As in Bieniusa et al., *An optimized conflict-free replicated set* (INRIA RR-8083, 2012).
 ///
@@ -25,7 +25,7 @@ use super::{EwFlag, OrMap};
 ///
 /// let added = here.update("lobby", now, |set: &OrSet, write| set.add(*b"ada", write))?;
 /// there.join(&added, now)?;
-/// // Two who do not hear each other: one removes ada, the other adds her once more.
+/// // Concurrently, one replica removes ada, and the other adds her again.
 /// let removed = there.update("lobby", now, |set: &OrSet, _| Ok(set.remove(b"ada")))?;
 /// let again = here.update("lobby", now, |set: &OrSet, write| set.add(*b"ada", write))?;
 /// there.join(&again, now)?;
@@ -44,7 +44,7 @@ impl OrSet {
         self.0.contains(element)
     }
 
-    /// The elements in order.
+    /// Returns the elements in order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<[u8]>> {
         self.0.iter().map(|(element, _)| element)
     }
@@ -75,7 +75,7 @@ impl OrSet {
         Ok(self.0.update(element, write, EwFlag::enable)?.map(Self))
     }
 
-    /// A delta that removes an element, as far as it is known here to be in the set.
+    /// Returns a delta that removes an element, as far as it is known here to be in the set.
     #[must_use]
     pub fn remove(&self, element: &[u8]) -> Delta<Self> {
         self.0.remove(element).map(Self)

@@ -18,9 +18,9 @@ const KEYS: [&[u8]; 2] = [&[0], &[1]];
 /// Encoded size in bytes of the keys and their number.
 const KEYS_WEIGHT: usize = 8;
 
-/// Two values of two types that are changed and removed together: what a record is made of.
+/// Two values of two types that are changed and removed together. Records are composed of pairs.
 ///
-/// It is a map of two keys in all that is seen from outside.
+/// A pair is encoded and joined as a map with two keys.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Pair<A, B> {
     first: A,
@@ -31,13 +31,13 @@ pub struct Pair<A, B> {
 }
 
 impl<A: Crdt, B: Crdt> Pair<A, B> {
-    /// The first value.
+    /// Returns the first value.
     #[must_use]
     pub const fn first(&self) -> &A {
         &self.first
     }
 
-    /// The second value.
+    /// Returns the second value.
     #[must_use]
     pub const fn second(&self) -> &B {
         &self.second

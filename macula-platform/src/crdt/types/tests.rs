@@ -68,14 +68,14 @@ fn clock_one_hour_ahead_wins_only_concurrent_writes() {
 #[test]
 fn register_converges_when_clock_jumps() {
     let (mut jumps, mut right) = (bucket(1), bucket(2));
-    let mut told = Vec::new();
+    let mut deltas = Vec::new();
     for (count, now) in (0..).zip([NOW, NOW + HOUR, NOW, NOW - HOUR, NOW + HOUR, NOW]) {
-        told.push(set(&mut jumps, &[count], now));
+        deltas.push(set(&mut jumps, &[count], now));
         assert_eq!(read(&jumps), [count]);
-        told.push(set(&mut right, &[100 + count], NOW));
+        deltas.push(set(&mut right, &[100 + count], NOW));
     }
     assert_eq!(jumps.stamps().set_back(), 3);
-    for delta in told.iter().rev() {
+    for delta in deltas.iter().rev() {
         jumps.join(delta, NOW).unwrap();
         right.join(delta, NOW).unwrap();
     }
@@ -190,12 +190,13 @@ fn foreign(changes: &[KeyDelta]) -> Vec<KeyDelta> {
 /// Returns changes by three incarnations of node 1 and one of node 2, each of which has counted.
 fn counted() -> (Vec<KeyDelta>, [ReplicaId; 4]) {
     let first = replica(1);
-    let lives =
+    let incarnations =
         [first, first.next_incarnation(), first.next_incarnation().next_incarnation(), replica(2)];
-    let mut told = Vec::new();
-    for (life, up, down) in [(0, 5, 1), (1, 700, 2), (2, 1, 3), (3, 4, 2)] {
+    let mut deltas = Vec::new();
+    for (incarnation, up, down) in [(0, 5, 1), (1, 700, 2), (2, 1, 3), (3, 4, 2)] {
         let kinds = Arc::new(Kinds::default().with::<Scores>());
-        let mut bucket = Bucket::new(lives[life], Limits::default()).unwrap().with_kinds(kinds);
+        let mut bucket =
+            Bucket::new(incarnations[incarnation], Limits::default()).unwrap().with_kinds(kinds);
         for (key, up, down) in [(b"a", up, 0), (b"b", 0, down)] {
             let change = bucket.update("key", NOW, |scores: &Scores, write| {
                 let changed = scores.0.update(*key, write, |score, write| match up {
@@ -204,14 +205,14 @@ fn counted() -> (Vec<KeyDelta>, [ReplicaId; 4]) {
                 });
                 Ok(changed?.map(Scores))
             });
-            told.push(change.unwrap());
+            deltas.push(change.unwrap());
         }
     }
-    (told, lives)
+    (deltas, incarnations)
 }
 
-fn told_all(mut bucket: Bucket, told: &[KeyDelta]) -> Bucket {
-    told.iter().for_each(|delta| assert!(bucket.join(delta, NOW).is_ok()));
+fn join_all(mut bucket: Bucket, deltas: &[KeyDelta]) -> Bucket {
+    deltas.iter().for_each(|delta| assert!(bucket.join(delta, NOW).is_ok()));
     bucket
 }
 
@@ -222,59 +223,59 @@ fn values(bucket: &Bucket) -> Vec<i128> {
 
 #[test]
 fn counts_of_earlier_incarnations_are_merged_exactly_once() {
-    let (told, lives) = counted();
-    let (mut one, mut two) = (told_all(knowing(3), &told), told_all(knowing(4), &told));
-    let third = told_all(bucket(5), &foreign(&told));
+    let (deltas, incarnations) = counted();
+    let (mut one, mut two) = (join_all(knowing(3), &deltas), join_all(knowing(4), &deltas));
+    let third = join_all(bucket(5), &foreign(&deltas));
     let stable = one.context().clone();
     // The second replica knows of one more departed incarnation.
-    let of_one = tidied(&mut one, &stable, &lives[..2]);
-    let of_two = tidied(&mut two, &stable, &lives[..3]);
+    let of_one = tidied(&mut one, &stable, &incarnations[..2]);
+    let of_two = tidied(&mut two, &stable, &incarnations[..3]);
     assert_eq!((values(&one), values(&two)), (vec![710, -8], vec![710, -8]));
-    let mut one = told_all(one, &of_two);
-    let two = told_all(two, &of_one);
+    let mut one = join_all(one, &of_two);
+    let two = join_all(two, &of_one);
     assert!(equal(&one, &two));
     assert_eq!(values(&one), [710, -8]);
     let scores = one.read::<Scores>("key").unwrap().unwrap();
-    assert!(scores.dots().replicas().eq([lives[2], lives[3]]));
+    assert!(scores.dots().replicas().eq([incarnations[2], incarnations[3]]));
     for (first, then) in [(&of_one, &of_two), (&of_two, &of_one)] {
-        let mut third = told_all(third.clone(), &foreign(first));
-        third = told_all(third, &foreign(then));
+        let mut third = join_all(third.clone(), &foreign(first));
+        third = join_all(third, &foreign(then));
         assert_eq!(third.summary(), one.summary());
     }
-    assert_eq!(tidied(&mut one, &stable, &lives[..3]), []);
+    assert_eq!(tidied(&mut one, &stable, &incarnations[..3]), []);
 }
 
 #[test]
 fn counts_that_would_overflow_stay_separate_and_block_no_other_merge() {
     let mut all = bucket(9);
-    let mut lives = Vec::new();
+    let mut incarnations = Vec::new();
     for (node, counts) in [(1, [u64::MAX, 1, 2]), (2, [3, 4, 5])] {
-        let mut life = replica(node);
+        let mut incarnation = replica(node);
         for count in counts {
-            let mut bucket = Bucket::new(life, Limits::default()).unwrap();
+            let mut bucket = Bucket::new(incarnation, Limits::default()).unwrap();
             let more = |at: &GCounter, write: &mut MutationContext<'_>| at.increment(count, write);
             all.join(&bucket.update("key", NOW, more).unwrap(), NOW).unwrap();
-            lives.push(life);
-            life = life.next_incarnation();
+            incarnations.push(incarnation);
+            incarnation = incarnation.next_incarnation();
         }
     }
     let value = |bucket: &Bucket| bucket.read::<GCounter>("key").unwrap().unwrap().value();
     let (before, stable) = (value(&all), all.context().clone());
-    tidied(&mut all, &stable, &lives);
+    tidied(&mut all, &stable, &incarnations);
     let left = all.read::<GCounter>("key").unwrap().unwrap().dots();
-    assert!(left.replicas().eq([lives[0], lives[2], lives[5]]), "{left:?}");
-    assert_eq!((value(&all), tidied(&mut all, &stable, &lives)), (before, vec![]));
+    assert!(left.replicas().eq([incarnations[0], incarnations[2], incarnations[5]]), "{left:?}");
+    assert_eq!((value(&all), tidied(&mut all, &stable, &incarnations)), (before, vec![]));
 }
 
 #[test]
 fn removal_covers_concurrently_merged_counts() {
-    let (told, lives) = counted();
-    let (mut one, mut two) = (told_all(knowing(3), &told), told_all(knowing(4), &told));
+    let (deltas, incarnations) = counted();
+    let (mut one, mut two) = (join_all(knowing(3), &deltas), join_all(knowing(4), &deltas));
     let stable = one.context().clone();
-    let folded = tidied(&mut one, &stable, &lives[..3]);
+    let folded = tidied(&mut one, &stable, &incarnations[..3]);
     let removed = two.remove("key").unwrap();
-    let one = told_all(one, &removed);
-    let two = told_all(two, &folded);
+    let one = join_all(one, &removed);
+    let two = join_all(two, &folded);
     assert!(equal(&one, &two));
     assert_eq!(values(&one), []);
 }

@@ -22,13 +22,13 @@ impl CrdtEntry {
         Self { state, digest: OnceLock::new(), counted: false }
     }
 
-    /// The state.
+    /// Returns the state.
     #[must_use]
     pub const fn state(&self) -> &State {
         &self.state
     }
 
-    /// The hash of kind and state, which is remembered until the state changes.
+    /// Returns the hash of kind and state, which is cached until the state changes.
     #[must_use]
     pub fn digest(&self) -> StateDigest {
         *self.digest.get_or_init(|| self.state.digest())

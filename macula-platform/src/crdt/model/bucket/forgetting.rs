@@ -20,7 +20,7 @@ impl Bucket {
         for &(replica, last) in departed {
             dead.insert_span(Dot { replica, counter: 1 }, last);
         }
-        let changed = self.keep(|dot| !dead.contains(dot));
+        let changed = self.retain_dots(|dot| !dead.contains(dot));
         for &(replica, _) in departed {
             self.context.forget(replica);
         }
@@ -44,7 +44,7 @@ impl Bucket {
             live.join(&entry.state.dots());
             dropped.join(&dots_where(entry, &|dot| !stays(dot)));
         }
-        own.keep(stays);
+        own.retain_dots(stays);
         let of_node = self.context.of_node(node);
         own.context = of_node.minus(&dropped);
         (own, self.context.minus(&of_node).minus(&live))
@@ -67,10 +67,10 @@ impl Bucket {
         live
     }
 
-    /// Removes live dots of which `stays` is not true. Gives the keys that changed.
-    fn keep(&mut self, stays: impl Fn(Dot) -> bool) -> Vec<Arc<str>> {
+    /// Removes the live dots for which `stays` is false. Returns the keys that changed.
+    fn retain_dots(&mut self, stays: impl Fn(Dot) -> bool) -> Vec<Arc<str>> {
         let mut changed = Vec::new();
-        let mut kept = Slots::new();
+        let mut retained = Slots::new();
         self.weight = 0;
         for (key, mut slot) in std::mem::take(&mut self.slots) {
             for entry in &mut slot {
@@ -89,10 +89,10 @@ impl Bucket {
             slot.retain(|entry| !entry.state.is_bottom());
             self.weight += slot.iter().map(|entry| weight_of(&key, &entry.state)).sum::<usize>();
             if !slot.is_empty() {
-                kept.insert(key, slot);
+                retained.insert(key, slot);
             }
         }
-        self.slots = kept;
+        self.slots = retained;
         changed
     }
 }

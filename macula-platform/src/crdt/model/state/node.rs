@@ -45,7 +45,7 @@ impl UntypedState {
         }
     }
 
-    /// Bottom of the same shape.
+    /// Returns bottom of the same shape.
     fn emptied(&self) -> Self {
         match self {
             Self::Bottom => Self::Bottom,

@@ -14,27 +14,27 @@ use crate::crdt::replication::message::{KeyStates, Message, SymbolRange};
 use crate::crdt::replication::peer::CrdtPeerState;
 use crate::crdt::replication::replica::{Replica, Timer};
 
-/// Number of symbols in the first request, and maximum per request.
-const SYMBOLS: (u64, u64) = (32, 32_768);
+/// Minimum and maximum number of symbols per request.
+const REQUEST_SYMBOLS_MIN: u64 = 32;
+const REQUEST_SYMBOLS_MAX: u64 = 32_768;
 
-/// Interval of sessions that compare all states though both sides have seen the same, in sessions
-/// that no known difference causes.
-const WHOLE_EVERY: u64 = 8;
+/// Number of periodic sessions of which one compares all states, even if the summaries are equal.
+const FORCED_SYNC_INTERVAL: u64 = 8;
 
 /// Maximum delay before another attempt if a session was not possible, in milliseconds.
-const AGAIN_MS: u64 = 150;
+const RETRY_DELAY_MS_MAX: u64 = 150;
 
 /// Returns the number of dots.
-fn dots(context: &DotSet) -> u64 {
+fn dot_count(context: &DotSet) -> u64 {
     context.spans().fold(0, |sum: u64, (first, last)| {
         sum.saturating_add(last.saturating_sub(first.counter).saturating_add(1))
     })
 }
 
 impl Replica {
-    /// Schedules an anti-entropy session after a random delay of at most `within_ms`.
-    pub(crate) fn sync_soon(&mut self, now: Instant, within_ms: u64) {
-        let soon = now + Config::ms(self.rng.gen_range(within_ms + 1));
+    /// Schedules an anti-entropy session after a random delay of at most `delay_ms_max`.
+    pub(crate) fn sync_soon(&mut self, now: Instant, delay_ms_max: u64) {
+        let soon = now + Config::ms(self.rng.gen_range(delay_ms_max + 1));
         if self.timers.get(Timer::Sync).is_none_or(|at| at > soon) {
             self.timers.set(Timer::Sync, soon);
         }
@@ -48,7 +48,7 @@ impl Replica {
             return;
         }
         if self.active_response().is_some() {
-            return self.sync_soon(now, AGAIN_MS);
+            return self.sync_soon(now, RETRY_DELAY_MS_MAX);
         }
         let is_due = *self.sync_at.get_or_insert(now) <= now;
         let needs_sync = self.peers.iter().filter(|(_, peer)| peer.is_due(now));
@@ -68,11 +68,12 @@ impl Replica {
             return self.plan_sync();
         };
         self.syncs += u64::from(!has_cause);
-        let whole = !has_cause && self.syncs.is_multiple_of(WHOLE_EVERY);
-        let (session, number) = (self.rng.next_u64(), self.buffer.seal());
-        self.initiated = Some(SyncInitiator::new(peer, session, whole, number));
+        let is_forced = !has_cause && self.syncs.is_multiple_of(FORCED_SYNC_INTERVAL);
+        let session = self.rng.next_u64();
+        let number = self.buffer.seal();
+        self.initiated = Some(SyncInitiator::new(peer, session, is_forced, number));
         self.request_step(now);
-        self.ask_about_remembered(peer);
+        self.request_member_table(peer);
     }
 
     /// Schedules the next session: one that no known difference causes, or one with a member that
@@ -113,13 +114,13 @@ impl Replica {
         }
     }
 
-    fn finish_sync(&mut self, now: Instant, good: bool) {
+    fn finish_sync(&mut self, now: Instant, success: bool) {
         let Some(session) = self.initiated.take() else { return };
         self.timers.clear(Timer::SyncStep);
-        let finished = if good { &mut self.stats.compared } else { &mut self.stats.given_up };
+        let finished = if success { &mut self.stats.compared } else { &mut self.stats.given_up };
         *finished += 1;
         if let Some(peer) = self.peers.get_mut(&session.peer) {
-            if good {
+            if success {
                 peer.set_synced();
             } else {
                 peer.needs_sync = true;
@@ -127,20 +128,23 @@ impl Replica {
         }
         self.pending.stale = true;
         if self.peers.values().any(|peer| peer.is_due(now)) {
-            self.sync_soon(now, if good && self.is_sync_awaited() { 0 } else { AGAIN_MS });
+            self.sync_soon(
+                now,
+                if success && self.is_sync_awaited() { 0 } else { RETRY_DELAY_MS_MAX },
+            );
         } else {
             self.plan_sync();
         }
-        self.take_deferred(now);
-        if good {
+        self.replay_deferred(now);
+        if success {
             self.catches_up_until = None;
-            self.remove_again(now);
+            self.repeat_removals(now);
         }
     }
 
     /// Aborts the session because one side has no capacity for the other's data. Retries become
     /// less and less frequent.
-    fn sync_refused(&mut self, now: Instant) {
+    fn on_sync_refused(&mut self, now: Instant) {
         let pause_max = Config::ms(self.config.sync_ms);
         let peer = self.initiated.as_ref().map(|session| session.peer);
         if let Some(peer) = peer.and_then(|peer| self.peers.get_mut(&peer)) {
@@ -151,13 +155,13 @@ impl Replica {
 
     /// Cancels a local session that was only requested, if a peer with a smaller id requests one.
     /// Returns `true` if no local session is left.
-    pub(super) fn yields(&mut self, now: Instant, to: u64) -> bool {
+    pub(super) fn yield_session(&mut self, now: Instant, to: u64) -> bool {
         let Some(session) = &self.initiated else { return true };
         let yields = session.is_open() && to < self.node;
         if yields {
             self.initiated = None;
             self.timers.clear(Timer::SyncStep);
-            self.sync_soon(now, AGAIN_MS);
+            self.sync_soon(now, RETRY_DELAY_MS_MAX);
         }
         yields
     }
@@ -170,54 +174,56 @@ impl Replica {
 
     /// Ends sessions with a node that has restarted, since it may lack what it had reported before.
     pub(crate) fn end_sessions_with(&mut self, now: Instant, node: u64) {
-        self.responding.retain(|(from, _), _| *from != node);
+        self.responding.retain(|id, _| id.peer != node);
         self.deferred.retain(|(from, _, _)| *from != node);
         if self.initiated.as_ref().is_some_and(|session| session.peer == node) {
             self.finish_sync(now, false);
         } else {
-            self.take_deferred(now);
+            self.replay_deferred(now);
         }
     }
 
     /// Handles a message that belongs to a session.
-    pub(crate) fn sync_message(&mut self, now: Instant, from: u64, message: Message) {
+    pub(crate) fn on_sync_message(&mut self, now: Instant, from: u64, message: Message) {
         let is_own = |session| {
             self.initiated.as_ref().is_some_and(|own| own.peer == from && own.session == session)
         };
         match message {
-            Message::Equal { session } if is_own(session) => self.equal(now),
-            Message::Close { session, refused: true } if is_own(session) => self.sync_refused(now),
+            Message::Equal { session } if is_own(session) => self.on_equal(now),
+            Message::Close { session, refused: true } if is_own(session) => {
+                self.on_sync_refused(now);
+            }
             Message::Close { session, .. } if is_own(session) => self.finish_sync(now, false),
             Message::Begin { session, context, keys, pages } if is_own(session) => {
-                self.begun(now, context, (keys, pages));
+                self.on_begin(now, context, keys, pages);
             }
             Message::Symbols { session, symbols } if is_own(session) => {
                 self.decode_symbols(now, &symbols);
             }
             Message::Slots { session, first, slots } if is_own(session) => {
-                self.fetched(now, first, &slots);
+                self.on_fetched(now, first, &slots);
             }
             Message::Paged { session, after, slots, last } if is_own(session) => {
-                self.paged(now, after, (&slots, last));
+                self.on_page(now, after, &slots, last);
             }
             Message::Want { session, ids } if is_own(session) => {
                 self.send_offered(now, session, &ids);
             }
-            Message::Done { session, good } if is_own(session) => self.done(now, good),
+            Message::Done { session, success } if is_own(session) => self.on_done(now, success),
             other => self.respond(now, from, other),
         }
     }
 
-    fn equal(&mut self, now: Instant) {
+    fn on_equal(&mut self, now: Instant) {
         let session = self.initiated.as_ref().filter(|session| session.is_open());
         let Some((peer, number)) = session.map(|session| (session.peer, session.number)) else {
             return;
         };
-        self.has_all_to(now, peer, number);
+        self.mark_synced_to(now, peer, number);
         self.finish_sync(now, true);
     }
 
-    fn begun(&mut self, now: Instant, theirs: DotSet, (keys, pages): (u64, bool)) {
+    fn on_begin(&mut self, now: Instant, theirs: DotSet, keys: u64, pages: bool) {
         let session = self.initiated.as_mut().filter(|session| session.is_open());
         let Some(session) = session else { return };
         session.theirs = theirs;
@@ -232,10 +238,14 @@ impl Replica {
         session.snapshot = KeyHashIndex::of(&self.bucket, session.session);
         session.decoder = SymbolDecoder::new(session.snapshot.sketch());
         let (ours, theirs) = (&session.ours, &session.theirs);
-        let differing = dots(&ours.minus(theirs)).saturating_add(dots(&theirs.minus(ours)));
+        let differing =
+            dot_count(&ours.minus(theirs)).saturating_add(dot_count(&theirs.minus(ours)));
         let keys = keys.saturating_add(count(self.bucket.len()));
         let to = differing.min(keys).saturating_mul(11) / 8;
-        self.proceed(now, SyncStep::Decode { to: to.clamp(SYMBOLS.0, SYMBOLS.1) });
+        self.proceed(
+            now,
+            SyncStep::Decode { to: to.clamp(REQUEST_SYMBOLS_MIN, REQUEST_SYMBOLS_MAX) },
+        );
     }
 
     fn decode_symbols(&mut self, now: Instant, range: &SymbolRange) {
@@ -249,7 +259,7 @@ impl Replica {
         session.decoder.take(&range.symbols);
         let len = count(session.decoder.len());
         if !session.decoder.is_done() {
-            let to = len + (len / 8).clamp(SYMBOLS.0, SYMBOLS.1);
+            let to = len + (len / 8).clamp(REQUEST_SYMBOLS_MIN, REQUEST_SYMBOLS_MAX);
             return self.proceed(now, SyncStep::Decode { to });
         }
         let (theirs, ours) = session.decoder.found();
@@ -277,7 +287,7 @@ impl Replica {
         for (key, id) in std::mem::take(&mut session.only_ours) {
             let absent = KeyStates { key: Arc::clone(&key), states: Vec::new() };
             if self.join_states(now, &absent, &theirs).is_err() {
-                return self.sync_refused(now);
+                return self.on_sync_refused(now);
             }
             let is_left = !self.bucket.slot(&key).is_empty();
             if let Some(session) = self.initiated.as_mut().filter(|_| is_left) {
@@ -287,15 +297,15 @@ impl Replica {
         self.proceed(now, SyncStep::Offer);
     }
 
-    fn fetched(&mut self, now: Instant, first: u64, slots: &[KeyStates]) {
+    fn on_fetched(&mut self, now: Instant, first: u64, slots: &[KeyStates]) {
         let Some(session) = self.initiated.as_mut() else { return };
         if !matches!(session.step, SyncStep::Fetch) {
             return;
         }
-        let Some(ids) = session.wanted.answered(first, slots.len()) else { return };
+        let Some(ids) = session.wanted.take_answered(first, slots.len()) else { return };
         let theirs = session.theirs.clone();
         if self.join_received(now, slots.iter().take(ids.len()), &theirs).is_err() {
-            return self.sync_refused(now);
+            return self.on_sync_refused(now);
         }
         let Some(session) = self.initiated.as_mut() else { return };
         for (id, found) in ids.into_iter().zip(slots) {
@@ -320,28 +330,23 @@ impl Replica {
         }
     }
 
-    fn done(&mut self, now: Instant, good: bool) {
+    fn on_done(&mut self, now: Instant, success: bool) {
         let session = self.initiated.as_mut();
         let Some(session) = session.filter(|own| matches!(own.step, SyncStep::Offer)) else {
             return;
         };
         let (peer, number) = (session.peer, session.number);
-        if good {
+        if success {
             let theirs = std::mem::take(&mut session.theirs);
             self.claim(&theirs);
-            self.has_all_to(now, peer, number);
+            self.mark_synced_to(now, peer, number);
         }
-        self.finish_sync(now, good);
+        self.finish_sync(now, success);
     }
 
-    fn paged(
-        &mut self,
-        now: Instant,
-        after: Option<Arc<str>>,
-        (slots, last): (&[KeyStates], bool),
-    ) {
+    fn on_page(&mut self, now: Instant, after: Option<Arc<str>>, slots: &[KeyStates], last: bool) {
         let Some(session) = self.initiated.as_ref() else { return };
-        let is_next = matches!(&session.step, SyncStep::Page(asked) if *asked == after);
+        let is_next = matches!(&session.step, SyncStep::Page(requested) if *requested == after);
         if !is_next || (slots.is_empty() && !last) {
             return;
         }
@@ -355,7 +360,7 @@ impl Replica {
             .map(|key| KeyStates { key, states: Vec::new() })
             .collect();
         if self.join_received(now, slots.iter().chain(&absent), &theirs).is_err() {
-            return self.sync_refused(now);
+            return self.on_sync_refused(now);
         }
         if end.is_some() {
             return self.proceed(now, SyncStep::Page(end));
@@ -365,7 +370,7 @@ impl Replica {
         // Paging does not send the peer what it lacks.
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.needs_sync = true;
-            self.sync_soon(now, AGAIN_MS);
+            self.sync_soon(now, RETRY_DELAY_MS_MAX);
         }
     }
 }

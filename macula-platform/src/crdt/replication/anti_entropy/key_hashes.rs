@@ -7,7 +7,7 @@ use super::riblt::Sketch;
 use crate::crdt::bucket::Bucket;
 use crate::crdt::codec::hash;
 
-/// A key with all of its states, as a hash in two parts.
+/// Hash of a key with all of its states, in two parts.
 #[derive(Debug, Clone)]
 struct KeyHash {
     id: u64,
@@ -57,7 +57,7 @@ impl KeyHashIndex {
         Sketch::of(self.items.iter().map(|item| item.id))
     }
 
-    /// The key of an id, and the rest of the hash.
+    /// Returns the key of an id, and the rest of the hash.
     pub(super) fn find(&self, id: u64) -> Option<(&Arc<str>, u64)> {
         let at = self.items.binary_search_by_key(&id, |item| item.id).ok()?;
         self.items.get(at).map(|item| (&item.key, item.rest))

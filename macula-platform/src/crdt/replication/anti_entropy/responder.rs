@@ -1,4 +1,4 @@
-//! Anti-entropy on the side that answers.
+//! Anti-entropy on the side that responds.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, Range};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::key_hashes::KeyHashIndex;
-use super::session::{SyncOffer, SyncResponder, WantedKeys};
+use super::session::{SyncOffer, SyncResponder, SyncSessionId, WantedKeys};
 use crate::crdt::codec::count;
 use crate::crdt::config::Config;
 use crate::crdt::context::DotSet;
@@ -14,57 +14,61 @@ use crate::crdt::replication::message::{KeyStates, Message, SymbolRange};
 use crate::crdt::replication::replica::{Replica, Timer};
 
 /// Divisor of the key count. A peer with fewer keys than the quotient requests all of them.
-const FEW: u64 = 4;
+const PAGING_DIVISOR: u64 = 4;
 
 /// Maximum number of symbols: a multiple of the number of keys, and a constant that is added.
-const SYMBOLS_MAX: (u64, u64) = (4, 4_096);
+const SYMBOLS_PER_KEY_MAX: u64 = 4;
+const SYMBOLS_EXTRA_MAX: u64 = 4_096;
 
 impl Replica {
     /// Handles a message of a session that the peer has started.
     pub(super) fn respond(&mut self, now: Instant, from: u64, message: Message) {
+        let id = |session| SyncSessionId { peer: from, session };
         match message {
-            Message::Open { session, keys, summary, whole } => {
-                self.opened(now, (from, session), keys, (summary, whole));
+            Message::Open { session, keys, summary, is_forced } => {
+                self.on_open(now, id(session), keys, summary, is_forced);
             }
             Message::More { session, from: start, to, context } => {
-                self.send_symbols(now, (from, session), start..to, context);
+                self.send_symbols(now, id(session), start..to, context);
             }
-            Message::Want { session, ids } => self.send_requested(now, (from, session), &ids),
-            Message::Page { session, after } => self.send_page(now, (from, session), after),
+            Message::Want { session, ids } => self.send_requested(now, id(session), &ids),
+            Message::Page { session, after } => self.send_page(now, id(session), after),
             Message::Offer { session, common, ids } => {
-                self.offered(now, (from, session), common, ids);
+                self.on_offer(now, id(session), common, ids);
             }
             Message::Slots { session, first, slots } => {
-                self.offer_received(now, (from, session), first, &slots);
+                self.on_offered_states(now, id(session), first, &slots);
             }
             // Other messages belong to a session that was aborted.
             _ => {}
         }
     }
 
-    fn opened(
+    fn on_open(
         &mut self,
         now: Instant,
-        (from, session): (u64, u64),
+        id: SyncSessionId,
         keys: u64,
-        (summary, whole): (u64, bool),
+        summary: u64,
+        is_forced: bool,
     ) {
-        if !whole && summary == self.summary() {
+        if !is_forced && summary == self.summary() {
             let number = self.buffer.seal();
-            self.has_all_to(now, from, number);
-            if let Some(peer) = self.peers.get_mut(&from) {
+            self.mark_synced_to(now, id.peer, number);
+            if let Some(peer) = self.peers.get_mut(&id.peer) {
                 peer.set_synced();
             }
-            return self.send(from, &Message::Equal { session });
+            return self.send(id.peer, &Message::Equal { session: id.session });
         }
-        if !self.responding.contains_key(&(from, session)) {
+        if !self.responding.contains_key(&id) {
             // A peer has one session with this replica at a time.
-            self.responding.retain(|(node, _), _| *node != from);
+            self.responding.retain(|other, _| other.peer != id.peer);
             let ours = count(self.bucket.len());
-            let pages = keys.saturating_mul(FEW) < ours;
-            let is_busy = !pages && (self.active_response().is_some() || !self.yields(now, from));
+            let pages = keys.saturating_mul(PAGING_DIVISOR) < ours;
+            let is_busy =
+                !pages && (self.active_response().is_some() || !self.yield_session(now, id.peer));
             if is_busy || self.responding.len() >= self.config.sessions_max {
-                return self.send(from, &Message::Close { session, refused: false });
+                return self.send(id.peer, &Message::Close { session: id.session, refused: false });
             }
             let response = SyncResponder {
                 last_message_at: now,
@@ -77,24 +81,24 @@ impl Replica {
                 requested: BTreeSet::new(),
                 offer: None,
             };
-            self.responding.insert((from, session), response);
+            self.responding.insert(id, response);
         }
-        if let Some(own) = self.response(now, (from, session)) {
+        if let Some(own) = self.refresh_session(now, id) {
             let (keys, pages, context) = (own.keys, own.pages, own.context.clone());
-            self.send(from, &Message::Begin { session, context, keys, pages });
+            self.send(id.peer, &Message::Begin { session: id.session, context, keys, pages });
         }
     }
 
     /// Returns a session and extends its timeout. If there is none, asks the peer to end it too.
-    fn response(&mut self, now: Instant, at: (u64, u64)) -> Option<&mut SyncResponder> {
-        if !self.responding.contains_key(&at) {
-            self.send(at.0, &Message::Close { session: at.1, refused: false });
+    fn refresh_session(&mut self, now: Instant, id: SyncSessionId) -> Option<&mut SyncResponder> {
+        if !self.responding.contains_key(&id) {
+            self.send(id.peer, &Message::Close { session: id.session, refused: false });
             return None;
         }
         if self.timers.get(Timer::SyncSessions).is_none() {
             self.timers.set(Timer::SyncSessions, now + self.idle_timeout());
         }
-        let session = self.responding.get_mut(&at)?;
+        let session = self.responding.get_mut(&id)?;
         session.last_message_at = now;
         Some(session)
     }
@@ -104,10 +108,10 @@ impl Replica {
         Config::ms(self.config.step_ms) * (self.config.step_tries_max + 1)
     }
 
-    fn abort(&mut self, now: Instant, (from, session): (u64, u64), refused: bool) {
-        self.responding.remove(&(from, session));
-        self.send(from, &Message::Close { session, refused });
-        self.take_deferred(now);
+    fn abort(&mut self, now: Instant, id: SyncSessionId, refused: bool) {
+        self.responding.remove(&id);
+        self.send(id.peer, &Message::Close { session: id.session, refused });
+        self.replay_deferred(now);
     }
 
     /// Drops sessions that have timed out.
@@ -117,20 +121,20 @@ impl Replica {
         if let Some(first) = self.responding.values().map(|one| one.last_message_at).min() {
             self.timers.set(Timer::SyncSessions, first + timeout);
         }
-        self.take_deferred(now);
+        self.replay_deferred(now);
     }
 
     fn send_symbols(
         &mut self,
         now: Instant,
-        at: (u64, u64),
+        id: SyncSessionId,
         range: Range<u64>,
         theirs: Option<DotSet>,
     ) {
-        if self.response(now, at).is_none() {
+        if self.refresh_session(now, id).is_none() {
             return;
         }
-        let Some(own) = self.responding.get_mut(&at) else { return };
+        let Some(own) = self.responding.get_mut(&id) else { return };
         if own.offer.is_some() || (own.snapshot.is_none() && theirs.is_none()) {
             return;
         }
@@ -140,44 +144,45 @@ impl Replica {
         let bucket = &self.bucket;
         let (_, sketch) = own.snapshot.get_or_insert_with(|| {
             own.keys = count(bucket.len());
-            let snapshot = KeyHashIndex::of(bucket, at.1);
+            let snapshot = KeyHashIndex::of(bucket, id.session);
             let sketch = snapshot.sketch();
             (snapshot, sketch)
         });
-        let (from, keys) = (range.start, own.keys);
-        let symbols_max = keys.saturating_mul(SYMBOLS_MAX.0) + SYMBOLS_MAX.1;
+        let keys = own.keys;
+        let symbols_max = keys.saturating_mul(SYMBOLS_PER_KEY_MAX) + SYMBOLS_EXTRA_MAX;
         let bounds = (usize::try_from(range.start), usize::try_from(range.end));
         let (Ok(start), Ok(end)) = bounds else { return };
-        if start >= end || range.end > symbols_max.saturating_add(SYMBOLS_MAX.1) {
-            return self.abort(now, at, false);
+        if start >= end || range.end > symbols_max.saturating_add(SYMBOLS_EXTRA_MAX) {
+            return self.abort(now, id, false);
         }
-        let symbols = SymbolRange { from, keys, symbols: sketch.symbols(start..end).to_vec() };
-        self.send(at.0, &Message::Symbols { session: at.1, symbols });
+        let symbols =
+            SymbolRange { from: range.start, keys, symbols: sketch.symbols(start..end).to_vec() };
+        self.send(id.peer, &Message::Symbols { session: id.session, symbols });
     }
 
-    fn send_requested(&mut self, now: Instant, (from, session): (u64, u64), ids: &[u64]) {
-        let Some(own) = self.response(now, (from, session)) else { return };
+    fn send_requested(&mut self, now: Instant, id: SyncSessionId, ids: &[u64]) {
+        let Some(own) = self.refresh_session(now, id) else { return };
         if own.offer.is_some() {
             // Repeated request that was already answered.
             return;
         }
         let snapshot = own.snapshot.as_ref().map(|(snapshot, _)| snapshot);
-        let found = |id: &u64| Some(Arc::clone(snapshot?.find(*id)?.0));
+        let found = |key_id: &u64| Some(Arc::clone(snapshot?.find(*key_id)?.0));
         let keys: Option<Vec<Arc<str>>> = ids.iter().map(found).collect();
         let (Some(keys), Some(&first)) = (keys, ids.first()) else {
-            return self.abort(now, (from, session), false);
+            return self.abort(now, id, false);
         };
         own.requested.extend(ids);
         let slots = self.states_of(keys.into_iter());
-        self.send(from, &Message::Slots { session, first, slots });
+        self.send(id.peer, &Message::Slots { session: id.session, first, slots });
     }
 
-    fn send_page(&mut self, now: Instant, (from, session): (u64, u64), after: Option<Arc<str>>) {
-        if self.response(now, (from, session)).is_none() {
+    fn send_page(&mut self, now: Instant, id: SyncSessionId, after: Option<Arc<str>>) {
+        if self.refresh_session(now, id).is_none() {
             return;
         }
         let (slots, last) = self.page_after(after.as_deref());
-        self.send(from, &Message::Paged { session, after, slots, last });
+        self.send(id.peer, &Message::Paged { session: id.session, after, slots, last });
     }
 
     /// Returns the states after a key, and whether they are the last.
@@ -190,50 +195,57 @@ impl Replica {
     }
 
     /// Handles an offer: the peer has joined all that it lacked, and lists what is missing here.
-    fn offered(&mut self, now: Instant, (from, session): (u64, u64), common: u64, ids: Vec<u64>) {
-        let Some(own) = self.response(now, (from, session)) else { return };
+    fn on_offer(&mut self, now: Instant, id: SyncSessionId, common: u64, ids: Vec<u64>) {
+        let Some(own) = self.refresh_session(now, id) else { return };
         if own.offer.is_none() {
             let Some((snapshot, _)) = own.snapshot.take() else { return };
-            let requested = own.requested.iter().filter_map(|id| snapshot.find(*id));
+            let requested = own.requested.iter().filter_map(|key_id| snapshot.find(*key_id));
             let both = requested.fold(snapshot.sum(), |sum, (_, rest)| sum.wrapping_sub(rest));
-            let good = both == common;
-            own.offer = Some(SyncOffer { wanted: WantedKeys::new(ids), good });
+            let success = both == common;
+            own.offer = Some(SyncOffer { wanted: WantedKeys::new(ids), success });
             let number = own.number;
-            if good {
-                self.has_all_to(now, from, number);
+            if success {
+                self.mark_synced_to(now, id.peer, number);
             }
         }
-        self.request_offered(now, (from, session));
+        self.request_offered(now, id);
     }
 
     /// Requests the offered data, or ends the session if nothing is left.
-    fn request_offered(&mut self, now: Instant, (from, session): (u64, u64)) {
-        let Some(own) = self.responding.get(&(from, session)) else { return };
+    fn request_offered(&mut self, now: Instant, id: SyncSessionId) {
+        let Some(own) = self.responding.get(&id) else { return };
         let Some(offer) = own.offer.as_ref() else { return };
-        if offer.good && !offer.wanted.is_empty() {
+        if offer.success && !offer.wanted.is_empty() {
             let ids = offer.wanted.next();
-            return self.send(from, &Message::Want { session, ids });
+            return self.send(id.peer, &Message::Want { session: id.session, ids });
         }
-        let (good, context) = (offer.good, own.theirs.clone());
-        if good {
+        let (success, context) = (offer.success, own.theirs.clone());
+        if success {
             self.claim(&context);
             self.pending.stale = true;
-            if let Some(peer) = self.peers.get_mut(&from) {
+            if let Some(peer) = self.peers.get_mut(&id.peer) {
                 peer.set_synced();
             }
         }
-        self.send(from, &Message::Done { session, good });
-        self.take_deferred(now);
+        self.send(id.peer, &Message::Done { session: id.session, success });
+        self.replay_deferred(now);
     }
 
-    fn offer_received(&mut self, now: Instant, at: (u64, u64), first: u64, slots: &[KeyStates]) {
-        let Some(own) = self.response(now, at) else { return };
-        let ids = own.offer.as_mut().and_then(|offer| offer.wanted.answered(first, slots.len()));
+    fn on_offered_states(
+        &mut self,
+        now: Instant,
+        id: SyncSessionId,
+        first: u64,
+        slots: &[KeyStates],
+    ) {
+        let Some(own) = self.refresh_session(now, id) else { return };
+        let ids =
+            own.offer.as_mut().and_then(|offer| offer.wanted.take_answered(first, slots.len()));
         let Some(ids) = ids else { return };
         let context = own.theirs.clone();
         if self.join_received(now, slots.iter().take(ids.len()), &context).is_err() {
-            return self.abort(now, at, true);
+            return self.abort(now, id, true);
         }
-        self.request_offered(now, at);
+        self.request_offered(now, id);
     }
 }

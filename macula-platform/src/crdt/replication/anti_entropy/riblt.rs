@@ -15,9 +15,9 @@ use std::ops::Range;
 /// Sum of some numbers, from which a single remaining one can be recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Symbol {
-    /// All of them, by exclusive or.
+    /// XOR of the numbers.
     pub(crate) sum: u64,
-    /// The checks of all of them, by exclusive or.
+    /// XOR of their checksums.
     pub(crate) check: u32,
     /// Number of added numbers, less the subtracted ones.
     pub(crate) count: i64,
@@ -31,7 +31,7 @@ impl Symbol {
     }
 
     /// Returns the single remaining number, and whether it was added (1) or subtracted (-1).
-    const fn alone(&self) -> Option<(u64, i64)> {
+    const fn single(&self) -> Option<(u64, i64)> {
         let is_one = self.count == 1 || self.count == -1;
         if is_one && check(self.sum) == self.check { Some((self.sum, self.count)) } else { None }
     }
@@ -54,12 +54,12 @@ const fn check(number: u64) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
 
-/// A number on its walk over the symbols that it is in.
+/// Number, with its position in the sequence of symbols that include it.
 #[derive(Debug, Clone, Copy)]
 struct Walker {
     number: u64,
     bits: u64,
-    /// The next symbol that it is in.
+    /// Index of the next symbol that includes the number.
     next: u64,
 }
 
@@ -68,7 +68,7 @@ impl Walker {
         Self { number, bits: number, next: 0 }
     }
 
-    /// Goes on to the next symbol. The probability that the next one after `i` lies beyond `j` is
+    /// Advances to the next symbol. The probability that the next one after `i` lies beyond `j` is
     /// `(i + 1) (i + 2) / ((j + 1) (j + 2))`.
     #[expect(
         clippy::cast_possible_truncation,
@@ -85,38 +85,38 @@ impl Walker {
     }
 }
 
-/// Gives the symbols of a set.
+/// Generator of the symbols of a set.
 #[derive(Debug, Default)]
 pub(crate) struct Sketch {
     walkers: Vec<Walker>,
-    made: Vec<Symbol>,
+    symbols: Vec<Symbol>,
 }
 
 impl Sketch {
     pub(crate) fn of(numbers: impl Iterator<Item = u64>) -> Self {
-        Self { walkers: numbers.map(Walker::new).collect(), made: Vec::new() }
+        Self { walkers: numbers.map(Walker::new).collect(), symbols: Vec::new() }
     }
 
-    /// The symbols of some indices.
+    /// Returns the symbols of some indices.
     pub(crate) fn symbols(&mut self, range: Range<usize>) -> &[Symbol] {
-        if range.end > self.made.len() {
-            self.made.resize(range.end, Symbol::default());
+        if range.end > self.symbols.len() {
+            self.symbols.resize(range.end, Symbol::default());
             let end = u64::try_from(range.end).unwrap_or(u64::MAX);
             for walker in &mut self.walkers {
                 while walker.next < end {
                     let at = usize::try_from(walker.next).unwrap_or(usize::MAX);
-                    if let Some(symbol) = self.made.get_mut(at) {
+                    if let Some(symbol) = self.symbols.get_mut(at) {
                         symbol.add(walker.number, 1);
                     }
                     walker.step();
                 }
             }
         }
-        self.made.get(range).unwrap_or_default()
+        self.symbols.get(range).unwrap_or_default()
     }
 }
 
-/// Finds what differs from the other side's symbols.
+/// Decoder that finds the set difference from the other side's symbols.
 #[derive(Debug, Default)]
 pub(crate) struct SymbolDecoder {
     ours: Sketch,
@@ -140,7 +140,7 @@ impl SymbolDecoder {
         !self.left.is_empty() && self.left.iter().all(Symbol::is_empty)
     }
 
-    /// The numbers that only they have, and those that only we have.
+    /// Returns the numbers that only the other side has, and those that only this side has.
     pub(crate) fn found(&self) -> (Vec<u64>, Vec<u64>) {
         let numbers = |is_theirs: bool| {
             let found = self.found.iter().filter(|(_, sign)| (*sign > 0) == is_theirs);
@@ -149,7 +149,7 @@ impl SymbolDecoder {
         (numbers(true), numbers(false))
     }
 
-    /// Takes the symbols that follow those that it was given.
+    /// Adds the next symbols of the other side.
     pub(crate) fn take(&mut self, theirs: &[Symbol]) {
         let from = self.left.len();
         let range = from..from + theirs.len();
@@ -165,7 +165,7 @@ impl SymbolDecoder {
         }
         let mut ready: Vec<usize> = (0..self.left.len()).collect();
         while let Some(at) = ready.pop() {
-            let Some((number, sign)) = self.left.get(at).and_then(Symbol::alone) else { continue };
+            let Some((number, sign)) = self.left.get(at).and_then(Symbol::single) else { continue };
             // More numbers than symbols cannot be recovered, so the symbols are invalid.
             if self.found.len() > self.left.len() {
                 return;

@@ -38,7 +38,7 @@ impl WantedKeys {
 
     /// Removes and returns the first ids, which a response with `len` keys has answered. `first` is
     /// the first id of its request. Returns `None` if the response is out of date.
-    pub(super) fn answered(&mut self, first: u64, len: usize) -> Option<Vec<u64>> {
+    pub(super) fn take_answered(&mut self, first: u64, len: usize) -> Option<Vec<u64>> {
         if self.ids.front() != Some(&first) {
             return None;
         }
@@ -70,7 +70,7 @@ pub(crate) struct SyncInitiator {
     pub(super) step: SyncStep,
     pub(super) tries: u32,
     /// True if the session is needed even if the summaries are equal.
-    whole: bool,
+    is_forced: bool,
     /// Number of the last local change at the start.
     pub(super) number: u64,
     /// Context of the peer at the start, and local context at the time of the snapshot.
@@ -88,8 +88,8 @@ pub(crate) struct SyncInitiator {
 }
 
 impl SyncInitiator {
-    pub(super) fn new(peer: u64, session: u64, whole: bool, number: u64) -> Self {
-        Self { peer, session, whole, number, ..Self::default() }
+    pub(super) fn new(peer: u64, session: u64, is_forced: bool, number: u64) -> Self {
+        Self { peer, session, is_forced, number, ..Self::default() }
     }
 
     pub(super) const fn is_open(&self) -> bool {
@@ -101,7 +101,7 @@ impl SyncInitiator {
     pub(super) fn request(&self, keys: u64, summary: u64) -> Message {
         let session = self.session;
         match &self.step {
-            SyncStep::Open => Message::Open { session, keys, summary, whole: self.whole },
+            SyncStep::Open => Message::Open { session, keys, summary, is_forced: self.is_forced },
             SyncStep::Page(after) => Message::Page { session, after: after.clone() },
             SyncStep::Decode { to } => {
                 let from = count(self.decoder.len());
@@ -115,6 +115,13 @@ impl SyncInitiator {
             }
         }
     }
+}
+
+/// Identity of a session that another member has started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SyncSessionId {
+    pub(super) peer: u64,
+    pub(super) session: u64,
 }
 
 /// Session that another member has started.
@@ -142,13 +149,13 @@ pub(crate) struct SyncResponder {
 pub(super) struct SyncOffer {
     pub(super) wanted: WantedKeys,
     /// True if both sides have the same sum of common hashes.
-    pub(super) good: bool,
+    pub(super) success: bool,
 }
 
 impl SyncResponder {
     /// Returns `true` if the session may still change data of this replica.
     pub(super) fn is_active(&self) -> bool {
-        let is_over = |offer: &SyncOffer| offer.wanted.is_empty() || !offer.good;
+        let is_over = |offer: &SyncOffer| offer.wanted.is_empty() || !offer.success;
         !self.pages && !self.offer.as_ref().is_some_and(is_over)
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct GcGeneration {
 }
 
 impl GcGeneration {
-    /// An epoch with any tag.
+    /// Creates an epoch with an arbitrary tag.
     #[cfg(test)]
     pub(crate) const fn numbered(number: u64) -> Self {
         Self { number, by: number, tag: number }
@@ -49,7 +49,7 @@ impl GcGeneration {
 /// Garbage collection: the forgotten replicas, each up to its last dot.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct GcRound {
-    /// The epoch that ends with it.
+    /// Epoch that the collection ends.
     pub(crate) before: GcGeneration,
     /// Number of members that took part.
     pub(crate) by: u64,
@@ -57,7 +57,7 @@ pub(crate) struct GcRound {
 }
 
 impl GcRound {
-    /// The epoch that begins with it.
+    /// Returns the epoch that the collection begins.
     pub(crate) fn epoch(&self) -> GcGeneration {
         let mut out = Encoder::default();
         self.encode(&mut out);
@@ -84,10 +84,10 @@ impl GcRound {
 /// Merge of a group into another one, by a member that moved over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Crossing {
-    /// The epoch that it left.
+    /// Epoch that the member left.
     left: GcGeneration,
-    /// The epoch to which it came.
-    came: GcGeneration,
+    /// Epoch that the member entered.
+    entered: GcGeneration,
 }
 
 /// Groups from which one was merged: those that it continues, which have never collected apart, and
@@ -120,22 +120,25 @@ impl GroupAncestry {
     /// they were behind when it was left, or if this group has collected more than once since.
     pub(crate) fn is_too_old(
         &self,
-        (now, last): (GcGeneration, GcGeneration),
+        now: GcGeneration,
+        last: GcGeneration,
         epoch: GcGeneration,
         other: &Self,
     ) -> bool {
         let is_past = |lineage| match self.0.get(&lineage) {
             Some(None) => true,
-            Some(Some(Crossing { left, came })) => epoch < *left || (*came != now && *came != last),
+            Some(Some(Crossing { left, entered })) => {
+                epoch < *left || (*entered != now && *entered != last)
+            }
             None => false,
         };
         epoch < now && epoch != last && other.current().any(is_past)
     }
 
     /// Records that this member has left its group for another one.
-    pub(crate) fn cross(&mut self, (left, came): (GcGeneration, GcGeneration), to: &Self) {
+    pub(crate) fn cross(&mut self, left: GcGeneration, entered: GcGeneration, to: &Self) {
         for crossing in self.0.values_mut() {
-            crossing.get_or_insert(Crossing { left, came });
+            crossing.get_or_insert(Crossing { left, entered });
         }
         for lineage in to.current() {
             // The group may have left that lineage before.
@@ -146,15 +149,18 @@ impl GroupAncestry {
 
     /// Adds a current lineage. Returns `true` if it is new.
     pub(crate) fn add_current(&mut self, lineage: u64) -> bool {
-        self.note(lineage, None)
+        self.join_lineage(lineage, None)
     }
 
     /// Adds all lineages that another member knows. Returns `true` if anything changed.
     pub(crate) fn join(&mut self, other: &Self) -> bool {
-        other.0.iter().fold(false, |changed, (lineage, left)| self.note(*lineage, *left) || changed)
+        other
+            .0
+            .iter()
+            .fold(false, |changed, (lineage, left)| self.join_lineage(*lineage, *left) || changed)
     }
 
-    fn note(&mut self, lineage: u64, left: Option<Crossing>) -> bool {
+    fn join_lineage(&mut self, lineage: u64, left: Option<Crossing>) -> bool {
         let is_last = self.current().nth(1).is_none();
         if let Some(own) = self.0.get_mut(&lineage) {
             // A group keeps at least one current lineage, whatever a peer sends.
@@ -179,9 +185,9 @@ impl GroupAncestry {
     pub(crate) fn encode(&self, out: &mut Encoder) {
         out.list(&self.0, |out, (lineage, crossing)| {
             out.words(&[*lineage]);
-            out.option(crossing.as_ref(), |out, Crossing { left, came }| {
+            out.option(crossing.as_ref(), |out, Crossing { left, entered }| {
                 left.encode(out);
-                came.encode(out);
+                entered.encode(out);
             });
         });
     }
@@ -195,8 +201,8 @@ impl GroupAncestry {
         for _ in 0..len {
             let [lineage] = from.words()?;
             let crossing = from.option(|from| {
-                let (left, came) = (GcGeneration::decode(from)?, GcGeneration::decode(from)?);
-                Ok(Crossing { left, came })
+                let (left, entered) = (GcGeneration::decode(from)?, GcGeneration::decode(from)?);
+                Ok(Crossing { left, entered })
             })?;
             if lineages.last_key_value().is_some_and(|(before, _)| *before >= lineage) {
                 return Err(from.form("lineages out of order"));
@@ -238,29 +244,29 @@ mod tests {
         let stayed = over.clone();
         other.add_current(2);
         assert!(!over.shares(&other) && over.shares(&stayed));
-        over.cross((epoch(5, 9), epoch(7, 1)), &other);
+        over.cross(epoch(5, 9), epoch(7, 1), &other);
         assert!(over.shares(&other) && !over.shares(&stayed) && !stayed.shares(&over));
         assert_eq!(over.name(), Some(2));
         // Nodes that were up to date when the group was left have missed nothing, nor have those
         // that continued there.
-        let came = (epoch(7, 1), epoch(6, 1));
-        assert!(!over.is_too_old(came, epoch(5, 9), &stayed));
-        assert!(!over.is_too_old(came, epoch(6, 0), &stayed));
-        assert!(over.is_too_old(came, epoch(4, 99), &stayed));
-        assert!(over.is_too_old(came, epoch(5, 1), &other));
+        let (now, last) = (epoch(7, 1), epoch(6, 1));
+        assert!(!over.is_too_old(now, last, epoch(5, 9), &stayed));
+        assert!(!over.is_too_old(now, last, epoch(6, 0), &stayed));
+        assert!(over.is_too_old(now, last, epoch(4, 99), &stayed));
+        assert!(over.is_too_old(now, last, epoch(5, 1), &other));
         assert!(
-            !over.is_too_old(came, epoch(6, 1), &other)
-                && !over.is_too_old(came, epoch(9, 1), &other)
+            !over.is_too_old(now, last, epoch(6, 1), &other)
+                && !over.is_too_old(now, last, epoch(9, 1), &other)
         );
         // Such a node may miss the last of the later collections, but no more.
-        assert!(!over.is_too_old((epoch(8, 1), epoch(7, 1)), epoch(5, 9), &stayed));
-        assert!(over.is_too_old((epoch(9, 1), epoch(8, 1)), epoch(5, 9), &stayed));
+        assert!(!over.is_too_old(epoch(8, 1), epoch(7, 1), epoch(5, 9), &stayed));
+        assert!(over.is_too_old(epoch(9, 1), epoch(8, 1), epoch(5, 9), &stayed));
         // A lineage that one member has left is left by all.
         assert!(other.join(&over) && !other.join(&over));
         assert_eq!(other, over);
         assert!(!over.add_current(1), "left, and nobody comes back to it");
         // But that group may go on, and one that has come over comes back.
-        over.cross((epoch(7, 1), epoch(9, 4)), &stayed);
+        over.cross(epoch(7, 1), epoch(9, 4), &stayed);
         assert_eq!(
             (over.name(), over.shares(&stayed), over.shares(&other)),
             (Some(1), true, false)
@@ -275,10 +281,10 @@ mod tests {
         let mut all = GroupAncestry::default();
         for lineage in 0..count(LINEAGES_MAX) {
             all.add_current(lineage);
-            all.cross((epoch(lineage + 1, 0), epoch(90, 0)), &GroupAncestry::default());
+            all.cross(epoch(lineage + 1, 0), epoch(90, 0), &GroupAncestry::default());
         }
         assert!(all.add_current(100), "the one that is past for longest goes");
-        let crossing = Crossing { left: epoch(1, 1), came: epoch(2, 2) };
+        let crossing = Crossing { left: epoch(1, 1), entered: epoch(2, 2) };
         assert!(!all.join(&GroupAncestry(BTreeMap::from([(101, Some(crossing))]))));
         assert_eq!((all.0.len(), all.0.contains_key(&0)), (LINEAGES_MAX, false));
         let mut out = Encoder::default();
@@ -291,7 +297,7 @@ mod tests {
 
     #[test]
     fn group_with_two_lineages_learns_that_one_was_left() {
-        let crossing = Crossing { left: epoch(1, 1), came: epoch(2, 2) };
+        let crossing = Crossing { left: epoch(1, 1), entered: epoch(2, 2) };
         let mut own = GroupAncestry(BTreeMap::from([(1, None), (2, None)]));
         assert!(own.join(&GroupAncestry(BTreeMap::from([(1, Some(crossing))]))));
         assert_eq!(own.name(), Some(2));

@@ -33,9 +33,10 @@ use crate::crdt::replication::replica::Replica;
 
 /// Returns the data that a replica retains when it resynchronizes, given its updates that others
 /// know. Also returns the updates of others that it has removed since its files were restored.
-fn kept_part(bucket: &Bucket, node: u64, known: &DotSet) -> (Bucket, DotSet) {
-    let has_note = |replica: &ReplicaId| replica.node == node && known.last(*replica) == ALL_BEFORE;
-    let Some(last) = known.replicas().find(has_note) else {
+fn retained_part(bucket: &Bucket, node: u64, known: &DotSet) -> (Bucket, DotSet) {
+    let has_marker =
+        |replica: &ReplicaId| replica.node == node && known.last(*replica) == ALL_BEFORE;
+    let Some(last) = known.replicas().find(has_marker) else {
         return (bucket.own_part(node, known), DotSet::default());
     };
     // The present incarnation is a new one in any case, also if the clock was set back.
@@ -51,8 +52,8 @@ impl Replica {
         epoch: GcGeneration,
         ancestry: &GroupAncestry,
     ) -> bool {
-        let own = (self.group.epoch, self.group.collection.before);
-        self.group.ancestry.is_too_old(own, epoch, ancestry)
+        let group = &self.group;
+        group.ancestry.is_too_old(group.epoch, group.collection.before, epoch, ancestry)
     }
 
     /// Records that the states of this epoch are still missing. The other members may be gone, so
@@ -87,7 +88,7 @@ impl Replica {
     }
 
     /// Handles a collection that another member reports.
-    pub(crate) fn collection_reported(
+    pub(crate) fn on_collect(
         &mut self,
         now: Instant,
         from: u64,
@@ -101,8 +102,7 @@ impl Replica {
             // have missed nothing there, except those that had missed something before.
             if is_other_group {
                 self.catch_up(now);
-                let crossing = (self.group.epoch, collection.epoch());
-                self.group.ancestry.cross(crossing, ancestry);
+                self.group.ancestry.cross(self.group.epoch, collection.epoch(), ancestry);
             }
             self.collect(now, collection);
             self.join_ancestry(ancestry);
@@ -139,19 +139,19 @@ impl Replica {
         self.group.incarnation = self.wall_ms(now).max(self.group.incarnation.saturating_add(1));
         let replica = ReplicaId { node: self.node, incarnation: self.group.incarnation };
         self.bucket.write_as(replica, 0, u64::MAX);
-        self.members_changed(now);
+        self.on_members_changed(now);
     }
 
     /// Repeats the removals that were made here since the files were restored, now that the states
     /// of the other members are here.
-    pub(crate) fn remove_again(&mut self, now: Instant) {
+    pub(crate) fn repeat_removals(&mut self, now: Instant) {
         let removed = std::mem::take(&mut self.group.removed);
         if removed.is_empty() {
             return;
         }
         self.journal.group_changed();
         for change in self.bucket.remove_updates(&removed).unwrap_or_default() {
-            self.changed_here(Arc::new(change));
+            self.record_local_change(Arc::new(change));
         }
         self.push_all(now);
     }
@@ -165,8 +165,9 @@ impl Replica {
         known: Option<&DotSet>,
         ancestry: &GroupAncestry,
     ) {
-        let theirs = (collection.epoch(), collection.before);
-        if !ancestry.is_too_old(theirs, self.group.epoch, &self.group.ancestry) {
+        let group = &self.group;
+        if !ancestry.is_too_old(collection.epoch(), collection.before, group.epoch, &group.ancestry)
+        {
             return;
         }
         let mut all = self.bucket.context().clone();
@@ -179,7 +180,7 @@ impl Replica {
             }
         }
         (self.bucket, self.group.removed) =
-            kept_part(&self.bucket, self.node, known.unwrap_or(&all));
+            retained_part(&self.bucket, self.node, known.unwrap_or(&all));
         self.stats.resyncs += 1;
         self.loading = LoadState::Waiting(None);
         self.catch_up(now);

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::crdt::replication::members::BucketMemberEntry;
 
-/// Part of the member table that may depend on the word of one member.
+/// Part of the member table that may depend on the reports of one member.
 const SHARE: usize = 8;
 
-/// Returns how many members may depend on the word of one member.
+/// Returns how many members may depend on the reports of one member.
 pub(super) fn share(members_max: usize) -> usize {
     (members_max / SHARE).max(1)
 }
@@ -30,10 +30,10 @@ impl MemberReports {
     /// Records a member that `by` has reported. Returns false if there are too many of them.
     pub(super) fn admit(&mut self, node: u64, by: u64, members_max: usize) -> bool {
         let reported = self.unconfirmed.values().filter(|other| **other == by).count();
-        let may = reported < share(members_max);
-        if may {
+        let has_capacity = reported < share(members_max);
+        if has_capacity {
             self.unconfirmed.insert(node, by);
         }
-        may
+        has_capacity
     }
 }

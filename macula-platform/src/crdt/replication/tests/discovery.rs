@@ -30,7 +30,7 @@ fn hello_is_answered_only_on_request() {
     probe.hello(2);
     assert!(probe.sent.is_empty(), "{:?}", probe.sent);
     probe.hello_with(2, true, 0);
-    assert!(matches!(probe.take("Hello")[..], [(2, Message::Hello { asks: false, .. })]));
+    assert!(matches!(probe.take("Hello")[..], [(2, Message::Hello { wants_reply: false, .. })]));
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn member_is_evicted_after_denying_six_hellos() {
 #[test]
 fn unreported_evictions_are_bounded() {
     let mut probe = Probe::new(settings());
-    (0..257).for_each(|member| probe.replica.note_eviction(2, member));
+    (0..257).for_each(|member| probe.replica.record_eviction(2, member));
     assert_eq!([(); 2].map(|()| probe.replica.take_evictions().len()), [256, 0]);
 }
 

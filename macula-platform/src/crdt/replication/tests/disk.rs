@@ -21,7 +21,7 @@ impl Disk {
     pub(super) fn write(&mut self, batch: BucketWriteBatch) {
         self.group = batch.group.or_else(|| self.group.take());
         if let Some(checkpoint) = batch.checkpoint {
-            if checkpoint.anew {
+            if checkpoint.replaces_all {
                 self.rows.clear();
             }
             for (key, row) in checkpoint.rows {

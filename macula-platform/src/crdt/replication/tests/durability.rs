@@ -32,7 +32,7 @@ fn journal_writes_checkpoint_when_restored_and_new_records_fill_log() {
         journal.change(&change);
         let batch = journal.next(&bucket, &group).unwrap();
         assert_eq!(batch.checkpoint.is_some(), record == 64, "record {record}");
-        journal.written(batch.ticket);
+        journal.on_written(batch.ticket);
     }
 }
 

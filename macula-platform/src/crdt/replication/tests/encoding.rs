@@ -55,7 +55,7 @@ fn fragments_accept_longest_message_with_one_spare_fragment() {
     for (frame_len_max, parts) in [(64, 2), (63, 3)] {
         let (mut fragments, frames) = (Fragments::default(), split(&[7; 94], frame_len_max));
         assert_eq!(frames.len(), parts);
-        let message = frames.iter().find_map(|frame| fragments.take(frame, (64, 94)).unwrap());
+        let message = frames.iter().find_map(|frame| fragments.take(frame, 64, 94).unwrap());
         assert_eq!(message, Some(Bytes::from_static(&[7; 94])));
     }
 }

@@ -25,10 +25,10 @@ fn regular_sessions_have_jitter_and_every_eighth_compares_all_states() {
     for number in 2..=32 {
         waits.extend(probe.due(Timer::Sync));
         probe.fire(Timer::Sync);
-        let [(2, Message::Open { session, whole, .. })] = probe.take("Open")[..] else {
+        let [(2, Message::Open { session, is_forced, .. })] = probe.take("Open")[..] else {
             panic!("expected one session")
         };
-        assert_eq!(whole, number % 8 == 0, "session {number}");
+        assert_eq!(is_forced, number % 8 == 0, "session {number}");
         probe.say(2, Message::Equal { session });
     }
     assert_eq!(waits, BTreeSet::from([3, 4, 5, 6]));
@@ -179,7 +179,7 @@ fn initiator_yields_only_unanswered_session_to_smaller_node() {
         if has_begun {
             probe.say(7, Message::Begin { session, context: dots(7, 1, 1), keys: 1, pages: false });
         }
-        probe.say(from, Message::Open { session: 1, keys: 1, summary: 0, whole: false });
+        probe.say(from, Message::Open { session: 1, keys: 1, summary: 0, is_forced: false });
         probe.expect(response, &[from]);
     }
 }

@@ -131,7 +131,7 @@ fn causal_token_requires_no_updates_that_were_collected() {
         let elsewhere = Session::from_bytes(&bytes).unwrap();
         cover(&mut world, &elsewhere);
         let before = cover(&mut world, &session);
-        session.covered(&bucket, Some(&before), token(&world));
+        session.record_read(&bucket, Some(&before), token(&world));
         cover(&mut world, &session);
     }
     assert!(world.hosts().all(|host| host.replica.stats().epoch >= 3));
@@ -139,7 +139,7 @@ fn causal_token_requires_no_updates_that_were_collected() {
     let (before, now) = (session.token(&bucket), token(&world));
     world.write(Address(0), "set", ConsistencyLevel::Local, add(9)).unwrap();
     session.add(&bucket, &token(&world));
-    session.covered(&bucket, before.as_ref(), now);
+    session.record_read(&bucket, before.as_ref(), now);
     assert_eq!(session.token(&bucket), Some(token(&world)));
 }
 

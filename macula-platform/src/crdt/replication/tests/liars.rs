@@ -54,7 +54,7 @@ fn lies() -> Vec<Message> {
     let symbols = |keys, symbols| SymbolRange { from: most, keys, symbols };
     vec![
         Message::Hello {
-            asks: true,
+            wants_reply: true,
             version: most,
             incarnation: most,
             members: most,
@@ -64,7 +64,7 @@ fn lies() -> Vec<Message> {
         Message::NotMember,
         Message::Push { changes: Vec::new(), numbers: all() },
         Message::Ack { start: most, numbers: all(), refused: all() },
-        Message::Open { session: most, keys: most, summary: most, whole: true },
+        Message::Open { session: most, keys: most, summary: most, is_forced: true },
         Message::Equal { session: most },
         Message::Close { session: most, refused: true },
         Message::Symbols { session: most, symbols: symbols(most, Vec::new()) },
@@ -76,7 +76,7 @@ fn lies() -> Vec<Message> {
         Message::Page { session: most, after: Some(key()) },
         Message::Paged { session: most, after: None, slots: Vec::new(), last: false },
         Message::Offer { session: most, common: most, ids: vec![most; 100] },
-        Message::Done { session: most, good: true },
+        Message::Done { session: most, success: true },
         Message::Survey { round: most, members: most, departed: Vec::new() },
         Message::Collect { collection: collection.clone(), ancestry: ancestry.clone() },
         Message::Resync { collection, known: None, ancestry },

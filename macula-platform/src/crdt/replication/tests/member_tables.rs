@@ -82,7 +82,7 @@ fn restricted_member_may_leave_and_report_eviction_of_disconnected_member() {
 }
 
 #[test]
-fn reported_version_is_believed_up_to_maximum_step() {
+fn reported_version_is_accepted_up_to_maximum_step() {
     let mut probe = Probe::connected(&[2, 3]);
     for (step, members) in [((1 << 32) + 1, 3), (1 << 32, 2)] {
         probe.report_members(2, &[(3, evicted(1 + step))]);

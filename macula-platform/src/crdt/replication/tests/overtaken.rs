@@ -17,7 +17,10 @@ fn member_is_connected_again_when_its_hello_overtook_not_member_report() {
         world.run(Duration::from_secs(1));
         assert_eq!(in_touch(&world), 1);
         for _ in 0..reports {
-            world.event(one, Event::Frame { from: number(other), frame: Replica::stranger() });
+            world.event(
+                one,
+                Event::Frame { from: number(other), frame: Replica::not_member_frame() },
+            );
         }
         assert_eq!(in_touch(&world), 0);
         world.run(Duration::from_secs(1));

@@ -178,18 +178,21 @@ impl Probe {
         self.hello_with(from, false, summary);
     }
 
-    pub(super) fn hello_with(&mut self, from: u64, asks: bool, summary: u64) {
+    pub(super) fn hello_with(&mut self, from: u64, wants_reply: bool, summary: u64) {
         let (version, incarnation) = (self.header.start, self.header.start);
         let mut table = self.replica.group.members.clone();
         table.join_entry(from, &holds(version, incarnation), usize::MAX);
         let (members, ancestry) = (table.hash(), lineage(1));
-        self.say(from, Message::Hello { asks, version, incarnation, members, summary, ancestry });
+        self.say(
+            from,
+            Message::Hello { wants_reply, version, incarnation, members, summary, ancestry },
+        );
     }
 
     /// Has a peer show by anti-entropy that it has the same data.
     pub(super) fn confirm(&mut self, from: u64) {
         let summary = self.replica.summary();
-        self.say(from, Message::Open { session: 0, keys: 0, summary, whole: false });
+        self.say(from, Message::Open { session: 0, keys: 0, summary, is_forced: false });
     }
 
     pub(super) fn report_members(&mut self, from: u64, rows: &[(u64, BucketMemberEntry)]) {
@@ -300,7 +303,7 @@ impl Probe {
             match output {
                 Output::Send { to, frame } if frame.is_empty() => self.invited.push(to),
                 Output::Send { to, frame } => {
-                    let Some(bytes) = fragments.take(&frame, (512, 1 << 20)).unwrap() else {
+                    let Some(bytes) = fragments.take(&frame, 512, 1 << 20).unwrap() else {
                         continue;
                     };
                     let (_, message) =

@@ -71,7 +71,7 @@ fn read_joins_removal_and_marks_only_stale_member_for_anti_entropy() {
     probe.push(2, increment(&mut remote, "a"));
     let stale = states(&remote, "a");
     remote.remove("a").unwrap();
-    probe.replica.listen(true);
+    probe.replica.set_reports_changes(true);
     read(&mut probe);
     probe.say(2, states(&remote, "a"));
     probe.say(3, stale);

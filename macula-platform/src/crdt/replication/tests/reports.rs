@@ -42,7 +42,7 @@ impl Told {
         let (version, incarnation, members, summary) = (1, 1, 0, 0);
         let ancestry = GroupAncestry::default();
         let hello =
-            Message::Hello { asks: false, version, incarnation, members, summary, ancestry };
+            Message::Hello { wants_reply: false, version, incarnation, members, summary, ancestry };
         self.say(from, &hello, true);
     }
 
@@ -69,7 +69,7 @@ impl Told {
             if let Output::Send { to, frame } = output
                 && to == node
                 && let Ok(Some(message)) =
-                    fragments::Fragments::default().take(&frame, (usize::MAX, usize::MAX))
+                    fragments::Fragments::default().take(&frame, usize::MAX, usize::MAX)
                 && let Ok((_, Message::Members { table })) =
                     Message::decode(self.replica.bucket().kinds(), &message)
             {
@@ -103,7 +103,7 @@ fn one_member_cannot_invent_unreachable_members() {
 }
 
 #[test]
-fn single_other_member_is_believed_once_no_other_node_can_hold_the_bucket() {
+fn single_other_member_is_trusted_once_no_other_node_can_hold_the_bucket() {
     let mut told = Told::new(config(), 3);
     told.hello(2);
     told.report(2, [50]);

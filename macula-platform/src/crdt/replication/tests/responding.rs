@@ -7,7 +7,7 @@ use crate::crdt::replication::message::{KeyStates, Message};
 use crate::crdt::replication::replica::Timer;
 
 fn open(session: u64, keys: u64) -> Message {
-    Message::Open { session, keys, summary: 0, whole: false }
+    Message::Open { session, keys, summary: 0, is_forced: false }
 }
 
 fn with_keys(config: Config, keys: usize, key_len: usize) -> Probe {
@@ -87,7 +87,7 @@ fn responder_sends_no_symbols_before_it_has_context_of_peer() {
 fn responder_ends_session_without_claim_if_common_keys_differ() {
     let mut probe = in_session(settings(), 1);
     probe.say(2, Message::Offer { session: 1, common: 0, ids: vec![1] });
-    assert_eq!(probe.take("Done"), [(2, Message::Done { session: 1, good: false })]);
+    assert_eq!(probe.take("Done"), [(2, Message::Done { session: 1, success: false })]);
     assert_eq!(probe.context(), dots(NODE, START, 1));
     probe.say(3, open(2, 1));
     probe.expect("Begin", &[3]);

@@ -326,7 +326,7 @@ fn message_of_earlier_incarnation_is_ignored() {
     let incarnation = before.incarnation;
     // A hello message of the earlier incarnation does not change that either.
     for message in [
-        Message::Hello { asks: false, version: 1, incarnation, members, summary, ancestry },
+        Message::Hello { wants_reply: false, version: 1, incarnation, members, summary, ancestry },
         Message::Push { changes: vec![change], numbers },
     ] {
         let header =
@@ -350,7 +350,8 @@ fn node_with_clock_set_back_rejoins_as_ordinary_member() {
     // All other members know the earlier incarnation of the node.
     let (version, incarnation, members, summary) = (1, 1_000, 0, 0);
     let ancestry = GroupAncestry::default();
-    let before = Message::Hello { asks: false, version, incarnation, members, summary, ancestry };
+    let before =
+        Message::Hello { wants_reply: false, version, incarnation, members, summary, ancestry };
     let header = CrdtHeader { epoch: GcGeneration::default(), start: 1_000, lineage: 0 };
     world.sim.crash(Address(2));
     for frame in fragments::split(&before.encode(header), FRAME) {

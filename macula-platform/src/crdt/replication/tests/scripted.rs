@@ -137,7 +137,7 @@ impl ReplicaPair {
 
     /// Lets `own` respond to a session up to its first symbols.
     fn respond(&mut self, session: u64) {
-        self.say(&Message::Open { session, keys: 1, summary: 0, whole: true });
+        self.say(&Message::Open { session, keys: 1, summary: 0, is_forced: true });
         let sent = self.say(&Message::More { session, from: 0, to: 32, context: Some(dots(2)) });
         assert!(matches!(sent[..], [Message::Symbols { .. }]), "{sent:?}");
     }
@@ -208,7 +208,7 @@ fn initiator_ignores_unexpected_steps_and_claims_nothing_after_refused_page() {
     let (session, before) = (pair.initiate(), pair.own.stats());
     pair.say(&Message::Begin { session, context: dots(2), keys: 9, pages: true });
     for unexpected in [
-        Message::Done { session, good: true },
+        Message::Done { session, success: true },
         Message::Paged { session, after: Some("z".into()), slots: Vec::new(), last: true },
         Message::Paged { session, after: None, slots: Vec::new(), last: false },
     ] {
@@ -237,7 +237,7 @@ fn responder_claims_nothing_after_unknown_key_or_wrong_checksum() {
         (Message::Want { session, ids: vec![1] }, Message::Close { session, refused: false }),
         (
             Message::Offer { session, common: 1, ids: vec![1] },
-            Message::Done { session, good: false },
+            Message::Done { session, success: false },
         ),
     ] {
         pair.respond(session);
@@ -342,7 +342,7 @@ fn stalled_disk_drops_excess_frames_and_no_results() {
     let saved = Some(SavedBucket::default());
     let mut replica = Replica::new(parts(1, Config::default(), saved)).unwrap();
     (0..16_386).for_each(|_| replica.send(2, &Message::NotMember));
-    replica.end(1, Err(UpdateFailure::Leaving));
+    replica.complete(1, Err(UpdateFailure::Leaving));
     assert_eq!(replica.stats().dropped, 2);
 }
 

@@ -181,7 +181,7 @@ fn element_index_finds_new_variant_after_overflow_or_eviction() {
         let others = (0..other_elements).map(|byte| vec![byte; Limits::default().element_len_max]);
         for element in others.chain([vec![b'A']]) {
             let change = bucket.update("key", NOW, |set: &OrSet, write| set.add(element, write));
-            indexes.note(&Arc::new(change.unwrap()));
+            indexes.record_change(&Arc::new(change.unwrap()));
         }
         assert_eq!(query.variants(bucket.read::<OrSet>("key").unwrap().unwrap()).concat(), b"A");
     }

@@ -1,6 +1,7 @@
 //! Simulation, scenarios and tidiness checks of Macula.
 
 pub mod fuzz;
+pub mod nodes;
 pub mod process;
 pub mod seeds;
 pub mod sources;

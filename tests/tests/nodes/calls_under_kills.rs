@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
-use macula_core::supervision::{Mailbox, Worker};
+use macula_core::supervision::Mailbox;
+use macula_tests::nodes::{Request, responder, start_node};
 use macula_workload::identity::EphemeralRealm;
-use macula_workload::remote::{CallError, RemoteHandle, ReplyTo};
+use macula_workload::remote::{CallError, RemoteHandle};
 use macula_workload::{Config, Node};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::JoinSet;
 
 const CALLERS: u64 = 64;
@@ -36,34 +36,8 @@ const BACK_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum time until the service is back after any kill.
 const BACK_WITHIN_MAX: Duration = Duration::from_secs(30);
 
-struct Ask(u64, ReplyTo<u64>);
-
 /// Number of times that each request was handled.
 type Handled = Arc<Mutex<BTreeMap<u64, u32>>>;
-
-/// Actor that counts how often it gets each request.
-struct Clerk(Handled);
-
-impl Actor for Clerk {
-    type Msg = Ask;
-    type State = ();
-    type Arguments = ();
-
-    async fn pre_start(&self, _: ActorRef<Ask>, (): ()) -> Result<(), ActorProcessingErr> {
-        Ok(())
-    }
-
-    async fn handle(
-        &self,
-        _: ActorRef<Ask>,
-        Ask(number, reply): Ask,
-        (): &mut (),
-    ) -> Result<(), ActorProcessingErr> {
-        *self.0.lock().unwrap().entry(number).or_insert(0) += 1;
-        drop(reply.send(number));
-        Ok(())
-    }
-}
 
 /// A node whose supervisors never tire.
 async fn node(realm: &EphemeralRealm) -> Node {
@@ -72,8 +46,7 @@ async fn node(realm: &EphemeralRealm) -> Node {
         .chain(["infrastructure/pool", "infrastructure/peers"])
         .map(|path| format!("supervision.\"{path}\".intensity=10000"))
         .collect();
-    let config = Config::load(None, [], &sets).unwrap();
-    Node::builder().config(config).credentials(realm.issue().unwrap()).start().await.unwrap()
+    start_node(realm, Config::load(None, [], &sets).unwrap()).await
 }
 
 /// Kills a random part of a node.
@@ -220,11 +193,14 @@ async fn every_call_ends_once_during_continuous_kills() {
     one.mesh().add_address(two.id(), two.mesh().listening());
     two.mesh().add_address(one.id(), one.mesh().listening());
     let handled = Handled::default();
-    let notes = Arc::clone(&handled);
-    let worker = Worker::new("clerk", move || (Clerk(Arc::clone(&notes)), ())).unwrap();
+    let counts = Arc::clone(&handled);
+    let worker = responder("clerk", move |number| {
+        *counts.lock().unwrap().entry(number).or_insert(0) += 1;
+        number
+    });
     let worker = worker.mailbox(Mailbox { capacity: 100_000, ..Mailbox::default() });
     let clerk = two.spawn(worker).await.unwrap();
-    two.serve("workload/clerk", &clerk, Ask).unwrap().keep();
+    two.serve("workload/clerk", &clerk, Request).unwrap().keep();
     let echo = one.remote(two.id()).handle::<u64, u64>("workload/clerk").wait_for_ready();
 
     let load = Arc::new(Load::default());

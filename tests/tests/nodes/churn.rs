@@ -31,10 +31,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_tests::nodes::Wait;
 use macula_workload::kv::command::Compare;
 use macula_workload::{Config, Node};
 
-use realm::{Host, Realm, within};
+use realm::{Host, Realm};
 use samples::Samples;
 
 /// Number of nodes that come and go at a time.
@@ -222,8 +223,11 @@ async fn work(owner: &Node, user: &Node, round: usize, each: usize) -> Result<()
         let names: Vec<String> =
             numbers.map(|number| format!("session.{round}.{number}")).collect();
         let user = is_last.then_some(user);
-        within(FIRST_USE_MAX, subscribe(owner, user, &names)).await.context("subscriptions")??;
-        within(FIRST_USE_MAX, serve(owner, user, &names)).await.context("names")??;
+        Wait::new(FIRST_USE_MAX)
+            .try_run(subscribe(owner, user, &names))
+            .await
+            .context("subscriptions")??;
+        Wait::new(FIRST_USE_MAX).try_run(serve(owner, user, &names)).await.context("names")??;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, mpsc::sync_channel};
 use std::time::Duration;
 
+use macula_tests::nodes::{Wait, config_with_seed, start_node};
 use macula_workload::config::Listen;
 use macula_workload::identity::EphemeralRealm;
 use macula_workload::kv::Map;
@@ -21,8 +22,7 @@ use tokio::runtime::{self, Runtime};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
-/// Far longer than anything takes.
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT: Wait = Wait::LONG;
 
 /// Longer than the lease of an election.
 const BLOCKED_FOR: Duration = Duration::from_secs(7);
@@ -45,30 +45,22 @@ fn record_log() {
     tracing_subscriber::fmt().with_writer(|| LogWriter).init();
 }
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
-    timeout(WITHIN, future).await.unwrap()
-}
-
-async fn until(is_reached: impl Fn() -> bool) {
-    within(async {
-        while !is_reached() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-}
-
 /// Waits for a line of the log that has all these texts.
 async fn logged(texts: &[&str]) {
     let has_all = |line: &str| texts.iter().all(|text| line.contains(text));
-    until(|| String::from_utf8_lossy(&LOG.lock()).lines().any(has_all)).await;
+    WAIT.until(&format!("a log line has {texts:?}"), async || {
+        String::from_utf8_lossy(&LOG.lock()).lines().any(has_all)
+    })
+    .await;
 }
 
 /// Waits until the holds on the drain of a node are these.
 async fn held(node: &Node, expected: &[(&str, u64)]) {
     let holds = || node.drain_signal().holds();
-    until(|| holds().iter().map(|(name, count)| (&**name, *count)).eq(expected.iter().copied()))
-        .await;
+    WAIT.until(&format!("the holds are {expected:?}"), async || {
+        holds().iter().map(|(name, count)| (&**name, *count)).eq(expected.iter().copied())
+    })
+    .await;
 }
 
 async fn jobs_of(node: &Node, prefix: &str, values: &[u32]) -> Map<u32> {
@@ -83,7 +75,7 @@ async fn jobs_of(node: &Node, prefix: &str, values: &[u32]) -> Map<u32> {
 async fn has_values(jobs: &Map<u32>, values: &[u32]) {
     let mut live = jobs.live().await.unwrap();
     let reached = live.wait_for(|live| live.iter().map(|job| *job).eq(values.iter().copied()));
-    within(reached).await.unwrap();
+    WAIT.run(&format!("the values are {values:?}"), reached).await.unwrap();
 }
 
 #[tokio::test]
@@ -146,7 +138,7 @@ async fn failing_entry_has_no_limit_of_attempts_unless_one_is_set() {
         endless.for_each_live(|_| true, 1, |_job| fail(&attempts[1])).backoff(Backoff::NONE);
     let check = async {
         has_values(&limited, &[1]).await;
-        until(|| attempts[1].load(Relaxed) > 20).await;
+        WAIT.until("the attempts go on", async || attempts[1].load(Relaxed) > 20).await;
     };
     tokio::select! {
         ended = first => panic!("the handlers have ended: {ended:?}"),
@@ -178,7 +170,7 @@ async fn drain_waits_for_running_entry_and_pauses_the_others_until_it_is_cancell
     node.mesh().drain();
     gate.add_permits(1);
     // A second job would hold the drain, because it gets no permit.
-    within(node.drain(WITHIN * 2)).await;
+    WAIT.run("the drain ends", node.drain(WAIT.timeout * 2)).await;
     assert_eq!(*jobs.get("0").await.unwrap().unwrap(), 1, "the drain did not wait");
     node.mesh().cancel_drain();
     gate.add_permits(1);
@@ -208,7 +200,7 @@ async fn drain_waits_for_running_and_queued_jobs_of_pools_and_for_tasks() {
         gate.add_permits(3);
     };
     let drain = async {
-        within(node.drain(WITHIN * 2)).await;
+        WAIT.run("the drain ends", node.drain(WAIT.timeout * 2)).await;
         done.load(Relaxed)
     };
     let (first, second, done, ()) = tokio::join!(pool.call(()), pool.call(()), drain, open);
@@ -284,7 +276,7 @@ fn program_with_two_threads() -> Runtime {
 
 fn healthz(address: SocketAddr) -> String {
     let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
-    stream.set_read_timeout(Some(WITHIN)).unwrap();
+    stream.set_read_timeout(Some(WAIT.timeout)).unwrap();
     write!(stream, "GET /healthz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")
         .unwrap();
     stream.read_to_string(&mut response).unwrap();
@@ -319,11 +311,10 @@ fn blocked_program_keeps_membership_vote_and_election_and_is_named_in_log() {
     record_log();
     let (realm, program) = (EphemeralRealm::new().unwrap(), program_with_two_threads());
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let start = |config| Node::builder().config(config).credentials(realm.issue().unwrap()).start();
     let mut config = Config::default();
     config.admin.listen = Listen::At(address);
     // The node is the only voter.
-    let node = program.block_on(start(config)).unwrap();
+    let node = program.block_on(start_node(&realm, config));
     // The threads go on when `release` is dropped, also after a failed assertion.
     let (release, gate) = sync_channel::<()>(0);
     let (gate, blocked) = (Arc::new(Mutex::new(gate)), Arc::new(AtomicU32::new(0)));
@@ -332,11 +323,10 @@ fn blocked_program_keeps_membership_vote_and_election_and_is_named_in_log() {
         count.fetch_add(1, Relaxed);
         gate.lock().recv().ok();
     };
-    let (pool, leadership) = program.block_on(within(start_workload(&node, block)));
-    let mut config = Config::default();
-    config.mesh.bootstrap.seeds = vec![node.mesh().listening()[0].to_string().parse().unwrap()];
+    let (pool, leadership) =
+        program.block_on(WAIT.run("the workload starts", start_workload(&node, block)));
     program_with_two_threads().block_on(async {
-        let other = start(config).await.unwrap();
+        let other = start_node(&realm, config_with_seed(&node)).await;
         other.kv().put("colour", "red").await.unwrap();
         let (rpc, mut events) = (other.rpc().clone(), other.mesh().membership().events());
         let call = tokio::spawn(async move {
@@ -344,9 +334,9 @@ fn blocked_program_keeps_membership_vote_and_election_and_is_named_in_log() {
                 sleep(Duration::from_millis(50)).await;
             }
         });
-        until(|| blocked.load(Relaxed) == 1).await;
+        WAIT.until("the handler blocks", async || blocked.load(Relaxed) == 1).await;
         let job = tokio::spawn(async move { pool.call(()).await });
-        until(|| blocked.load(Relaxed) == 2).await;
+        WAIT.until("the job blocks", async || blocked.load(Relaxed) == 2).await;
         let work = async {
             while leadership.is_valid() {
                 other.kv().put("colour", "blue").await.unwrap();
@@ -368,8 +358,8 @@ fn blocked_program_keeps_membership_vote_and_election_and_is_named_in_log() {
         logged(&["code blocks its thread", "path=workload/resize/0"]).await;
         logged(&["code blocks its thread", "path=infrastructure/services/handlers/"]).await;
         drop(release);
-        assert_eq!(within(job).await.unwrap(), Ok(Ok(())));
-        within(call).await.unwrap();
+        assert_eq!(WAIT.run("the job ends", job).await.unwrap(), Ok(Ok(())));
+        WAIT.run("the call ends", call).await.unwrap();
         logged(&["no longer blocks", "path=workload/resize/0"]).await;
         while let Ok(event) = events.try_recv() {
             assert!(!matches!(event, membership::Event::Gone { .. }), "{event:?}");

@@ -24,13 +24,13 @@
 mod admin;
 mod dynamic;
 mod failing_restarts;
+mod puppet;
 mod reconfigure;
 mod reports;
 mod significant;
 mod start;
 mod stop;
 mod strategies;
-mod support;
 mod temporary;
 mod termination;
 mod trees;

@@ -3,12 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use macula_tests::nodes::Wait;
 use macula_workload::prelude::*;
-
-/// Far longer than anything takes.
-const WITHIN: Duration = Duration::from_secs(30);
 
 /// Starts a node, and returns it with a token that lives as long as the procedure that it provides.
 async fn started() -> (Node, Weak<()>) {
@@ -28,12 +25,7 @@ async fn started() -> (Node, Weak<()>) {
 async fn node_releases_all_resources_after_stop() {
     let (node, left) = started().await;
     node.stop().await.unwrap();
-    let gone = async {
-        while left.upgrade().is_some() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(WITHIN, gone).await.unwrap();
+    Wait::SHORT.until("the token is released", async || left.upgrade().is_none()).await;
 }
 
 #[test]

@@ -8,12 +8,10 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Authority, Keypair, Validity};
+use macula_tests::nodes::Wait;
 use macula_workload::Node;
 use macula_workload::identity::{NODE_CERTIFICATE, NODE_KEY, REALM_CERTIFICATES};
 use macula_workload::pubsub::PublishError;
-
-/// Far longer than anything takes.
-const WITHIN: Duration = Duration::from_secs(30);
 
 /// Configuration of the node, without access rules.
 const CONFIGURATION: &str = "
@@ -67,18 +65,16 @@ async fn node_of_folder_reloads_access_rules_and_stops_on_signals() {
     assert!(tokio::time::timeout(Duration::ZERO, &mut running).await.is_err());
     std::fs::write(folder.join("macula.toml"), [CONFIGURATION, RULES].concat()).unwrap();
     signal("HUP");
-    let reloaded = async {
-        while !matches!(node.pubsub().send("news", "rain").await, Err(PublishError::Forbidden(_))) {
-            tokio::task::yield_now().await;
-        }
-    };
+    let reloaded = Wait::SHORT.until("the new rule applies", async || {
+        matches!(node.pubsub().send("news", "rain").await, Err(PublishError::Forbidden(_)))
+    });
     tokio::select! {
         ended = &mut running => panic!("the node ended: {ended:?}"),
-        reloaded = tokio::time::timeout(WITHIN, reloaded) => reloaded.unwrap(),
+        () = reloaded => {}
     }
 
     signal("TERM");
-    tokio::time::timeout(WITHIN, running).await.unwrap().unwrap();
+    Wait::SHORT.run("the node stops", running).await.unwrap();
     // The identity is free for the next start.
     let again = Node::open(&folder).await.unwrap();
     assert_eq!(again.id(), node.id());

@@ -12,11 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::{Pattern, Topic};
-use macula_infra::bootstrap::Seed;
 use macula_infra::pubsub::{
     DeliveryReport, DropReason, Event, PublishOptions, PublishOutcome, SubscribeOptions,
     Subscription,
 };
+use macula_tests::nodes::{Wait, config_with_seed, start_node};
 use macula_tests::seeds::tell;
 use macula_workload::identity::EphemeralRealm;
 use macula_workload::{Config, Node};
@@ -37,7 +37,7 @@ const GROWTH_MAX_KIB: u64 = 16 * 1_024;
 const HOARD: usize = 40_000;
 
 /// Maximum time without progress, on a machine that is busy with other things.
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT: Wait = Wait::LONG;
 
 fn topic() -> Topic {
     "feed".parse().unwrap()
@@ -48,13 +48,6 @@ fn resident_kib() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     line.split_whitespace().next()?.parse().ok()
-}
-
-async fn node(realm: &EphemeralRealm, through: Option<&Node>) -> Node {
-    let mut config = Config::default();
-    let seeds = through.into_iter().flat_map(|node| node.mesh().listening());
-    config.mesh.bootstrap.seeds = seeds.map(Seed::Address).collect();
-    Node::builder().config(config).credentials(realm.issue().unwrap()).start().await.unwrap()
 }
 
 fn subscribe(node: &Node, options: &SubscribeOptions) -> Subscription {
@@ -69,29 +62,16 @@ fn subscribe(node: &Node, options: &SubscribeOptions) -> Subscription {
         .unwrap()
 }
 
-async fn within<T>(waiting: impl Future<Output = T>, what: &str) -> T {
-    let done = tokio::time::timeout(WITHIN, waiting).await;
-    done.unwrap_or_else(|_elapsed| panic!("{what} within {WITHIN:?}"))
-}
-
 async fn has_subscribers(node: &Node, count: usize) {
-    let waiting = async {
-        while node.mesh().pubsub().subscribers(&topic()).await != Ok(count) {
-            tokio::task::yield_now().await;
-        }
-    };
-    within(waiting, "there are no subscribers").await;
+    let is_reached = async || node.mesh().pubsub().subscribers(&topic()).await == Ok(count);
+    WAIT.until(&format!("the topic has {count} subscribers"), is_reached).await;
 }
 
 /// Returns the delivery report after all deliveries have ended.
 async fn ended(node: &Node) -> DeliveryReport {
-    let waiting = async {
-        while node.mesh().pubsub().delivery_report(&topic()).pending() > 0 {
-            tokio::task::yield_now().await;
-        }
-    };
-    within(waiting, "something has not ended").await;
-    node.mesh().pubsub().delivery_report(&topic())
+    let report = || node.mesh().pubsub().delivery_report(&topic());
+    WAIT.until("all deliveries end", async || report().pending() == 0).await;
+    report()
 }
 
 async fn publish_all(node: &Node, count: u64, subscribers: usize) {
@@ -100,7 +80,7 @@ async fn publish_all(node: &Node, count: u64, subscribers: usize) {
         let options = PublishOptions::default();
         let publishing =
             node.mesh().pubsub().send_bytes(&topic, payload.clone()).options(options).outcome();
-        let published = within(publishing, "there is no room").await;
+        let published = WAIT.run("the message is accepted", publishing).await;
         assert_eq!(published, Ok(PublishOutcome::Accepted { subscribers }));
     }
 }
@@ -113,7 +93,7 @@ fn rate(count: u64, took: Duration) -> f64 {
 /// Reads `count` messages.
 async fn read_each(mut subscription: Subscription, count: u64) {
     for _ in 0..count {
-        let event = within(subscription.next(), "nothing comes").await;
+        let event = WAIT.run("a message arrives", subscription.next()).await;
         assert!(matches!(event, Some(Event::Message(_))), "{event:?}");
     }
 }
@@ -122,7 +102,7 @@ async fn read_each(mut subscription: Subscription, count: u64) {
 async fn read_all(mut quick: Subscription, slow: &Subscription, count: u64) -> Vec<u64> {
     let mut sizes = Vec::new();
     for number in 1..=count {
-        match within(quick.next(), "nothing comes").await {
+        match WAIT.run("a message arrives", quick.next()).await {
             Some(Event::Message(message)) => assert_eq!(message.payload.len(), LEN),
             other => panic!("the quick one is told {other:?}"),
         }
@@ -161,11 +141,11 @@ async fn promises_wait(one: &Node, mut slow: Subscription) {
             }
         }
     };
-    within(full, "it is never full").await;
+    WAIT.run("the queue is full", full).await;
     tell(&format!("beside one that reads nothing {accepted} promised messages are taken"));
     let mut got = 0;
     while got < accepted {
-        match within(slow.next(), "nothing comes").await {
+        match WAIT.run("a message arrives", slow.next()).await {
             Some(Event::Message(message)) => {
                 got += u64::from(message.qos == promised.qos);
             }
@@ -175,7 +155,7 @@ async fn promises_wait(one: &Node, mut slow: Subscription) {
     }
     let topic = topic();
     let again = one.mesh().pubsub().send_bytes(&topic, payload).options(promised).outcome();
-    let again = within(again, "there is no room").await;
+    let again = WAIT.run("the message is accepted", again).await;
     assert_eq!(again, Ok(PublishOutcome::Accepted { subscribers: 1 }));
 }
 
@@ -187,8 +167,9 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
     let told = std::env::var("MACULA_SLOW_MESSAGES").ok().and_then(|text| text.trim().parse().ok());
     let count: u64 = told.unwrap_or(MESSAGES);
     let realm = EphemeralRealm::new().unwrap();
-    let one = node(&realm, None).await;
-    let (two, three) = (node(&realm, Some(&one)).await, node(&realm, Some(&one)).await);
+    let one = start_node(&realm, Config::default()).await;
+    let two = start_node(&realm, config_with_seed(&one)).await;
+    let three = start_node(&realm, config_with_seed(&one)).await;
     // The first part runs without the slow subscriber, to print both rates. A test has no time
     // limits.
     let alone_count = count / 5;

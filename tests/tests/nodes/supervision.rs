@@ -18,7 +18,7 @@ mod mailboxes;
 mod node;
 mod overrides;
 mod partitions;
+mod probe;
 mod released_memory;
 mod scale;
 mod snapshots;
-mod support;

@@ -1,23 +1,14 @@
 //! Async functions on a node: tasks, elected tasks and pools, with clones of the node.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use macula_tests::nodes::Wait;
 use macula_workload::prelude::*;
 use macula_workload::supervision::{AdminError, PoolError};
 use macula_workload::{Config, Error};
 use tokio::sync::{Notify, mpsc};
-
-/// Far longer than anything takes.
-const WITHIN: Duration = Duration::from_secs(30);
-
-async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(WITHIN, future).await.unwrap()
-}
 
 #[tokio::test]
 async fn task_with_clone_of_its_node_is_restarted_and_released_at_stop() {
@@ -38,7 +29,7 @@ async fn task_with_clone_of_its_node_is_restarted_and_released_at_stop() {
         }
     };
     let task = node.spawn_task("task", run).await.unwrap();
-    within(running.notified()).await;
+    Wait::SHORT.run("the task runs", running.notified()).await;
     assert_eq!(task.incarnation(), 2);
     let again = node.spawn_task("task", || async { Ok::<_, Infallible>(()) }).await;
     assert!(matches!(again, Err(AdminError::AlreadyStarted(_))), "{again:?}");
@@ -47,12 +38,7 @@ async fn task_with_clone_of_its_node_is_restarted_and_released_at_stop() {
     node.stop().await.unwrap();
     drop(task);
     // The function owns its node, and the node owned the function.
-    within(async {
-        while left.upgrade().is_some() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    Wait::SHORT.until("the token is released", async || left.upgrade().is_none()).await;
 }
 
 #[tokio::test]
@@ -86,7 +72,9 @@ async fn singleton_task_runs_again_under_its_leadership_after_error() {
         }
     };
     node.spawn_singleton_task("coordinator", lead).await.unwrap();
-    let (first, second) = within(async { (seen.recv().await, seen.recv().await) }).await;
+    let (first, second) = Wait::SHORT
+        .run("the task runs twice", async { (seen.recv().await, seen.recv().await) })
+        .await;
     assert!(first.is_some());
     assert_eq!(first, second);
     node.stop().await.unwrap();
@@ -110,7 +98,9 @@ async fn pool_of_node_runs_jobs_until_its_stop() {
 async fn clones_of_node_stop_together() {
     let node = Node::start().await.unwrap();
     let (one, other) = (node.clone(), node.clone());
-    let (first, second) = within(async { tokio::join!(one.shutdown(), other.shutdown()) }).await;
+    let (first, second) = Wait::SHORT
+        .run("both clones stop", async { tokio::join!(one.shutdown(), other.shutdown()) })
+        .await;
     assert_eq!((first, second), (Ok(ExitReason::Shutdown), Ok(ExitReason::Shutdown)));
-    assert_eq!(within(node.stop()).await, Ok(ExitReason::Shutdown));
+    assert_eq!(Wait::SHORT.run("a further stop ends", node.stop()).await, Ok(ExitReason::Shutdown));
 }

@@ -9,12 +9,13 @@ use macula_core::identity::NodeId;
 use macula_infra::bootstrap::Seed;
 use macula_infra::contact::Contact;
 use macula_infra::dht::proto::table::{RoutingSnapshot, SavedPeer};
+use macula_tests::nodes::Wait;
 use macula_workload::config::DataPath;
 use macula_workload::consensus::ClusterRole;
 use macula_workload::dht::{Quorum, RecordCondition};
 use macula_workload::{Config, Node};
 
-use super::realm::{self, Host, Realm, until, until_whole, within};
+use super::realm::{self, Host, Realm, WAIT, until_whole};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -26,7 +27,7 @@ fn unchanged(_config: &mut Config) {}
 /// Starts a node that provides `service`.
 async fn server(realm: &mut Realm, host: Host) -> Result<Node> {
     let node = realm.start(host, unchanged).await?;
-    until(|| *node.mesh().membership().is_known().borrow()).await?;
+    WAIT.try_until(async || *node.mesh().membership().is_known().borrow()).await?;
     node.mesh().dht().start_providing(("any", b"service"), Bytes::new(), HOUR, Quorum::One).await?;
     Ok(node)
 }
@@ -48,7 +49,7 @@ fn deploy_by_new_identities_loses_no_entry_and_leaves_no_stale_provider() -> Res
             realm.seeds.push(host);
         }
         let client = realm.start(Host::dialling(3), unchanged).await?;
-        until(|| client.mesh().dht().stats().table.entries == hosts.len()).await?;
+        WAIT.try_until(async || client.mesh().dht().stats().table.entries == hosts.len()).await?;
         let author = servers.first().context("no server runs")?.mesh().dht().clone();
         let names: Vec<String> = (0..ENTRIES).map(|number| number.to_string()).collect();
         for name in &names {
@@ -122,8 +123,9 @@ fn saved_routing_table_with_former_members_slows_no_lookup() -> Result<()> {
             .start(Host::listening(1), |config| config.mesh.table_file = DataPath::At(file.clone()))
             .await?;
         until_whole(&[&new, &node]).await?;
-        until(|| *node.mesh().membership().is_known().borrow()).await?;
-        let found = within(Duration::from_millis(100), providers(&node, "service")).await;
+        WAIT.try_until(async || *node.mesh().membership().is_known().borrow()).await?;
+        let found =
+            Wait::new(Duration::from_millis(100)).try_run(providers(&node, "service")).await;
         node.stop().await?;
         std::fs::remove_file(file)?;
         ensure!(found??.is_empty());

@@ -11,6 +11,7 @@ use macula_infra::transport::tls::{
     Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust,
 };
 use macula_infra::transport::{MemoryNetwork, Sockets};
+use macula_tests::nodes::Wait;
 use macula_workload::{Config, Node};
 
 /// Wall-clock time at the start, since the Unix epoch.
@@ -19,8 +20,9 @@ const EPOCH: Duration = Duration::from_secs(1_700_000_000);
 /// Validity of all certificates.
 const VALID: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// Maximum time of a wait for a state.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+/// Wait for a state, in virtual time.
+pub(crate) const WAIT: Wait =
+    Wait { timeout: Duration::from_secs(120), interval_max: Duration::from_millis(500) };
 
 /// Interval at which a node probes one of its members.
 const PROBE_EVERY: Duration = Duration::from_secs(30);
@@ -144,29 +146,6 @@ impl Realm {
     }
 }
 
-/// Fails if a future takes longer than `limit`.
-pub(crate) async fn within<F: Future>(limit: Duration, future: F) -> Result<F::Output> {
-    tokio::time::timeout(limit, Box::pin(future))
-        .await
-        .with_context(|| format!("not within {limit:?}"))
-}
-
-/// Waits for a state.
-pub(crate) async fn until(is_reached: impl FnMut() -> bool) -> Result<()> {
-    until_within(WAIT_MAX, is_reached).await
-}
-
-async fn until_within(limit: Duration, mut is_reached: impl FnMut() -> bool) -> Result<()> {
-    within(limit, async {
-        let mut pause = Duration::from_millis(1);
-        while !is_reached() {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_millis(500));
-        }
-    })
-    .await
-}
-
 /// Waits until each node has exactly the others as its members, and can be dialled or has a relay.
 pub(crate) async fn until_whole(nodes: &[&Node]) -> Result<()> {
     let is_whole = |node: &&Node| {
@@ -174,10 +153,15 @@ pub(crate) async fn until_whole(nodes: &[&Node]) -> Result<()> {
         nodes.iter().all(|other| other.id() == node.id() || membership.is_member(other.id()))
             && !(mesh.listening().is_empty() && mesh.relay().places().is_empty())
     };
-    until(|| nodes.iter().all(is_whole)).await.context("the nodes do not find each other")?;
+    WAIT.try_until(async || nodes.iter().all(is_whole))
+        .await
+        .context("the nodes do not find each other")?;
     // Probes have a new order in each turn, so a crashed member may be first in one turn and last in the next.
-    let probed_within = PROBE_EVERY * 2 * u32::try_from(nodes.len())?;
+    let timeout = PROBE_EVERY * 2 * u32::try_from(nodes.len())?;
     let has_no_other = |node: &&Node| node.mesh().membership().members().len() + 1 == nodes.len();
-    let is_exact = || nodes.iter().all(|node| is_whole(node) && has_no_other(node));
-    until_within(probed_within, is_exact).await.context("a node that has ended is still a member")
+    let is_exact = async || nodes.iter().all(|node| is_whole(node) && has_no_other(node));
+    Wait { timeout, ..WAIT }
+        .try_until(is_exact)
+        .await
+        .context("a node that has ended is still a member")
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use macula_tests::nodes::Wait;
 use macula_workload::kv::WatchError;
 use macula_workload::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -20,10 +21,8 @@ const JOBS: usize = 80;
 const KILLS: usize = 3;
 
 /// Far longer than the test takes.
-const WITHIN: Duration = Duration::from_secs(240);
-
-/// Interval at which a state is checked.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const WAIT: Wait =
+    Wait { timeout: Duration::from_secs(240), interval_max: Duration::from_millis(20) };
 
 /// Id of the job that is written last, so that no earlier change is missed.
 const LAST: &str = "last";
@@ -96,19 +95,10 @@ impl Drop for Process {
     }
 }
 
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
-    let so = async {
-        while !is_so().await {
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-    };
-    assert!(tokio::time::timeout(WITHIN, so).await.is_ok(), "{what}");
-}
-
 /// Submits a job until a node has accepted it.
 async fn submit(client: &Node, number: usize) {
     let job = (number.to_string(), format!("job {number}"));
-    until("a job is accepted", async || {
+    WAIT.until("a job is accepted", async || {
         let added: Result<bool, CallError> = client.rpc().request("jobs.submit", &job).await;
         added.is_ok()
     })
@@ -153,7 +143,7 @@ async fn job_queue_finishes_each_job_once_while_coordinators_are_killed() {
     }
     let client = folders.init("client", &["--join", "a", "--role", "operator"]);
     let client = Node::open(client).await.unwrap();
-    until("all nodes vote", async || {
+    WAIT.until("all nodes vote", async || {
         let status = client.kv().operator().status(None).await;
         status.is_ok_and(|status| status.members.voters.len() == processes.len())
     })
@@ -167,7 +157,7 @@ async fn job_queue_finishes_each_job_once_while_coordinators_are_killed() {
         if kills == KILLS || number < JOBS / (KILLS + 1) * (kills + 1) {
             continue;
         }
-        until("another coordinator is elected", async || {
+        WAIT.until("another coordinator is elected", async || {
             let Ok(observed) = coordinator.next().await else { return false };
             let Some(leader) = observed.leader.filter(|leader| Some(leader.token) > killed) else {
                 return false;
@@ -184,14 +174,14 @@ async fn job_queue_finishes_each_job_once_while_coordinators_are_killed() {
     let jobs = client.kv().map::<Job>("jobs/");
     let mut live = jobs.live().await.unwrap();
     let done = live.wait_for(|jobs| jobs.iter().all(|job| job.result.is_some()));
-    tokio::time::timeout(WITHIN, done).await.expect("a job is not finished").unwrap();
+    WAIT.run("all jobs are finished", done).await.unwrap();
     for number in 0..JOBS {
         let job = live.get(&number.to_string()).expect("a job is lost");
         assert_eq!(job.result, Some(format!("JOB {number}")));
     }
     let last = Job { text: String::new(), node: None, result: Some(String::new()) };
     jobs.insert(LAST, &last).await.unwrap();
-    let results = tokio::time::timeout(WITHIN, results).await.unwrap().unwrap();
+    let results = WAIT.run("the watch sees the last job", results).await.unwrap();
     assert_eq!(results.len(), JOBS);
     assert!(results.values().all(|times| *times == 1), "{results:?}");
     client.stop().await.unwrap();

@@ -7,10 +7,11 @@ use macula_core::supervision::{
     AdminError, AutoShutdown, ChildState, ExitReason, Restart, Shutdown, StartedChild, Strategy,
     Supervisor,
 };
+use macula_tests::nodes::trees::{child_id, id, start};
 
-use crate::otp::support::{
-    Begin, Do, Log, RESTARTS, STRATEGIES, all, calm, counts, end_of, id, key, kid, named, plain,
-    pool, start, states, stop, top,
+use crate::otp::puppet::{
+    Begin, Do, Log, RESTARTS, STRATEGIES, all, calm, counts, end_of, key, kid, plain, pool, states,
+    stop, top,
 };
 use ChildState::{Down, Running};
 
@@ -34,8 +35,8 @@ async fn child_adm() {
     assert_eq!(states(top).await, all([("a", Running)]));
     assert_eq!(counts(top).await, [1, 1, 0, 1]);
     let again = top.start_child(spec.clone()).await;
-    assert_eq!(again, Err(AdminError::AlreadyStarted(named("a"))));
-    let running = AdminError::Running(named("a"));
+    assert_eq!(again, Err(AdminError::AlreadyStarted(child_id("a"))));
+    let running = AdminError::Running(child_id("a"));
     assert_eq!(top.restart_child(id("a")).await, Err(running.clone()));
     assert_eq!(top.delete_child(id("a")).await, Err(running));
     assert_eq!(a.life(), 1, "refusals change nothing");
@@ -46,7 +47,7 @@ async fn child_adm() {
     assert_eq!(states(top).await, all([("a", Down)]));
     assert_eq!(counts(top).await, [1, 0, 0, 1]);
     let again = top.start_child(spec.clone()).await;
-    assert_eq!(again, Err(AdminError::AlreadyPresent(named("a"))));
+    assert_eq!(again, Err(AdminError::AlreadyPresent(child_id("a"))));
     top.restart_child(id("a")).await.unwrap();
     assert_eq!(a.life(), 2);
     assert!(a.answers().await);
@@ -131,7 +132,7 @@ async fn child_specs() {
     assert_eq!(counts(root.handle()).await, [18, 18, 9, 9]);
     let (spec, _) = plain("a", &log);
     let twice = top().child(spec.clone()).child(spec.clone()).check();
-    assert_eq!(twice, Err(AdminError::DuplicateId(named("a"))));
+    assert_eq!(twice, Err(AdminError::DuplicateId(child_id("a"))));
     assert_eq!(pool().child(spec).check(), Err(AdminError::Dynamic));
     stop(&root).await;
 }
@@ -224,7 +225,7 @@ async fn already_started_outside_supervisor() {
     let outside = start(top().child(plain("other", &log).0)).await;
     let root = start(top()).await;
     let clash = "already started: root/other";
-    let worker = Worker::<crate::otp::support::Puppet>::with("a", move |_| {
+    let worker = Worker::<crate::otp::puppet::Puppet>::with("a", move |_| {
         Err(ExitReason::Error { message: clash.to_owned(), causes: Vec::new() })
     });
     let error = root.handle().start_child(worker.unwrap()).await.unwrap_err();

@@ -6,10 +6,10 @@ use std::time::Duration;
 use macula_core::supervision::{
     Availability, ChildState, ExitReason, Restart, Shutdown, StartedChild, Worker,
 };
+use macula_tests::nodes::trees::{start, timed};
 
-use crate::otp::support::{
-    Begin, Do, Kid, Log, Puppet, all, calm, counts, end_of, key, kid, of, plain, pool, start,
-    states, stop, timed,
+use crate::otp::puppet::{
+    Begin, Do, Kid, Log, Puppet, all, calm, counts, end_of, key, kid, of, plain, pool, states, stop,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);

@@ -6,10 +6,10 @@ use macula_core::supervision::{
     AdminError, Availability, Backoff, ChildSpec, ChildState, ExitReason, Strategy, Supervisor,
     SupervisorHandle,
 };
+use macula_tests::nodes::trees::{child_id, id, start};
 
-use crate::otp::support::{
-    Begin, Do, Kid, Log, all, calm, counts, id, key, kid, named, plain, pool, start, states, stop,
-    top,
+use crate::otp::puppet::{
+    Begin, Do, Kid, Log, all, calm, counts, key, kid, plain, pool, states, stop, top,
 };
 use ChildState::{Down, Restarting, Running};
 
@@ -37,7 +37,7 @@ async fn begin_loop(child: &Kid) {
 
 /// Checks the responses of a supervisor about the child in the loop.
 async fn answers(supervisor: &SupervisorHandle, spec: ChildSpec) {
-    let name = named("loop");
+    let name = child_id("loop");
     let present = supervisor.start_child(spec).await;
     assert_eq!(present, Err(AdminError::AlreadyPresent(name.clone())));
     let restarting = AdminError::Restarting(name);

@@ -5,10 +5,9 @@ use std::time::Duration;
 use macula_core::supervision::{
     AdminError, ChildState, ExitReason, Restart, RunningTree, Shutdown, Strategy,
 };
+use macula_tests::nodes::trees::{id, start};
 
-use crate::otp::support::{
-    Do, Log, all, end_of, id, key, kid, of, plain, pool, start, states, stop, top,
-};
+use crate::otp::puppet::{Do, Log, all, end_of, key, kid, of, plain, pool, states, stop, top};
 use ChildState::{Down, Running};
 
 async fn policy(root: &RunningTree, name: &str) -> (Restart, Shutdown) {

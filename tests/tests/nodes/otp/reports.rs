@@ -4,8 +4,9 @@ use macula_core::supervision::event::TreeEventKind;
 use macula_core::supervision::exit::REASON_LEN_MAX;
 use macula_core::supervision::proto::ReportContext;
 use macula_core::supervision::{ChildKind, CrashReport, ExitReason, Restart, Supervisor};
+use macula_tests::nodes::trees::start;
 
-use crate::otp::support::{Begin, Do, Log, boom, calm, kid, of, plain, start, stop, top};
+use crate::otp::puppet::{Begin, Do, Log, boom, calm, kid, of, plain, stop, top};
 
 fn told(
     events: &mut tokio::sync::broadcast::Receiver<macula_core::supervision::Event>,

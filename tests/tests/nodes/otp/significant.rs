@@ -4,9 +4,10 @@ use macula_core::supervision::policy::IllegalPolicy;
 use macula_core::supervision::{
     AdminError, AutoShutdown, Availability, ExitReason, Restart, RunningTree, Strategy, Supervisor,
 };
+use macula_tests::nodes::trees::{id, start};
 
-use crate::otp::support::{
-    Do, Kid, Log, STRATEGIES, boom, calm, end_of, id, kid, of, plain, pool, start, stop, top,
+use crate::otp::puppet::{
+    Do, Kid, Log, STRATEGIES, boom, calm, end_of, kid, of, plain, pool, stop, top,
 };
 use AutoShutdown::{AllSignificant, AnySignificant, Never};
 

@@ -5,11 +5,12 @@ use macula_core::supervision::{
     AdminError, Availability, ChildKind, ChildState, ExitReason, Init, Restart, Shutdown,
     StartError, StartedChild, Supervisor, TreeOptions, Worker,
 };
+use macula_tests::nodes::trees::{child_id, id, start};
 use std::time::Duration;
 
-use crate::otp::support::{
-    Begin, Log, Puppet, all, boom, calm, counts, id, key, kid, named, of, plain, pool, start,
-    states, stop, top, worker,
+use crate::otp::puppet::{
+    Begin, Log, Puppet, all, boom, calm, counts, key, kid, of, plain, pool, states, stop, top,
+    worker,
 };
 use ChildState::{Down, Running};
 
@@ -225,6 +226,6 @@ async fn sup_start_map_faulty_specs() {
     let missing = StartError::Illegal { supervisor: "root".into(), source: AdminError::MissingId };
     assert_eq!(refused, missing);
     let twice = top().child(plain("a", &log).0).child(worker("a", &log).0);
-    assert_eq!(twice.check(), Err(AdminError::DuplicateId(named("a"))));
+    assert_eq!(twice.check(), Err(AdminError::DuplicateId(child_id("a"))));
     assert!(log.ups().is_empty());
 }

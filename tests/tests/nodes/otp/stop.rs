@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use macula_core::supervision::proto::ReportContext;
 use macula_core::supervision::{Availability, ExitReason, Restart, Shutdown, Supervisor};
+use macula_tests::nodes::trees::{start, timed};
 
-use crate::otp::support::{
-    Do, Log, RESTARTS, boom, calm, end_of, kid, of, plain, pool, reports, start, stop, timed, top,
+use crate::otp::puppet::{
+    Do, Log, RESTARTS, boom, calm, end_of, kid, of, plain, pool, reports, stop, top,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);

@@ -1,11 +1,10 @@
 //! Children affected by a failure: `one_for_one`, `one_for_all`, `rest_for_one`.
 
 use macula_core::supervision::{ChildState, ExitReason, RunningTree, Strategy};
+use macula_tests::nodes::trees::start;
 use std::time::Duration;
 
-use crate::otp::support::{
-    Begin, Do, Kid, Log, all, calm, end_of, lives, plain, start, states, stop, top,
-};
+use crate::otp::puppet::{Begin, Do, Kid, Log, all, calm, end_of, lives, plain, states, stop, top};
 use ChildState::Running;
 
 /// Three children `a`, `b` and `c`, and two restarts in a long time.

@@ -6,10 +6,10 @@ use std::time::Duration;
 use macula_core::supervision::{
     AdminError, Availability, ChildState, ExitReason, Restart, Start, Strategy, Supervisor, Worker,
 };
+use macula_tests::nodes::trees::{id, start};
 
-use crate::otp::support::{
-    Do, Log, Puppet, STRATEGIES, all, boom, calm, counts, id, lives, of, plain, start, states,
-    stop, top,
+use crate::otp::puppet::{
+    Do, Log, Puppet, STRATEGIES, all, boom, calm, counts, lives, of, plain, states, stop, top,
 };
 
 #[tokio::test(start_paused = true)]
@@ -91,7 +91,7 @@ async fn temporary_bystander() {
 #[expect(clippy::disallowed_methods, reason = "the cost of the work is the subject")]
 async fn churn(count: u64) -> Duration {
     let log = Log::default();
-    let root = start(crate::otp::support::pool()).await;
+    let root = start(crate::otp::puppet::pool()).await;
     let before = std::time::Instant::now();
     let mut handles = Vec::new();
     for _ in 0..count {

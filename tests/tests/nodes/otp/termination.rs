@@ -5,9 +5,10 @@ use macula_core::supervision::proto::{LifecycleChange, ReportContext};
 use macula_core::supervision::{
     ChildState, ExitReason, Restart, StartError, Supervisor, TreeOptions,
 };
+use macula_tests::nodes::trees::start;
 
-use crate::otp::support::{
-    Begin, Do, Log, all, boom, counts, of, plain, reports, start, states, stop, top,
+use crate::otp::puppet::{
+    Begin, Do, Log, all, boom, counts, of, plain, reports, states, stop, top,
 };
 
 /// State of a child after its end.

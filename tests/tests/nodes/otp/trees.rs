@@ -7,10 +7,10 @@ use macula_core::supervision::{
     Availability, ChildSpec, ChildState, ExitReason, Restart, RunningTree, Strategy, Supervisor,
     SupervisorHandle,
 };
+use macula_tests::nodes::trees::{id, start, timed};
 
-use crate::otp::support::{
-    Begin, Do, Kid, Log, all, calm, counts, id, lives, of, plain, pool, start, states, stop, timed,
-    top,
+use crate::otp::puppet::{
+    Begin, Do, Kid, Log, all, calm, counts, lives, of, plain, pool, states, stop, top,
 };
 use ChildState::{Down, Restarting, Running};
 
@@ -105,7 +105,7 @@ async fn count_restarting_children() {
     let mut kids = Vec::new();
     for number in 0..6 {
         let name = format!("k{number}");
-        let (spec, kid) = crate::otp::support::kid(&name, &log, |worker| worker.backoff(wait));
+        let (spec, kid) = crate::otp::puppet::kid(&name, &log, |worker| worker.backoff(wait));
         root.handle().start_child(spec).await.unwrap();
         kids.push(kid);
     }
@@ -207,7 +207,7 @@ async fn which_children() {
     let children = root.handle().which_children().await.unwrap();
     let first = &children[0];
     assert_eq!((first.incarnation, first.restarts, children.len()), (2, 1, 4));
-    assert_eq!(first.last_exit.as_deref(), Some(&crate::otp::support::boom()));
+    assert_eq!(first.last_exit.as_deref(), Some(&crate::otp::puppet::boom()));
     root.handle().terminate_child(id("a")).await.unwrap();
     root.handle().delete_child(id("a")).await.unwrap();
     let expected = all([("inner", Running), ("b", Down), ("c", Running)]);

@@ -8,10 +8,9 @@ use macula_core::supervision::{
     AdminError, Backoff, ChildState, ExitReason, Handle, RunningTree, Strategy, Supervisor,
     TreeEventKind, TreeOptions,
 };
+use macula_tests::nodes::trees::{id, ms, start, timed};
 
-use crate::supervision::support::{
-    Ask, Log, Step, alone, await_event, calm, id, ms, reborn, start, timed, top, worker,
-};
+use crate::supervision::probe::{Ask, Log, Step, alone, await_event, calm, reborn, top, worker};
 
 const PLAIN: Backoff =
     Backoff { initial: ms(100), max: ms(1000), jitter: 0.0, reset_after: Duration::from_secs(10) };

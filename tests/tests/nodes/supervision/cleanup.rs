@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use macula_core::supervision::{Availability, ExitReason, Strategy, Supervisor};
+use macula_tests::nodes::trees::{id, ms, start};
 
-use crate::supervision::support::{
-    Ask, Log, Script, Step, alone, calm, id, ms, reborn, scripted, start, top, worker,
+use crate::supervision::probe::{
+    Ask, Log, Script, Step, alone, calm, reborn, scripted, top, worker,
 };
 
 /// The hook ran once, after the state was dropped and before the next start.

@@ -1,8 +1,9 @@
 //! Children that were started at run time, and a restart of their supervisor.
 
 use macula_core::supervision::{Restart, RunningTree, StartedChild, Supervisor, SupervisorHandle};
+use macula_tests::nodes::trees::{id, start};
 
-use crate::supervision::support::{Ask, Log, calm, id, start, top, worker};
+use crate::supervision::probe::{Ask, Log, calm, top, worker};
 
 async fn under(supervisor: Supervisor) -> (RunningTree, SupervisorHandle) {
     let (spec, handle) = supervisor.split();

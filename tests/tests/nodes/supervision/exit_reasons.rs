@@ -6,11 +6,11 @@ use macula_core::supervision::proto::ReportContext;
 use macula_core::supervision::{
     CrashReport, ExitReason, Restart, StartError, Supervisor, TreeEventKind, TreeOptions, Worker,
 };
+use macula_tests::nodes::trees::{id, ms, start};
 use parking_lot::Mutex;
 
-use crate::supervision::support::{
-    Ask, Log, Probe, Script, Step, alone, await_event, id, ms, next_end, reborn, scripted, start,
-    top, worker,
+use crate::supervision::probe::{
+    Ask, Log, Probe, Script, Step, alone, await_event, next_end, reborn, scripted, top, worker,
 };
 
 /// Returns the exit reason that the supervisor of a permanent worker reports in all three places.
@@ -62,7 +62,7 @@ async fn exit_reason_of_panic_has_message_and_location() {
     let reason = reason_of(Ask::Do(Step::Panic)).await;
     let ExitReason::Panic { message, location } = reason else { panic!("{reason}") };
     assert_eq!(message, "a step of a life");
-    assert!(location.unwrap().contains("support.rs:"));
+    assert!(location.unwrap().contains("probe.rs:"));
 }
 
 #[tokio::test(start_paused = true)]

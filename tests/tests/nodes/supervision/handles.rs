@@ -7,9 +7,10 @@ use macula_core::supervision::{
     ActorCallError, Availability, Backoff, Handle, Mailbox, RunningTree, SendError, Supervisor,
     TreeEventKind, WhileRestarting,
 };
+use macula_tests::nodes::trees::{id, ms, path, start, timed};
 
-use crate::supervision::support::{
-    Ask, Log, Step, alone, await_event, calm, id, ms, path, reborn, seen, start, timed, top, worker,
+use crate::supervision::probe::{
+    Ask, Log, Step, alone, await_event, calm, reborn, seen, top, worker,
 };
 
 /// Starts a worker that is down for 100 ms after its first crash.
@@ -87,13 +88,13 @@ async fn wait_returns_message_after_timeout() {
 async fn wait_timeout_spans_several_restarts() {
     let log = Log::default();
     let mailbox = Mailbox { absence: WhileRestarting::Wait(ms(250)), ..Mailbox::default() };
-    let script = crate::supervision::support::Script {
+    let script = crate::supervision::probe::Script {
         post_start: |life| if life == 1 { Step::Go } else { Step::Panic },
         ..Default::default()
     };
     let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(ms(100), ms(100)) };
     let flapping =
-        crate::supervision::support::scripted("a", &log, script).backoff(backoff).mailbox(mailbox);
+        crate::supervision::probe::scripted("a", &log, script).backoff(backoff).mailbox(mailbox);
     let (_root, handle) = alone(flapping).await;
     handle.cast(Ask::Do(Step::Panic)).unwrap();
     calm().await;

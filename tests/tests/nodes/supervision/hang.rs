@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{ChildState, ExitReason, Start, TreeEventKind, TreeOptions, Worker};
+use macula_tests::nodes::trees::{id, ms, start, timed};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
 
-use crate::supervision::support::{
-    Ask, Log, Script, Step, alone, await_event, id, ms, next_end, scripted, start, timed, top,
-    worker,
+use crate::supervision::probe::{
+    Ask, Log, Script, Step, alone, await_event, next_end, scripted, top, worker,
 };
 
 const BOUND: Duration = ms(100);

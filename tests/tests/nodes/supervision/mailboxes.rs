@@ -2,10 +2,9 @@
 
 use macula_core::supervision::event::DeadLetterReason;
 use macula_core::supervision::{Handle, Mailbox, Overflow, RunningTree, SendError, TreeEventKind};
+use macula_tests::nodes::trees::{ms, path};
 
-use crate::supervision::support::{
-    Ask, Log, Step, alone, await_event, calm, ms, path, reborn, seen, worker,
-};
+use crate::supervision::probe::{Ask, Log, Step, alone, await_event, calm, reborn, seen, worker};
 
 async fn narrow(capacity: usize, overflow: Overflow) -> (RunningTree, Handle<Ask>) {
     let mailbox = Mailbox { capacity, overflow, ..Mailbox::default() };

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{Availability, Backoff, Restart, TreeEventKind};
+use macula_tests::nodes::trees::ms;
 use macula_workload::Node;
 
-use crate::supervision::support::{Ask, Log, Script, Step, await_event, ms, scripted, worker};
+use crate::supervision::probe::{Ask, Log, Script, Step, await_event, scripted, worker};
 
 /// Ends as soon as it has started.
 const FAILING: Script =

@@ -7,10 +7,9 @@ use macula_core::supervision::{
     Backoff, BackoffOverride, Override, Overrides, Restart, RunningTree, Supervisor,
     SupervisorHandle, TreeEventKind, TreeOptions,
 };
+use macula_tests::nodes::trees::{id, ms, path, timed};
 
-use crate::supervision::support::{
-    Ask, Log, Step, await_event, calm, id, ms, path, reborn, timed, top, worker,
-};
+use crate::supervision::probe::{Ask, Log, Step, await_event, calm, reborn, top, worker};
 
 async fn with(at: &str, said: Override, supervisor: Supervisor) -> RunningTree {
     let mut overrides = Overrides::default();

@@ -6,11 +6,10 @@ use macula_core::supervision::{
     AdminError, Backoff, ExitReason, PartitionError, PartitionSupervisor, Partitions, RunningTree,
     Supervisor, TaskSupervisor, Tasks,
 };
+use macula_tests::nodes::trees::{ms, start, timed};
 use tokio::sync::oneshot;
 
-use crate::supervision::support::{
-    Ask, Log, Probe, Step, calm, ms, reborn, seen, start, timed, top, worker,
-};
+use crate::supervision::probe::{Ask, Log, Probe, Step, calm, reborn, seen, top, worker};
 
 async fn partitions(count: usize) -> (RunningTree, Partitions<Probe>) {
     let log = Log::default();

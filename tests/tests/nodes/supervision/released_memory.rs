@@ -3,10 +3,11 @@
 use std::sync::{Arc, Weak};
 
 use macula_core::supervision::{RunningTree, Start, Supervisor, SupervisorHandle, Worker};
+use macula_tests::nodes::trees::start;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
-use crate::supervision::support::{calm, start, top};
+use crate::supervision::probe::{calm, top};
 
 /// Alive for as long as something that belongs to an actor is.
 type Token = Arc<()>;

@@ -1,11 +1,12 @@
 //! Many children, in real time on several threads. Counts are asserted, not times.
 
 use macula_core::supervision::{ExitReason, Supervisor, Worker};
+use macula_tests::nodes::trees::start;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::supervision::support::{start, top};
+use crate::supervision::probe::top;
 
 const CHILDREN: usize = 100_000;
 

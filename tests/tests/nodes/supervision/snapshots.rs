@@ -6,11 +6,10 @@ use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{
     Backoff, ChildState, ExitReason, Restart, Strategy, Supervisor, TreeEventKind,
 };
+use macula_tests::nodes::trees::{ms, path, start};
 use tokio::sync::broadcast::error::TryRecvError;
 
-use crate::supervision::support::{
-    Ask, Log, Step, alone, calm, ms, path, reborn, start, top, worker,
-};
+use crate::supervision::probe::{Ask, Log, Step, alone, calm, reborn, top, worker};
 
 #[tokio::test(start_paused = true)]
 async fn snapshot_shows_all_children() {

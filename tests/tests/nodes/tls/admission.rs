@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use macula_infra::transport::tls::Enforcement;
 use macula_infra::transport::{AdmissionLimits, Config, Connection, DialError};
+use macula_tests::nodes::Wait;
 use tokio::task::JoinSet;
 
 use crate::tls::matrix::Good;
-use crate::tls::nodes::WITHIN;
 use crate::tls::pki;
 
 async fn good(seed: u8, admission: AdmissionLimits) -> (Good, SocketAddr) {
@@ -47,7 +47,7 @@ async fn endpoint_refuses_connections_above_limits() {
                 }
             }
         };
-        let _made: Connection = tokio::time::timeout(WITHIN, again).await.unwrap();
+        let _made: Connection = Wait::LONG.run("a new attempt succeeds", again).await;
     }
 }
 
@@ -73,7 +73,7 @@ async fn endpoint_limits_connection_attempts_per_address() {
     assert!(others.clone().all(silent), "{:?}", others.collect::<Vec<_>>());
     // Later it is let in again.
     let again = async { while dial(&two, address).await.is_err() {} };
-    tokio::time::timeout(WITHIN, again).await.unwrap();
+    Wait::LONG.run("a new attempt succeeds", again).await;
     drop(one);
 }
 
@@ -133,7 +133,7 @@ async fn connection_limits_hold_for_clients_with_retry_tokens() {
                 }
             }
         };
-        tokio::time::timeout(2 * WITHIN, crowds).await.unwrap();
+        tokio::time::timeout(2 * Wait::LONG.timeout, crowds).await.unwrap();
     }
 }
 

@@ -9,8 +9,9 @@ use macula_core::identity::{Authority, Revocation, Validity};
 use macula_infra::remote::DownReason;
 use macula_infra::transport::tls::{Credentials, Enforcement, JoinToken, KeyAndChain, Trust};
 use macula_infra::transport::{CloseCode, Closed};
+use macula_tests::nodes::Wait;
 
-use crate::tls::nodes::{Node, WITHIN, realm, showing, until};
+use crate::tls::nodes::{Node, realm, showing};
 use crate::tls::pki;
 
 #[expect(clippy::disallowed_methods, reason = "certificates end by the system's own time")]
@@ -45,11 +46,13 @@ async fn closes(one: &Node, two: &Node, then: impl FnOnce()) {
     let remote = one.infra.mesh.remote(two.infra.mesh.node());
     let mut monitor = remote.handle::<u64, u64>("echo").monitor().await.unwrap();
     then();
-    let down = tokio::time::timeout(WITHIN, monitor.down()).await.unwrap().unwrap();
+    let down = Wait::LONG.run("the monitor is notified", monitor.down()).await.unwrap();
     let told = matches!(&down.reason, DownReason::NodeGone(why) if why.contains("distrusted"));
     assert!(told, "{down:?}");
     assert_eq!(link.ended(), Some(Closed::Here(CloseCode::Distrusted)));
-    until("the peer hears of it", || back.ended().is_some()).await;
+    Wait::LONG
+        .until("the peer sees the end of the connection", async || back.ended().is_some())
+        .await;
     println!("the peer was told {:?}", back.ended());
     assert!(one.ask(two, 2).await.is_err());
 }
@@ -77,7 +80,7 @@ async fn connection_closes_when_certificate_expires() {
     let trust = realm(&[&by], Vec::new());
     two.credentials().replace(&renewed, trust, Enforcement::Enforce).unwrap();
     let again = async { while one.ask(&two, 3).await.is_err() {} };
-    tokio::time::timeout(WITHIN, again).await.unwrap();
+    Wait::LONG.run("a new attempt succeeds", again).await;
     one.root.stop().await;
     two.root.stop().await;
 }
@@ -168,7 +171,7 @@ async fn connection_closes_when_peer_is_removed_from_trust_list() {
         // Only acceptors check the list, so the other node has to be the dialler.
         let link = one.infra.mesh.links().into_iter().next().unwrap();
         one.credentials().replace(&own, after, Enforcement::Enforce).unwrap();
-        until("the connection is closed", || link.ended().is_some()).await;
+        Wait::LONG.until("the connection is closed", async || link.ended().is_some()).await;
         assert_eq!(link.ended(), Some(Closed::Here(CloseCode::Distrusted)));
         assert!(one.credentials().refusals().get(kind).is_some_and(|count| *count > 0));
         one.root.stop().await;
@@ -190,7 +193,7 @@ async fn peer_with_join_token_stays_until_token_changes() {
     one.credentials().replace(&own, before, Enforcement::Enforce).unwrap();
     assert_eq!(two.ask(&one, 2).await, Ok(2));
     one.credentials().set_trust(ids("the second join token"), Enforcement::Enforce).unwrap();
-    until("the connection is closed", || link.ended().is_some()).await;
+    Wait::LONG.until("the connection is closed", async || link.ended().is_some()).await;
     assert!(one.credentials().refusals().get("wrong_token").is_some_and(|count| *count > 0));
     one.root.stop().await;
     two.root.stop().await;

@@ -4,44 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use macula_core::identity::{Authority, Validity};
-use macula_core::supervision::{RunningTree, Supervisor, TreeOptions, Worker};
-use macula_infra::remote::{CallError, ReplyTo};
+use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
+use macula_infra::remote::CallError;
 use macula_infra::stack::{self, Infrastructure};
 use macula_infra::transport::tls::{
     Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust,
 };
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use macula_tests::nodes::{Request, Wait, responder};
 
 use crate::tls::pki::{self, NOW};
-
-/// The longest that a state is waited for: far more than it takes.
-pub(crate) const WITHIN: Duration = Duration::from_secs(60);
-
-#[derive(Debug)]
-pub(crate) struct Echo;
-
-#[derive(Debug)]
-pub(crate) struct Ask(u64, ReplyTo<u64>);
-
-impl Actor for Echo {
-    type Msg = Ask;
-    type State = ();
-    type Arguments = ();
-
-    async fn pre_start(&self, _: ActorRef<Ask>, (): ()) -> Result<(), ActorProcessingErr> {
-        Ok(())
-    }
-
-    async fn handle(
-        &self,
-        _: ActorRef<Ask>,
-        Ask(number, reply): Ask,
-        (): &mut (),
-    ) -> Result<(), ActorProcessingErr> {
-        drop(reply.send(number));
-        Ok(())
-    }
-}
 
 /// A whole node that serves an echo.
 pub(crate) struct Node {
@@ -55,10 +26,10 @@ impl Node {
         let mut config = stack::Config::new(credentials, 1);
         config.pool.lifetime = lifetime;
         let (spec, infra) = stack::spec(config).unwrap();
-        let (worker, echo) = Worker::new("echo", || (Echo, ())).unwrap().split();
+        let (worker, echo) = responder("echo", |number| number).split();
         let root = Supervisor::new("root").unwrap().child(spec).child(worker);
         let root = root.start(TreeOptions::default()).await.unwrap();
-        infra.mesh.serve("echo", &echo, Ask).unwrap().keep();
+        infra.mesh.serve("echo", &echo, Request).unwrap().keep();
         Self { seed, root, infra }
     }
 
@@ -76,7 +47,9 @@ impl Node {
             (stats.dialling, stats.live) == (0, 1)
                 && matches!(&*node.infra.mesh.links(), [link] if !link.is_draining())
         };
-        until("one connection is left", || is_settled(other) && is_settled(self)).await;
+        Wait::LONG
+            .until("one connection is left", async || is_settled(other) && is_settled(self))
+            .await;
     }
 
     pub(crate) fn credentials(&self) -> &Credentials {
@@ -104,14 +77,4 @@ pub(crate) fn showing(seed: u8, by: &Authority, now: Duration, seconds: u64) -> 
 pub(crate) fn realm(authorities: &[&Authority], revocation_lists: Vec<Vec<u8>>) -> Trust {
     let authorities = authorities.iter().map(|by| by.certificate().clone()).collect();
     Trust::Realm(RealmAuthorities { authorities, revocation_lists })
-}
-
-/// Waits for a state.
-pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
-    let waiting = async {
-        while !holds() {
-            tokio::task::yield_now().await;
-        }
-    };
-    assert!(tokio::time::timeout(WITHIN, waiting).await.is_ok(), "it never came that {what}");
 }

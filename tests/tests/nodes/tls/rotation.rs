@@ -8,9 +8,10 @@ use std::time::Duration;
 use macula_core::identity::{Authority, Certificate};
 use macula_infra::remote::CallError;
 use macula_infra::transport::tls::{Credentials, Enforcement, Trust};
+use macula_tests::nodes::Wait;
 use tokio::task::JoinSet;
 
-use crate::tls::nodes::{Node, realm, showing, until};
+use crate::tls::nodes::{Node, realm, showing};
 use crate::tls::pki::{self, NOW};
 
 fn pins(seeds: &[u8]) -> Trust {
@@ -63,7 +64,7 @@ impl Load {
         let count = || self.calls.iter().map(|calls| calls.load(Ordering::SeqCst));
         let begin: Vec<u64> = count().collect();
         let on = || count().zip(&begin).all(|(now, begin)| now >= begin + times);
-        until("all callers go on", on).await;
+        Wait::LONG.until("all callers go on", async || on()).await;
     }
 
     /// No call has failed.
@@ -113,7 +114,11 @@ async fn credentials_rotate_under_load_without_failed_calls() {
         let now = node.link_ids();
         !now.is_empty() && now.is_disjoint(old)
     };
-    until("connections are made anew", || anew(&one, &links.0) && anew(&two, &links.1)).await;
+    Wait::LONG
+        .until("the connections are replaced", async || {
+            anew(&one, &links.0) && anew(&two, &links.1)
+        })
+        .await;
     load.stop().await;
     let last = [(&new, trust(&[&new])), (&new, pins(&[1, 2, 3])), (&new, pins(&[1, 2]))];
     replaced(&one, &two, &last).await;

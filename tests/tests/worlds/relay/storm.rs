@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use macula_core::random::SeededRng;
 use macula_core::topic::Topic;
-use macula_infra::remote::{CallError, ReplyTo};
+use macula_infra::remote::CallError;
 use macula_infra::rpc::{CallOptions, StreamReceiver, StreamSender};
 use macula_infra::transport::overlay::is_overlay;
+use macula_tests::nodes::{Request, responder};
 use macula_tests::world::{Life, Log, Look, Scenario, What};
-use macula_workload::prelude::Worker;
 use macula_workload::{Node, NodeId};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::invariants;
 
@@ -84,32 +83,6 @@ impl Storm {
     pub(crate) const MEETING: Self = Self { meets: true, is_gentle: true };
 }
 
-struct Edge(Life<Seen>);
-
-struct Ask(u64, ReplyTo<u64>);
-
-impl Actor for Edge {
-    type Msg = Ask;
-    type State = ();
-    type Arguments = ();
-
-    async fn pre_start(&self, _: ActorRef<Ask>, (): ()) -> Result<(), ActorProcessingErr> {
-        Ok(())
-    }
-
-    async fn handle(
-        &self,
-        _: ActorRef<Ask>,
-        Ask(call, reply): Ask,
-        (): &mut (),
-    ) -> Result<(), ActorProcessingErr> {
-        self.0.saw(Seen::Handled { call });
-        // The caller may have gone.
-        drop(reply.send(answer_to(call)));
-        Ok(())
-    }
-}
-
 /// Sends back what it gets. The first item is the number of the stream.
 async fn echo(
     life: Life<Seen>,
@@ -136,9 +109,12 @@ impl Scenario for Storm {
             return;
         }
         let serves = life.clone();
-        let make = move || (Edge(serves.clone()), ());
-        let edge = life.node.spawn(Worker::new("edge", make).unwrap()).await.unwrap();
-        life.node.serve(NAME, &edge, Ask).unwrap().keep();
+        let edge = responder("edge", move |call| {
+            serves.saw(Seen::Handled { call });
+            answer_to(call)
+        });
+        let edge = life.node.spawn(edge).await.unwrap();
+        life.node.serve(NAME, &edge, Request).unwrap().keep();
         let serves = life.clone();
         let handler = move |items: StreamReceiver<u64>, back: StreamSender<u64>| {
             echo(serves.clone(), items, back)

@@ -5,12 +5,11 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macula_core::path::ChildId;
 use macula_core::supervision::event::TreeEventKind;
 use macula_core::supervision::proto::ReportContext;
 use macula_core::supervision::{
     Availability, ChildState, Event, ExitReason, Handle, Ignore, Restart, RunningTree, Start,
-    StartedChild, Strategy, Supervisor, SupervisorHandle, Target, TreeOptions, Worker,
+    StartedChild, Strategy, Supervisor, SupervisorHandle, Target, Worker,
 };
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
@@ -316,10 +315,6 @@ pub(crate) fn pool() -> Supervisor {
     Supervisor::dynamic("pool", 100_000).unwrap().intensity(10, Duration::from_secs(10))
 }
 
-pub(crate) async fn start(supervisor: Supervisor) -> RunningTree {
-    supervisor.start(TreeOptions::default()).await.unwrap()
-}
-
 /// Runs all tasks until they are idle, since only then a paused clock moves. The few milliseconds
 /// are for restarts that use a timer which is due at once.
 pub(crate) async fn calm() {
@@ -336,15 +331,6 @@ pub(crate) async fn stop(root: &RunningTree) {
     assert_eq!(root.handle().presence(), Availability::Up);
     root.handle().stop();
     assert_eq!(end_of(root).await, ExitReason::Shutdown);
-}
-
-pub(crate) fn id(id: &str) -> Target {
-    Target::Id(ChildId::new(id).unwrap())
-}
-
-/// The id of a child as an error has it.
-pub(crate) fn named(id: &str) -> ChildId {
-    ChildId::new(id).unwrap()
 }
 
 /// The children and their states, in start order.
@@ -384,12 +370,4 @@ pub(crate) fn reports(
             _ => None,
         })
         .collect()
-}
-
-/// Returns the output of a future, and its duration in virtual time.
-pub(crate) async fn timed<T>(what: impl Future<Output = T>) -> (T, Duration) {
-    use macula_core::clock::{Clock, TokioClock};
-    let before = TokioClock.now();
-    let value = what.await;
-    (value, TokioClock.now() - before)
 }

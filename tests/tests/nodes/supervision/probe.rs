@@ -2,15 +2,14 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use macula_core::clock::{Clock, TokioClock};
-use macula_core::path::{ChildId, Path};
 use macula_core::supervision::event::Event;
 use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{
-    ExitReason, Handle, RunningTree, Start, Supervisor, Target, TreeEventKind, TreeOptions, Worker,
+    ExitReason, Handle, RunningTree, Start, Supervisor, TreeEventKind, Worker,
 };
+use macula_tests::nodes::trees::{ms, start};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use tokio::sync::broadcast;
@@ -195,10 +194,6 @@ pub(crate) fn top() -> Supervisor {
     Supervisor::new("top").unwrap().intensity(1000, Duration::from_secs(1))
 }
 
-pub(crate) async fn start(supervisor: Supervisor) -> RunningTree {
-    supervisor.start(TreeOptions::default()).await.unwrap()
-}
-
 /// Starts one worker under a supervisor.
 pub(crate) async fn alone(worker: Worker<Probe>) -> (RunningTree, Handle<Ask>) {
     let (spec, handle) = worker.split();
@@ -214,33 +209,6 @@ pub(crate) async fn reborn(handle: &Handle<Ask>, end: Ask) -> u64 {
 
 pub(crate) async fn seen(handle: &Handle<Ask>) -> Vec<u32> {
     handle.call(Ask::Seen).await.unwrap()
-}
-
-pub(crate) fn id(id: &str) -> Target {
-    Target::Id(named(id))
-}
-
-pub(crate) fn named(id: &str) -> ChildId {
-    ChildId::new(id).unwrap()
-}
-
-pub(crate) fn path(text: &str) -> Path {
-    Path::parse(text).unwrap()
-}
-
-pub(crate) fn now() -> Instant {
-    TokioClock.now()
-}
-
-/// Returns the output of a future, and its duration in virtual time.
-pub(crate) async fn timed<T>(what: impl Future<Output = T>) -> (T, Duration) {
-    let begin = now();
-    let result = what.await;
-    (result, now() - begin)
-}
-
-pub(crate) const fn ms(count: u64) -> Duration {
-    Duration::from_millis(count)
 }
 
 /// Lets everything happen that needs no time.

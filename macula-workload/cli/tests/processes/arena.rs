@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::browser::Browser;
-use super::{Folders, HANGS, Running, SILENT, http, macula, text};
+use super::{Folders, HANGS, Polling, Running, http, macula, text};
 
 const TENANTS: usize = 8;
 const MATCHES: usize = 2_000;
@@ -40,15 +39,9 @@ static ARENA: LazyLock<PathBuf> = LazyLock::new(|| {
     profile.join("examples/arena")
 });
 
-fn until<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    let end = TokioClock.now() + SILENT;
-    loop {
-        if let Some(found) = found() {
-            return found;
-        }
-        assert!(TokioClock.now() < end, "never: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+#[track_caller]
+fn until<T>(goal: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    Polling::DEFAULT.until(goal, || find().ok_or("not reached"))
 }
 
 /// Front doors of the servers, as a load balancer knows them.
@@ -64,7 +57,7 @@ impl LoadBalancer {
     /// Sends a request to one door after the other, until one replies.
     fn request(&self, path: &str, body: Option<Value>) -> Value {
         let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
-        until(path, || {
+        Polling::DEFAULT.until(path, || {
             let doors: Vec<_> = self.doors.lock().unwrap().values().cloned().collect();
             let door = &doors[self.requests.fetch_add(1, Ordering::Relaxed) % doors.len()];
             let response =
@@ -72,7 +65,7 @@ impl LoadBalancer {
             if ![0, 200].contains(&response.status) {
                 self.errors.lock().unwrap().push(response.body.clone());
             }
-            (response.status == 200).then(|| response.json())
+            if response.status == 200 { Ok(response.json()) } else { Err(response.body) }
         })
     }
 
@@ -117,9 +110,9 @@ fn play(doors: &LoadBalancer, tenant: &str, played: &AtomicUsize, may_stop: &Ato
     let mut wins = BTreeMap::<_, u32>::new();
     matches.iter().for_each(|(.., winner)| *wins.entry(winner).or_default() += 1);
     // Only timers wake the matches meanwhile.
-    until("the leaderboard is exact", || {
-        std::thread::sleep(Duration::from_millis(500));
-        (doors.request(&format!("/{tenant}/board"), None) == json!(wins)).then_some(())
+    Polling::DEFAULT.interval_ms(500).until("the leaderboard is exact", || {
+        let board = doors.request(&format!("/{tenant}/board"), None);
+        if board == json!(wins) { Ok(()) } else { Err(board) }
     });
     for (path, moves, winner) in &matches {
         let game = doors.request(path, None);

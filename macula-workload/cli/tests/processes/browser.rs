@@ -5,12 +5,10 @@
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
-use super::{SILENT, http};
+use super::{Polling, http};
 
 /// Chromium, driven by chromedriver.
 pub(super) struct Browser {
@@ -63,18 +61,13 @@ impl Browser {
             "goog:chromeOptions": { "args": arguments },
             "goog:loggingPrefs": { "browser": "ALL" },
         } } });
-        let until = TokioClock.now() + SILENT;
-        loop {
-            let answer =
+        let session = Polling::DEFAULT.interval_ms(100).until("the browser starts", || {
+            let response =
                 http::ask(&browser.address, "POST", "/session", &[], &capabilities.to_string());
-            if answer.status == 200 {
-                browser.session =
-                    format!("/session/{}", answer.json()["value"]["sessionId"].as_str().unwrap());
-                return browser;
-            }
-            assert!(TokioClock.now() < until, "the browser does not start: {}", answer.body);
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            if response.status == 200 { Ok(response.json()) } else { Err(response.body) }
+        });
+        browser.session = format!("/session/{}", session["value"]["sessionId"].as_str().unwrap());
+        browser
     }
 
     pub(super) fn command(&self, name: &str, body: &Value) -> Value {
@@ -95,16 +88,12 @@ impl Browser {
 
     /// Waits until an expression is true in the page.
     pub(super) fn until(&self, expression: &str) {
-        let until = TokioClock.now() + SILENT;
-        while self.run(&format!("return Boolean({expression})")) != json!(true) {
-            let page = self.run("return document.body?.innerText");
-            assert!(
-                TokioClock.now() < until,
-                "never: {expression}\n{}",
-                page.as_str().unwrap_or_default()
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        Polling::DEFAULT.until(expression, || {
+            if self.run(&format!("return Boolean({expression})")) == json!(true) {
+                return Ok(());
+            }
+            Err(self.run("return document.body?.innerText").as_str().unwrap_or_default().to_owned())
+        });
     }
 
     /// Returns the errors that the page has logged since the last call.

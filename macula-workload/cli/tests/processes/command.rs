@@ -13,9 +13,8 @@ use std::process::{Output, Stdio};
 
 use serde_json::{Value, json};
 
-use super::consensus::{run, until_done, until_failed};
 use super::endpoint::Endpoint;
-use super::{Folders, Running, macula, text, told};
+use super::{Folders, Running, macula, run, text, told, until_done, until_failed};
 
 /// Runs a command with something on its standard input.
 fn fed(folders: &Folders, at: &str, words: &[&str], said: &[u8]) -> Output {

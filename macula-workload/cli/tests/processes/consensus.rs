@@ -6,15 +6,13 @@
 mod backup;
 
 use std::collections::BTreeMap;
-use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
-use super::{Folders, HANGS, Running, macula, text, told};
+use super::{Folders, HANGS, Running, run, text, told, until_done};
 
 /// Default number of times that all voters are killed.
 const ROUNDS: u32 = 3;
@@ -25,37 +23,8 @@ const WRITES: usize = 20;
 /// Number of concurrent writers.
 const WRITERS: usize = 6;
 
-/// A bound for the worst machine.
+/// Maximum wait for an acknowledged write.
 const WITHIN: Duration = Duration::from_secs(120);
-
-pub(super) fn run(folders: &Folders, through: &str, words: &[&str]) -> Output {
-    macula(words).args(["--config", &folders.configuration(through)]).output().unwrap()
-}
-
-/// Runs a command until it succeeds, and returns its output.
-pub(super) fn until_done(folders: &Folders, through: &str, words: &[&str]) -> String {
-    let end = TokioClock.now() + WITHIN;
-    loop {
-        let output = run(folders, through, words);
-        if output.status.success() {
-            return text(&output.stdout).trim_end().to_owned();
-        }
-        assert!(TokioClock.now() < end, "{words:?}: {}", text(&output.stderr));
-    }
-}
-
-/// Repeats a command until it fails and its output has some words, and returns that output.
-pub(super) fn until_failed(folders: &Folders, through: &str, words: &[&str], has: &str) -> Output {
-    let end = TokioClock.now() + WITHIN;
-    loop {
-        let output = run(folders, through, words);
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert!(!output.status.success() && TokioClock.now() < end, "{words:?}: {said}");
-        if said.contains(has) {
-            return output;
-        }
-    }
-}
 
 /// Starts the nodes, of which the first is known to the others.
 pub(super) fn start(folders: &Folders, ids: &[String; 3]) -> [Running; 3] {

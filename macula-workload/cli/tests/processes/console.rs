@@ -2,7 +2,6 @@
 
 use std::net::TcpListener;
 use std::path::Path;
-use std::time::Duration;
 
 use macula_workload::prelude::*;
 use macula_workload::{Config, path::ChildId};
@@ -11,7 +10,7 @@ use serde_json::json;
 use test_needs::needs;
 
 use super::browser::Browser;
-use super::{Folders, http};
+use super::{Folders, HANGS, Polling, http};
 
 /// Actor that fails on request.
 struct Fragile;
@@ -58,9 +57,10 @@ fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
         TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
     );
     let (node, fragile) = runtime.block_on(start(&folders, &listen));
-    while http::ask(&listen, "GET", "/readyz", &[], "").status != 200 {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    Polling::new(HANGS).until("the node is ready", || {
+        let response = http::ask(&listen, "GET", "/readyz", &[], "");
+        if response.status == 200 { Ok(()) } else { Err(response.body) }
+    });
     let token = std::fs::read_to_string(folders.path.join("a/admin.token")).unwrap();
     browser.command(
         "url",

@@ -2,32 +2,22 @@
 //! refusals are distinguished, and durable buckets survive a killed process.
 
 use std::process::Stdio;
-use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
 use super::child::KillOnDrop;
-use super::consensus::{run, until_done, until_failed};
 use super::endpoint::Endpoint;
-use super::{Folders, Running, macula, text, told};
-
-/// A bound for the worst machine.
-const WITHIN: Duration = Duration::from_secs(120);
+use super::{Folders, Polling, Running, macula, run, text, told, until_done, until_failed};
 
 const HOLD: &str = "crdt.hold=lobby,disk";
 const DURABLE: &str = "crdt.durable=disk";
 
 /// Runs a command until its output is as expected.
 fn until_said(folders: &Folders, through: &str, words: &[&str], expected: &str) {
-    let end = TokioClock.now() + WITHIN;
-    loop {
-        let said = until_done(folders, through, words);
-        if said == expected {
-            return;
-        }
-        assert!(TokioClock.now() < end, "{words:?}: {said}");
-    }
+    Polling::COMMAND.until(&format!("{words:?} prints {expected:?}"), || {
+        let printed = until_done(folders, through, words);
+        if printed == expected { Ok(()) } else { Err(printed) }
+    });
 }
 
 /// Runs a command that has to end with a code, and gives what it complains of.
@@ -42,28 +32,22 @@ fn start(folders: &Folders, a: String, b: String) -> [Running; 2] {
     let a = Running::start_with(folders, "a", a, &[HOLD, DURABLE]);
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(folders, "b", b, &[HOLD, &seed]);
-    let end = TokioClock.now() + WITHIN;
-    loop {
-        let config = folders.configuration("b");
-        let held = told(&["crdt", "keys", "--json", "--config", &config]);
+    Polling::COMMAND.until("both buckets have reached the other node", || {
+        let held = told(&["crdt", "keys", "--json", "--config", &folders.configuration("b")]);
         let rows = held.get("buckets").and_then(Value::as_array).unwrap();
-        if rows.len() == 2 && rows.iter().all(|row| row.get("in_touch") == Some(&json!(1))) {
-            return [a, b];
-        }
-        assert!(TokioClock.now() < end, "{held}");
-    }
+        let is_connected =
+            rows.len() == 2 && rows.iter().all(|row| row.get("in_touch") == Some(&json!(1)));
+        if is_connected { Ok(()) } else { Err(held) }
+    });
+    [a, b]
 }
 
 fn until_held(folders: &Folders, expected: &[&str]) {
-    let end = TokioClock.now() + WITHIN;
-    loop {
+    Polling::COMMAND.until(&format!("the node holds {expected:?}"), || {
         let held = told(&["crdt", "keys", "--json", "--config", &folders.configuration("a")]);
         let rows = held.get("buckets").and_then(Value::as_array).unwrap().iter();
-        if rows.map(|row| &row["bucket"]).eq(expected) {
-            return;
-        }
-        assert!(TokioClock.now() < end, "{held}");
-    }
+        if rows.map(|row| &row["bucket"]).eq(expected) { Ok(()) } else { Err(held) }
+    });
 }
 
 /// Wrong calls, and what could be and is not, while there are two nodes.

@@ -10,9 +10,7 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
-
-use super::{Folders, HANGS, Running, macula, text, this_test, told};
+use super::{Folders, HANGS, Polling, Running, macula, text, this_test, told};
 use journal::{Record, Switch};
 use versions::{A, B, Version};
 
@@ -121,17 +119,13 @@ impl Deployment {
     }
 
     fn until(&self, state: &str, is_reached: impl Fn(&[Record]) -> bool) {
-        let until = TokioClock.now() + WITHIN;
-        loop {
+        let holds = || {
             let records = self.records();
             let failure = records.iter().find(|record| matches!(record, Record::Failed(_)));
             assert!(failure.is_none(), "{failure:?}\n{}", self.logs());
-            if is_reached(&records) {
-                return;
-            }
-            assert!(TokioClock.now() < until, "not reached: {state}\n{}", self.logs());
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            is_reached(&records)
+        };
+        Polling::new(WITHIN).interval_ms(100).until_true(state, holds, || self.logs());
     }
 
     fn records(&self) -> Vec<Record> {

@@ -2,16 +2,14 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
-use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 use test_needs::needs;
 
-use super::consensus::{run, start, until_done};
+use super::consensus::start;
 use super::endpoint::Endpoint;
 use super::namespaces::{in_namespaces, run as run_tool};
-use super::{Folders, Running, SILENT, macula, text};
+use super::{Folders, Polling, Running, macula, run, text, until_done};
 
 /// The checks that find something, by the command as it is.
 fn found(mut command: Command) -> Vec<(String, String)> {
@@ -84,17 +82,13 @@ fn lost_voter_is_reported_while_majority_responds() {
     c.signal("KILL");
     drop(c);
     // The leader waits for some seconds before it counts the voter as lost.
-    let until = TokioClock.now() + SILENT;
-    let voters = loop {
+    let voters = Polling::DEFAULT.interval_ms(100).until("the lost voter is reported", || {
         let status = run(&folders, "b", &["status", "--json"]);
         let status: Value = serde_json::from_slice(&status.stdout).unwrap_or_default();
         let voters = &status["voters"];
-        if voters["lost"][0]["silent_s"].is_u64() && voters["responding"] == 2 {
-            break voters.clone();
-        }
-        assert!(TokioClock.now() < until, "the lost voter was not reported: {status}");
-        std::thread::sleep(Duration::from_millis(100));
-    };
+        let is_reported = voters["lost"][0]["silent_s"].is_u64() && voters["responding"] == 2;
+        if is_reported { Ok(voters.clone()) } else { Err(status) }
+    });
     assert_eq!(voters["required"], 2, "{voters}");
     assert_eq!(voters["lost"][0]["node"], json!(ids[2]), "{voters}");
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
-use super::consensus::{start, until_done};
-use super::{Folders, macula, text, told};
+use super::consensus::start;
+use super::{Folders, macula, text, told, until_done};
 
 /// Command with continuous output, which is killed with its test.
 pub(super) struct Telling {

@@ -6,7 +6,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::topic::Topic;
 use macula_workload::{Config, Node};
 use serde_json::{Value, json};
@@ -14,7 +13,7 @@ use test_needs::needs;
 
 use super::health::until_found;
 use super::http::{self, Answer};
-use super::{Folders, Running, SILENT, consensus, macula, text, told};
+use super::{Folders, Polling, Running, SILENT, consensus, macula, text, told, until_done};
 
 /// The endpoint of a node that runs.
 pub(super) struct Endpoint {
@@ -48,15 +47,10 @@ impl Endpoint {
     }
 
     pub(super) fn until_ready(&self) {
-        let until = TokioClock.now() + SILENT;
-        loop {
-            let answer = self.get("/readyz");
-            if answer.status == 200 {
-                return;
-            }
-            assert!(TokioClock.now() < until, "{}", answer.body);
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        Polling::DEFAULT.interval_ms(5).until("the node is ready", || {
+            let response = self.get("/readyz");
+            if response.status == 200 { Ok(()) } else { Err(response.body) }
+        });
     }
 
     /// The number of calls that a name of this node has got.
@@ -286,11 +280,10 @@ fn rpc_callers_lose_no_call_when_provider_is_drained() {
         Node::builder().config(config).start().await.unwrap()
     });
     let ping: Topic = "node.ping".parse().unwrap();
-    let until = TokioClock.now() + SILENT;
-    while runtime.block_on(caller.rpc().known_providers(&ping)).0.len() < 2 {
-        assert!(TokioClock.now() < until, "not all providers were found");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    Polling::DEFAULT.until("both providers are found", || {
+        let found = runtime.block_on(caller.rpc().known_providers(&ping)).0.len();
+        if found >= 2 { Ok(()) } else { Err(found) }
+    });
     let (made, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
     let failed = std::thread::scope(|scope| {
         let calls = scope.spawn(|| {
@@ -323,7 +316,7 @@ fn drained_raft_leader_transfers_leadership_to_another_voter() {
     let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
     let [a, b, c] = consensus::start(&folders, &ids);
     for voter in [&b, &c] {
-        consensus::until_done(&folders, "a", &["raft", "add-voter", &voter.node]);
+        until_done(&folders, "a", &["raft", "add-voter", &voter.node]);
     }
     let at_a = folders.configuration("a");
     let leader = |at: &str| {
@@ -374,7 +367,7 @@ fn remote_endpoint_uses_tls_and_requires_token_except_for_probes() {
     let Endpoint { address, token } = Endpoint::of(&folders, "a");
     let port = address.rsplit(':').next().unwrap();
     let url = |path: &str| format!("https://localhost:{port}{path}");
-    consensus::until_done(&folders, "a", &["status"]);
+    until_done(&folders, "a", &["status"]);
     assert_eq!(curl(&[&url("/readyz")]), r#"{"ready":true}"#);
     assert!(curl(&[&url("/api/v1/peers")]).contains("needs the token"));
     let token = format!("Authorization: Bearer {token}");

@@ -1,13 +1,12 @@
 //! `macula entity`, the same over HTTP, and PostgreSQL with TLS.
 
 use std::process::Output;
-use std::time::Duration;
 
 use macula_workload::test::PostgresServer;
 use serde_json::json;
 use test_needs::needs;
 
-use super::{Folders, Running, http, macula, text};
+use super::{Folders, HANGS, Polling, Running, http, macula, text};
 
 /// Starts a node that hosts the kind `hot`, whose request `Work` counts writes.
 fn host(folders: &Folders, sets: &[String]) -> Running {
@@ -174,9 +173,10 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
         refusal(&folders, &["call", "hot", "1", "Work", "\"Read\"", "--within", "3s"], 1)
             .contains("cannot use their store")
     );
-    while !text(&run(&folders, &["status"]).stdout).contains("no entity store \"postgres\"") {
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    Polling::new(HANGS).interval_ms(100).until("the status names the missing store", || {
+        let status = text(&run(&folders, &["status"]).stdout);
+        if status.contains("no entity store \"postgres\"") { Ok(()) } else { Err(status) }
+    });
     node.stop();
     let node = host(&folders, &trusting("own.pem"));
     assert!(refusal(&folders, &["copy", "--to", "embedded"], 1).contains("--force"));

@@ -11,25 +11,22 @@ use macula_core::settings::DAY;
 use serde_json::Value;
 use test_needs::needs;
 
-use super::consensus::{run, start, until_done};
+use super::consensus::start;
 use super::endpoint::Endpoint;
 use super::namespaces::{in_namespaces, run as run_tool};
-use super::nat::lab::until;
 use super::service::Systemd;
-use super::{Folders, Running, SILENT, macula, text};
+use super::{Folders, Polling, Running, macula, run, text, until, until_done};
 
 /// Waits until `/readyz` lists a finding of a kind, and returns its status code.
 pub(super) fn until_found(endpoint: &Endpoint, kind: &str, mut meanwhile: impl FnMut()) -> u16 {
-    let until = TokioClock.now() + SILENT;
-    loop {
-        let answer = endpoint.get("/readyz");
-        if answer.body.contains(&format!("\"kind\":\"{kind}\"")) {
-            return answer.status;
+    Polling::DEFAULT.interval_ms(100).until(&format!("the finding {kind}"), || {
+        let response = endpoint.get("/readyz");
+        if response.body.contains(&format!("\"kind\":\"{kind}\"")) {
+            return Ok(response.status);
         }
-        assert!(TokioClock.now() < until, "no finding {kind}: {}", answer.body);
         meanwhile();
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        Err(response.body)
+    })
 }
 
 /// Returns the value of the series whose name and labels begin with `series`.

@@ -9,17 +9,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::admin;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use pods::{Pods, document, items};
 
-/// A bound for the worst machine.
-const WITHIN: Duration = Duration::from_secs(90);
+use super::Polling;
 
-/// Interval of probes, and of the writes of one client.
+/// Interval of the writes of one client.
 const EVERY: Duration = Duration::from_millis(50);
 
 /// Pods with a client for each of them.
@@ -40,12 +38,8 @@ impl OperatedCluster {
         admin::ask(&self.pods.socket(pod), &serde_json::from_value(request).unwrap()).ok()
     }
 
-    fn until(&self, what: &str, is_so: impl Fn() -> bool) {
-        let end = TokioClock.now() + WITHIN;
-        while !is_so() {
-            assert!(TokioClock.now() < end, "never true: {what}\n{}", self.pods.logs());
-            std::thread::sleep(EVERY);
-        }
+    fn until(&self, goal: &str, holds: impl Fn() -> bool) {
+        Polling::SLOW.interval_ms(50).until_true(goal, holds, || self.pods.logs());
     }
 
     fn until_ready(&self, pod: usize) {

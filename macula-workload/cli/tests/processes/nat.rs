@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use test_needs::needs;
 
-use lab::{LabNode, Network, firewall, in_lab, inside, join_lan, public_ip, shell, site, until};
+use lab::{LabNode, Network, firewall, in_lab, inside, join_lan, public_ip, shell, site};
 
-use super::Folders;
 use super::child::KillOnDrop;
+use super::{Folders, until};
 
 /// Starts the relay, and the nodes `a` and `b` with these settings.
 fn start(folders: &Folders, sets: &[&str]) -> [LabNode; 3] {

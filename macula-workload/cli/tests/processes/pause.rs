@@ -5,9 +5,9 @@ use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
-use super::consensus::{start, until_done};
+use super::consensus::start;
 use super::election::Telling;
-use super::{Folders, macula, text, told};
+use super::{Folders, macula, text, told, until_done};
 
 /// Starts a command that waits for a response.
 fn waiting(folders: &Folders, through: &str, words: &[&str]) -> Child {

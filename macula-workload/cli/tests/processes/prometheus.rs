@@ -5,15 +5,13 @@ use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::child::KillOnDrop;
 use super::endpoint::Endpoint;
-use super::{Folders, Running, SILENT, http, text, told};
+use super::{Folders, Polling, Running, http, text, told};
 
 fn examples() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/observability")
@@ -149,8 +147,9 @@ fn prometheus_has_data_for_every_panel_and_rule() {
 
     let mut missing = panels();
     let mut rules = Vec::new();
-    let until = TokioClock.now() + SILENT;
-    for round in 0.. {
+    let mut rounds = 0..;
+    Polling::DEFAULT.interval_ms(300).until("all panels and rules have data", || {
+        let round = rounds.next().unwrap();
         endpoints.iter().for_each(|endpoint| load(endpoint, round));
         if round == 0 {
             // The rules read what becomes of failures, too.
@@ -169,11 +168,10 @@ fn prometheus_has_data_for_every_panel_and_rule() {
         }
         rules.retain(|rule: &String| !prometheus.has_data(rule));
         if missing.is_empty() && rules.is_empty() && round > 5 {
-            break;
+            return Ok(());
         }
-        assert!(TokioClock.now() < until, "no data for: {missing:#?} {rules:#?}");
-        std::thread::sleep(Duration::from_millis(300));
-    }
+        Err(format!("no data for: {missing:#?} {rules:#?}"))
+    });
     drop(subscribed);
     let metrics = endpoints[0].get("/metrics").body;
     let series =

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::consensus::{run, start_with, until_done, until_failed};
-use super::{Folders, Running, text};
+use super::consensus::start_with;
+use super::{Folders, Running, run, text, until_done, until_failed};
 
 #[test]
 fn raft_rebuild_restores_voter_with_damaged_files_from_other_voters() {

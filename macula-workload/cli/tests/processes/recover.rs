@@ -2,8 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::consensus::{run, until_done};
-use super::{Folders, Running, text};
+use super::{Folders, Running, run, text, until_done};
 
 fn object(text: &str) -> Value {
     serde_json::from_str(text).unwrap()

@@ -4,21 +4,17 @@ use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::nat::lab::{in_lab, inside, shell};
-use super::{Folders, Running, answered, macula, text, told};
+use super::{Folders, Polling, Running, answered, macula, text, told};
 
 /// Number of bytes of a process that are searched at a time.
 const PIECE: usize = 1 << 20;
 
-/// A bound for the worst machine.
-const WITHIN: Duration = Duration::from_secs(60);
-
-/// Interval of polling for a state.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Members ping one another about once in a second.
+const POLLING: Polling = Polling::new(Duration::from_secs(60)).interval_ms(100);
 
 /// Counts the occurrences of some bytes in the writable memory of a process.
 fn found(process: u32, needle: &[u8]) -> std::io::Result<usize> {
@@ -71,21 +67,18 @@ fn peers_command_shows_relay_of_each_relayed_node() {
     let relay = Running::start_with(&folders, "relay", relay, &["relay.serve=true"]);
     let b = hidden(&folders, "b", b, &relay);
     let c = hidden(&folders, "c", c, &relay);
-    let until = TokioClock.now() + WITHIN;
     // Only the dialled node needs a reservation, so the circuit may be there before that of the other node.
-    let (told, of_relay) = loop {
+    let (told, of_relay) = POLLING.until("a circuit and both reservations", || {
         let (told, of_relay) = (peers(&folders, "c"), peers(&folders, "relay"));
         let found = told["peers"].as_array().unwrap();
         let via = |node: &str| found.iter().find(|peer| peer["node"] == node).map(|p| &p["via"]);
         let is_reserved = of_relay["relayed_nodes"] == 2 && told["relays"] != json!([]);
         if is_reserved && via(&b.node) == Some(&json!(relay.node)) {
             assert_eq!(via(&relay.node), Some(&Value::Null), "the relay itself is connected");
-            break (told, of_relay);
+            return Ok((told, of_relay));
         }
-        // Members ping one another about once in a second.
-        assert!(TokioClock.now() < until, "{told} {of_relay}");
-        std::thread::sleep(LOOK_EVERY);
-    };
+        Err(format!("{told} {of_relay}"))
+    });
     assert_eq!(told["relays"], json!([relay.node]));
     assert_eq!(of_relay["relayed_circuits"], 1);
     let tables = macula(&["peers", "--config", &folders.configuration("c")]).output().unwrap();

@@ -2,8 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::consensus::{run, until_done};
-use super::{Folders, Running, text};
+use super::{Folders, Running, run, text, until_done};
 
 /// A leader that is paused on a busy machine must not lose its lease.
 const LEASE: &str = "consensus.lease=3s";

@@ -4,10 +4,9 @@ use std::io::Write as _;
 
 use serde_json::{Value, json};
 
-use super::consensus::{run, until_done};
 use super::endpoint::Endpoint;
 use super::http::{self, Answer};
-use super::{Folders, Running, text};
+use super::{Folders, Running, run, text, until_done};
 
 const CONFIGURATION: &str = r#"
 [[admin.tokens]]

@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use serde_json::{Value, json};
 use test_needs::needs;
 
-use super::consensus::{run, until_done};
-use super::nat::lab::until;
-use super::{Folders, Running, macula, text, told};
+use super::{Folders, Polling, Running, macula, run, text, told, until, until_done};
 
 const VOTERS: [&str; 3] = ["a", "b", "c"];
 
@@ -24,9 +22,10 @@ fn ask(folders: &Folders, through: &str, words: &[&str]) -> Value {
 
 /// Waits until a node shows these states of its features.
 fn until_features(folders: &Folders, through: &str, expected: [&str; 3]) {
-    until(&format!("{expected:?} at {through}"), || {
+    Polling::SLOW.until(&format!("{expected:?} at {through}"), || {
         let features = &ask(folders, through, &["status"])["features"];
-        [0, 1, 2].map(|at| &features[at]["state"]) == expected
+        let is_expected = [0, 1, 2].map(|at| &features[at]["state"]) == expected;
+        if is_expected { Ok(()) } else { Err(features.to_string()) }
     });
 }
 

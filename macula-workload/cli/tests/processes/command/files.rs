@@ -6,8 +6,7 @@ use std::time::Duration;
 use macula_core::identity::{Authority, Keypair, Validity};
 use serde_json::{Value, json};
 
-use super::super::consensus::{run, until_done};
-use super::super::{Folders, Running, macula, text};
+use super::super::{Folders, Running, macula, run, text, until_done};
 use super::fed;
 use super::scripted::{ScriptedNode, exited, ok};
 

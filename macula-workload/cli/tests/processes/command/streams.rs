@@ -5,10 +5,9 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use super::super::consensus::until_done;
 use super::super::election::Telling;
 use super::super::endpoint::Endpoint;
-use super::super::{Folders, Running, SILENT};
+use super::super::{Folders, Running, SILENT, until_done};
 use super::fed;
 
 /// Client of server-sent events, which remembers the last id as a browser does.

@@ -9,8 +9,8 @@ use macula_workload::admin::txn::{KeyOperation, KvTxnRequest};
 use macula_workload::admin::{AdminRequest, SOCKET, op};
 use serde_json::Value;
 
-use super::super::{Folders, Running, macula, text, told};
-use super::{all_of, run, start, until_done};
+use super::super::{Folders, Running, macula, run, text, told, until_done};
+use super::{all_of, start};
 
 /// Number of keys: several pages, which are read at different revisions.
 const KEYS: usize = 4_000;

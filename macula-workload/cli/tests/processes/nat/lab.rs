@@ -2,20 +2,15 @@
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::Value;
 
 use super::super::namespaces::{in_namespaces, run};
-use super::super::{Folders, Running, macula, text, told};
+use super::super::{Folders, Polling, Running, macula, text, told};
 
 /// Address of the relay, in the block that amateur radio has set aside for tests. The QUIC library follows no peer to
 /// another address within the blocks for documentation, and `miniupnpd` refuses all reserved ones.
 pub(super) const SEED: &str = "44.128.0.1:7400";
-
-/// A bound for the worst machine.
-const WITHIN: Duration = Duration::from_secs(90);
 
 /// Only nodes with the role `callee` respond to `node.ping`.
 const RULES: &str = r#"access.rules=[{effect="allow",actions=["advertise"],roles=["callee"],names=["node.ping"]},
@@ -139,16 +134,6 @@ pub(super) fn remove_sites() {
     shell("", "ip link delete site1; ip link delete site2; ip -all netns delete");
 }
 
-/// Waits until a condition holds.
-#[track_caller]
-pub(crate) fn until(what: &str, holds: impl Fn() -> bool) {
-    let end = TokioClock.now() + WITHIN;
-    while !holds() {
-        assert!(TokioClock.now() < end, "not within {WITHIN:?}: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
 /// Running node of a lab.
 pub(super) struct LabNode {
     pub(super) running: Running,
@@ -210,6 +195,11 @@ impl LabNode {
     /// Waits until calls of another node work on a kind of path.
     #[track_caller]
     pub(super) fn until_path(&self, other: &Self, path: &str) {
-        until(path, || self.calls(other) && self.sees(other, "path") == path);
+        let observe = || self.calls(other).then(|| self.sees(other, "path"));
+        Polling::SLOW.until(path, || match observe() {
+            Some(seen) if seen == path => Ok(()),
+            Some(seen) => Err(format!("the path is {seen}")),
+            None => Err("the call fails".to_owned()),
+        });
     }
 }

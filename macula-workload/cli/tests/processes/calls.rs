@@ -1,0 +1,128 @@
+//! Calls between nodes, and their refusal.
+
+use serde_json::{Value, json};
+
+use super::{Folders, Running, answered, macula, text, told};
+
+#[test]
+fn nodes_answer_calls_of_same_realm_and_refuse_other_realm() {
+    let folders = Folders::new("calls");
+    let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
+    folders.init("stranger", None);
+    folders.init("guest", Some("a"));
+    let a = Running::start(&folders, "a", a);
+    let b = Running::start(&folders, "b", b);
+
+    // A running node cannot be called with its own identity.
+    let twin = folders.ping("a", &b, "7");
+    assert_eq!(twin.status.code(), Some(2));
+    assert!(text(&twin.stderr).contains("another process"), "{}", text(&twin.stderr));
+
+    let question = json!({ "text": "h\u{e9}", "numbers": [1, -2, 2.5, null, true] });
+    answered(&folders.ping("guest", &b, &question.to_string()), &b, &question);
+    answered(&folders.ping("guest", &a, "7"), &a, &json!(7));
+
+    let refused = folders.ping("stranger", &b, "7");
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(refused.stdout.is_empty());
+    assert!(text(&refused.stderr).contains("refused"), "{}", text(&refused.stderr));
+    // The other side does not know of it, and goes on.
+    answered(&folders.ping("guest", &b, "8"), &b, &json!(8));
+    a.stop();
+    b.signal("TERM");
+    b.says("node stopped");
+}
+
+#[test]
+fn rpc_calls_are_answered_and_forbidden_calls_are_refused_and_audited() {
+    let folders = Folders::new("rpc");
+    let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
+    let (c, d) = (folders.init("c", Some("a")), folders.init("d", Some("a")));
+    // A bootstrap node provides no procedures.
+    let a = Running::start_with(&folders, "a", a, &["mesh.role=bootstrap"]);
+    let seed = format!("mesh.seeds={}", a.address);
+    let rule = r#"access.rules=[{ effect = "deny", actions = ["call"], names = ["node.*"] }]"#;
+    let b = Running::start_with(&folders, "b", b, &[&seed, rule]);
+    let c = Running::start_with(&folders, "c", c, &[&seed]);
+    let config = |name: &str| folders.configuration(name);
+    let listed = |name: &str| told(&["rpc", "list", "--config", &config(name), "--json"]);
+    assert_eq!(listed("a")["procedures"], json!([]));
+    assert_eq!(listed("c")["procedures"], json!(["node.ping"]));
+    let providers = || {
+        let list = ["rpc", "list", "node.ping", "--config", &config("b"), "--json"];
+        // The exit code says whether the list may be incomplete.
+        let found = macula(&list).output().unwrap().stdout;
+        let found = serde_json::from_slice::<Value>(&found).unwrap()["providers"].clone();
+        let found = found.as_array().unwrap().clone();
+        found.iter().map(|found| text(found["node"].as_str().unwrap().as_bytes())).collect()
+    };
+    let mut both = vec![b.node.clone(), c.node.clone()];
+    both.sort();
+    loop {
+        let mut found: Vec<String> = providers();
+        found.sort();
+        if found == both {
+            break;
+        }
+    }
+    // The node with the rule may not call itself either, so another node is called or none.
+    let call = |name: &str| {
+        macula(&["rpc", "call", "node.ping", "[1,2]", "--config", &config(name)]).output().unwrap()
+    };
+    let answer = loop {
+        let output = call("c");
+        if output.status.success() {
+            break serde_json::from_slice::<Value>(&output.stdout).unwrap();
+        }
+        assert!(text(&output.stderr).contains("forbidden"), "{}", text(&output.stderr));
+    };
+    assert_eq!((&answer["node"], &answer["echo"]), (&json!(c.node), &json!([1, 2])));
+
+    let refused = folders.ping("d", &b, "1");
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(text(&refused.stderr).contains("denied by rule 1"), "{}", text(&refused.stderr));
+    let audit = told(&["audit", "--config", &config("b"), "--json"]);
+    let put_down = audit["refused"].as_array().unwrap().iter().any(|entry| {
+        entry["node"] == json!(d)
+            && entry["action"] == "call"
+            && entry["name"] == "node/ping"
+            && entry["why"] == "denied by rule 1"
+    });
+    assert!(put_down, "{audit}");
+    let shown = macula(&["audit", "--config", &config("b")]).output().unwrap();
+    let shown = text(&shown.stdout);
+    assert!(shown.contains("refused request") && shown.contains("\nTIME "), "{shown}");
+
+    let asked = |procedure: &str| {
+        macula(&["rpc", "call", procedure, "1", "--config", &config("c")]).output().unwrap()
+    };
+    let wrong = asked("node..ping");
+    assert_eq!(wrong.status.code(), Some(2));
+    assert!(text(&wrong.stderr).contains("invalid procedure name"), "{}", text(&wrong.stderr));
+    let nobody = asked("nobody.there");
+    assert!(text(&nobody.stderr).contains("no node provides"), "{}", text(&nobody.stderr));
+    [a, b, c].into_iter().for_each(Running::stop);
+}
+
+#[test]
+fn call_reports_reason_when_request_is_invalid_or_node_has_no_address() {
+    let folders = Folders::new("wrong");
+    let node = folders.init("a", None);
+    let other = folders.init("b", Some("a"));
+    let config = folders.configuration("a");
+    let call = |arguments: &[&str]| {
+        let output =
+            macula(&["call"]).args(arguments).args(["--config", &config]).output().unwrap();
+        (output.status.code(), text(&output.stderr))
+    };
+    let (code, said) = call(&[&other, "node/ping", "1"]);
+    assert_eq!(code, Some(1));
+    assert!(said.contains("no address of the node is known"), "{said}");
+    let (code, said) = call(&[&node, "node/ping", "1"]);
+    assert_eq!(code, Some(2));
+    assert!(said.contains("belongs to the called node"), "{said}");
+    let (code, said) = call(&[&other, "node/ping", "{"]);
+    assert_eq!(code, Some(2));
+    assert!(said.contains("not valid JSON"), "{said}");
+    assert_eq!(call(&["ada", "node/ping", "1"]).0, Some(2));
+}

@@ -12,7 +12,7 @@ use test_needs::needs;
 use lab::{LabNode, Network, firewall, in_lab, inside, join_lan, public_ip, shell, site};
 
 use super::child::KillOnDrop;
-use super::{Folders, until};
+use super::{Folders, Polling, until};
 
 /// Starts the relay, and the nodes `a` and `b` with these settings.
 fn start(folders: &Folders, sets: &[&str]) -> [LabNode; 3] {
@@ -38,14 +38,14 @@ fn check_pair(networks: [Network; 2], listen: &str) {
         [Symmetric, Unfiltered] | [Unfiltered, Symmetric] => Some("no_response"),
         _ => None,
     };
-    until(&format!("the path of {networks:?} with {listen}"), || {
+    let is_direct = Polling::SLOW.until(&format!("the path of {networks:?} with {listen}"), || {
         assert!(a.calls(&b), "a call has failed between {networks:?}");
+        let (path, path_reason) = (a.sees(&b, "path"), a.sees(&b, "path_reason"));
         match reason {
-            Some("no_response") if a.sees(&b, "path") == "punched" => true,
-            Some(reason) => a.sees(&b, "path_reason") == reason,
-            None => {
-                ["punched", "direct"].contains(&a.sees(&b, "path").as_str().unwrap_or_default())
-            }
+            Some("no_response") if path == "punched" => Ok(true),
+            Some(reason) if path_reason == reason => Ok(false),
+            None if path == "punched" || path == "direct" => Ok(true),
+            _ => Err(format!("{path}, because of {path_reason}")),
         }
     });
     let nat = match networks[0] {
@@ -55,7 +55,7 @@ fn check_pair(networks: [Network; 2], listen: &str) {
         NoUdp => "udp_blocked",
     };
     until(nat, || a.ask(&["status"])["nat"] == nat);
-    if reason.is_none() {
+    if is_direct {
         drop(seed);
         assert!(a.calls(&b), "no call without the relay between {networks:?}");
     }

@@ -9,13 +9,13 @@ use crate::process::test_name;
 /// A seed for which a property does not hold. Its `Debug` is its `Display`, for a test's result.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "seed {seed} fails: {why}\nreplay it with: MACULA_SEED={seed} cargo test -p macula-tests {test} -- --exact --nocapture"
+    "seed {seed} fails: {reason}\nreplay it with: MACULA_SEED={seed} cargo test -p macula-tests {test} -- --exact --nocapture"
 )]
 pub struct FailedSeed {
     /// The seed.
     pub seed: u64,
     /// Violated property.
-    pub why: String,
+    pub reason: String,
     /// Full name of the test.
     pub test: String,
 }
@@ -33,7 +33,7 @@ pub fn is_replay() -> bool {
 }
 
 /// Writes a text to stderr. The output of the print macros is captured in a test that passes.
-pub fn tell(text: &str) {
+pub fn print_uncaptured(text: &str) {
     use std::io::Write as _;
     // A closed stderr does not matter.
     std::io::stderr().write_all(format!("{text}\n").as_bytes()).ok();
@@ -49,20 +49,19 @@ pub fn check(count: u64, holds: impl FnMut(u64) -> Result<(), String>) -> Result
     find(macula_core::sim::seeds(count), holds).map_or(Ok(()), Err)
 }
 
-/// The first of `seeds` for which a property does not hold: for a bug put in on purpose, which a
-/// harness has to find.
+/// Returns the first of `seeds` for which a property does not hold.
 pub fn find(
     mut seeds: Range<u64>,
     mut holds: impl FnMut(u64) -> Result<(), String>,
 ) -> Option<FailedSeed> {
     seeds.find_map(|seed| {
         let held = catch_unwind(AssertUnwindSafe(|| holds(seed)));
-        let why = match held {
+        let reason = match held {
             Ok(Ok(())) => return None,
-            Ok(Err(why)) => why,
+            Ok(Err(reason)) => reason,
             Err(_) => "the test has panicked, see above".to_owned(),
         };
-        Some(FailedSeed { seed, why, test: test_name() })
+        Some(FailedSeed { seed, reason, test: test_name() })
     })
 }
 
@@ -80,8 +79,8 @@ pub fn must_find(
     let Some(failed) = find(seeds.clone(), holds) else {
         panic!("no seed of {seeds:?} finds {bug:?}");
     };
-    let why = failed.why.lines().next().unwrap_or_default();
-    tell(&format!("seed {} finds {bug:?}: {why}", failed.seed));
+    let reason = failed.reason.lines().next().unwrap_or_default();
+    print_uncaptured(&format!("seed {} finds {bug:?}: {reason}", failed.seed));
     failed
 }
 

@@ -10,32 +10,32 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use macula_tests::world::{Faults, Life, Log, Look, Scenario, World};
+//! use macula_tests::world::{Faults, Incarnation, Log, View, Scenario, World};
 //!
 //! /// Each node connects to all others.
 //! #[derive(Clone)]
 //! struct Meets;
 //!
 //! impl Scenario for Meets {
-//!     type Seen = (&'static str, usize);
+//!     type Observation = (&'static str, usize);
 //!
-//!     async fn live(&self, life: Life<Self::Seen>) {
-//!         for (index, id) in life.others() {
-//!             let met = life.node.mesh().connect(id).await.is_ok();
-//!             life.saw((if met { "met" } else { "missed" }, index));
+//!     async fn run_node(&self, incarnation: Incarnation<Self::Observation>) {
+//!         for (index, id) in incarnation.others() {
+//!             let met = incarnation.node.mesh().connect(id).await.is_ok();
+//!             incarnation.record((if met { "met" } else { "missed" }, index));
 //!         }
 //!     }
 //!
-//!     fn healed(&self, look: &Look<'_, Self::Seen>) -> bool {
-//!         look.is_whole()
+//!     fn healed(&self, view: &View<'_, Self::Observation>) -> bool {
+//!         view.is_whole()
 //!     }
 //!
-//!     fn check(&self, log: &Log<Self::Seen>) -> Result<(), String> {
+//!     fn check(&self, log: &Log<Self::Observation>) -> Result<(), String> {
 //!         if log.lines(100).contains("missed") { Err(log.lines(100)) } else { Ok(()) }
 //!     }
 //! }
 //!
-//! # fn main() -> Result<(), macula_tests::world::Broken> {
+//! # fn main() -> Result<(), macula_tests::world::Violation> {
 //! let world = World::builder(7).nodes(2).storm(Duration::ZERO).faults(Faults::NONE);
 //! let run = world.run(&Meets)?;
 //! assert!(run.healed_after < Duration::from_secs(1));
@@ -45,7 +45,7 @@
 //!
 //! # What a seed replays
 //!
-//! A seed replays the log and the datagrams, if the scenario uses [`Life::entropy`] as its RNG and
+//! A seed replays the log and the datagrams, if the scenario uses [`Incarnation::rng`] as its RNG and
 //! tokio's time. TLS keys come from the system's RNG, so the contents of datagrams are not
 //! replayed, but their lengths and times are. Voters write their files on real threads, so a scenario that uses the
 //! key-value store may differ between runs of one seed.
@@ -54,13 +54,13 @@ mod faults;
 mod gauges;
 mod host;
 mod log;
-mod many;
+mod parallel;
 
 pub use faults::{Faults, Part};
-pub use host::Life;
-pub use log::{Entry, Log, What, first_difference};
+pub use host::Incarnation;
+pub use log::{Entry, Log, LogEvent, first_difference};
 pub use macula_workload::test::simulation::meet_quickly;
-pub use many::check_all;
+pub use parallel::check_all;
 
 use std::fmt::{Debug, Display};
 use std::hash::Hash;
@@ -77,12 +77,12 @@ use macula_workload::test::simulation::{
 use macula_workload::{Config, Node};
 use parking_lot::Mutex;
 
-use faults::{Change, Weather};
+use faults::{Change, FaultSchedule};
 use gauges::Gauges;
 use host::Host;
 
 /// Interval of checks whether the mesh has healed, in virtual time.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time for which the mesh has to be healed to count as such. Longer than a dial that was under way
 /// takes.
@@ -97,21 +97,21 @@ const STORM_LATE_MAX: Duration = Duration::from_secs(10);
 /// Behaviour of the nodes in a world, with its invariants.
 pub trait Scenario: Clone + 'static {
     /// Type of the scenario's log entries.
-    type Seen: Clone + Hash + Debug + Send + 'static;
+    type Observation: Clone + Hash + Debug + Send + 'static;
 
     /// Runs one incarnation of a node, from the start of its supervision tree. The future is
-    /// dropped when the node crashes. Use [`Life::spawn`] for further tasks.
-    fn live(&self, life: Life<Self::Seen>) -> impl Future<Output = ()>;
+    /// dropped when the node crashes. Use [`Incarnation::spawn`] for further tasks.
+    fn run_node(&self, incarnation: Incarnation<Self::Observation>) -> impl Future<Output = ()>;
 
     /// Returns true if the mesh has healed. Called after the faults have ended.
-    fn healed(&self, look: &Look<'_, Self::Seen>) -> bool;
+    fn healed(&self, view: &View<'_, Self::Observation>) -> bool;
 
-    /// The invariants.
+    /// Checks the invariants.
     ///
     /// # Errors
     ///
-    /// The first that is violated, in words.
-    fn check(&self, log: &Log<Self::Seen>) -> Result<(), String>;
+    /// The description of the first violated invariant.
+    fn check(&self, log: &Log<Self::Observation>) -> Result<(), String>;
 }
 
 /// Builds a world, and runs it.
@@ -126,17 +126,17 @@ pub struct World {
     kills: &'static [Part],
     joins: bool,
     apart: &'static [(usize, usize)],
-    met_at_last: bool,
+    apart_ends_with_storm: bool,
     crashing: usize,
     vanishes: Option<(usize, Duration)>,
     restored: Option<usize>,
     config: Config,
-    of_each: fn(usize, &mut Config),
+    configure_node: fn(usize, &mut Config),
     roles: Option<NodeRoles>,
     loses_counters: bool,
 }
 
-/// A run that has gone well.
+/// Result of a successful run.
 #[derive(Debug)]
 pub struct Run<S> {
     /// Log of the run.
@@ -145,31 +145,31 @@ pub struct Run<S> {
     pub healed_after: Duration,
 }
 
-/// A run that has not. Its `Debug` is its `Display`.
+/// Error of a failed run. Its `Debug` is its `Display`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Broken {
+pub struct Violation {
     /// Violated invariant.
-    pub why: String,
+    pub reason: String,
     /// The last lines of the log.
     pub lines: String,
 }
 
-impl Display for Broken {
+impl Display for Violation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}\nthe last of the log:\n{}", self.why, self.lines)
+        write!(f, "{}\nthe last of the log:\n{}", self.reason, self.lines)
     }
 }
 
-impl Debug for Broken {
+impl Debug for Violation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         Display::fmt(self, f)
     }
 }
 
-impl std::error::Error for Broken {}
+impl std::error::Error for Violation {}
 
 impl World {
-    /// Three nodes, ten seconds of storm, ten to heal, and one of calm.
+    /// Returns a world of three nodes, with ten seconds of storm, ten to heal, and one of calm.
     #[must_use]
     pub fn builder(seed: u64) -> Self {
         Self {
@@ -182,12 +182,12 @@ impl World {
             kills: &[],
             joins: false,
             apart: &[],
-            met_at_last: false,
+            apart_ends_with_storm: false,
             crashing: NODES_MAX,
             vanishes: None,
             restored: None,
             config: simulation::short_timeouts(),
-            of_each: |_, _| {},
+            configure_node: |_, _| {},
             roles: None,
             loses_counters: false,
         }
@@ -199,7 +199,7 @@ impl World {
         Self { nodes: nodes.clamp(1, NODES_MAX), ..self }
     }
 
-    /// For how long faults come.
+    /// Sets the duration of the faults.
     #[must_use]
     pub fn storm(self, storm: Duration) -> Self {
         Self { storm, ..self }
@@ -211,7 +211,7 @@ impl World {
         Self { healing_max, ..self }
     }
 
-    /// For how long it has to stay healed.
+    /// Sets the time for which the mesh has to stay healed.
     #[must_use]
     pub fn calm(self, calm: Duration) -> Self {
         Self { calm, ..self }
@@ -229,8 +229,7 @@ impl World {
         Self { kills, ..self }
     }
 
-    /// The nodes know one address, that of the first, and find one another from there. Else they
-    /// know all.
+    /// Gives each node only the address of the first node. By default, each node knows all addresses.
     #[must_use]
     pub fn joins(self) -> Self {
         Self { joins: true, ..self }
@@ -245,8 +244,8 @@ impl World {
 
     /// Limits the effect of [`apart`](Self::apart) to the storm.
     #[must_use]
-    pub fn met_at_last(self) -> Self {
-        Self { met_at_last: true, ..self }
+    pub fn apart_ends_with_storm(self) -> Self {
+        Self { apart_ends_with_storm: true, ..self }
     }
 
     /// Limits random crashes to the first `crashing` nodes. With 0, no node crashes.
@@ -257,8 +256,8 @@ impl World {
 
     /// Sets a function that changes the configuration of each node, by its index.
     #[must_use]
-    pub fn of_each(self, of_each: fn(usize, &mut Config)) -> Self {
-        Self { of_each, ..self }
+    pub fn configure_node(self, configure_node: fn(usize, &mut Config)) -> Self {
+        Self { configure_node, ..self }
     }
 
     /// Sets the roles in the certificate of each node, by its index. The realm then reserves
@@ -275,7 +274,7 @@ impl World {
         Self { loses_counters: true, ..self }
     }
 
-    /// A node crashes at this time of the storm, and does not come back.
+    /// Crashes a node at this time of the storm, without a restart.
     #[must_use]
     pub fn vanishes(self, node: usize, at: Duration) -> Self {
         Self { vanishes: Some((node, at)), ..self }
@@ -288,8 +287,8 @@ impl World {
         Self { restored: Some(node), ..self }
     }
 
-    /// The configuration of all nodes, but for addresses and peers: it begins as one with short
-    /// times, so that virtual seconds suffice.
+    /// Changes the configuration of all nodes, except addresses and peers. The default has short
+    /// timeouts, so that virtual seconds suffice.
     #[must_use]
     pub fn config(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut self.config);
@@ -300,45 +299,49 @@ impl World {
     ///
     /// # Errors
     ///
-    /// [`Broken`] if the mesh does not heal in time or does not stay healed, a node does not start,
+    /// [`Violation`] if the mesh does not heal in time or does not stay healed, a node does not start,
     /// or an invariant is violated.
-    pub fn run<S: Scenario>(self, scenario: &S) -> Result<Run<S::Seen>, Broken> {
+    pub fn run<S: Scenario>(self, scenario: &S) -> Result<Run<S::Observation>, Violation> {
         let log = Log::default();
-        let broken = |why: String| Broken { why, lines: log.lines(LINES_MAX) };
-        let healed_after = self.phases(scenario, &log).map_err(broken)?;
-        scenario.check(&log).map_err(broken)?;
+        let violation = |reason: String| Violation { reason, lines: log.lines(LINES_MAX) };
+        let healed_after = self.phases(scenario, &log).map_err(violation)?;
+        scenario.check(&log).map_err(violation)?;
         Ok(Run { log, healed_after })
     }
 
-    fn phases<S: Scenario>(&self, scenario: &S, log: &Log<S::Seen>) -> Result<Duration, String> {
-        let mut entropy = SeededRng::from_seed(self.seed);
+    fn phases<S: Scenario>(
+        &self,
+        scenario: &S,
+        log: &Log<S::Observation>,
+    ) -> Result<Duration, String> {
+        let mut rng = SeededRng::from_seed(self.seed);
         let gauges = Gauges::default();
         let _recorded = metrics::set_default_local_recorder(&gauges);
-        let mut running = Running::new(self, scenario, &mut entropy, (log, &gauges))
+        let mut running = Running::new(self, scenario, &mut rng, log, &gauges)
             .map_err(|error| format!("the world cannot be made: {error}"))?;
-        let mut weather = Weather::new(entropy.split(), self.faults, self.nodes);
-        weather.crash_only(self.crashing);
+        let mut schedule = FaultSchedule::new(rng.split(), self.faults, self.nodes);
+        schedule.crash_only(self.crashing);
         for (a, b) in self.apart {
-            weather.part_for_good(*a, *b);
-            running.change(Change::Part(*a, *b), &mut weather);
+            schedule.partition_permanently(*a, *b);
+            running.change(Change::Part(*a, *b), &mut schedule);
         }
-        weather.kill_each(self.kills, self.storm);
+        schedule.kill_each(self.kills, self.storm);
         if let Some((node, at)) = self.vanishes {
-            weather.crash_at(node, at);
+            schedule.crash_at(node, at);
         }
-        while running.network.elapsed() < self.storm || weather.has_kills() {
+        while running.network.elapsed() < self.storm || schedule.has_kills() {
             if running.network.elapsed() > self.storm + STORM_LATE_MAX {
                 return Err("an actor is never there to be killed".to_owned());
             }
-            while let Some(change) = weather.next(running.network.elapsed()) {
-                running.change(change, &mut weather);
+            while let Some(change) = schedule.next(running.network.elapsed()) {
+                running.change(change, &mut schedule);
             }
             running.step()?;
         }
-        running.heal(&mut weather, if self.met_at_last { &[] } else { self.apart });
+        running.heal(&mut schedule, if self.apart_ends_with_storm { &[] } else { self.apart });
         let since = running.network.elapsed();
         let healed_after = self.healing(scenario, &mut running)?;
-        running.tell_all(&What::Healed);
+        running.record_all(&LogEvent::Healed);
         self.calm_phase(scenario, &mut running, since)?;
         Ok(healed_after)
     }
@@ -352,12 +355,12 @@ impl World {
         let begin = running.network.elapsed();
         let mut healed_at = None;
         loop {
-            running.step_until(running.network.elapsed() + LOOK_EVERY)?;
-            let (now, look) = (running.network.elapsed(), running.look(begin));
-            if !scenario.healed(&look) {
+            running.step_until(running.network.elapsed() + POLL_INTERVAL)?;
+            let (now, view) = (running.network.elapsed(), running.view(begin));
+            if !scenario.healed(&view) {
                 healed_at = None;
                 if now - begin > self.healing_max {
-                    return Err(format!("it has not healed: {look:?}"));
+                    return Err(format!("it has not healed: {view:?}"));
                 }
                 continue;
             }
@@ -368,7 +371,7 @@ impl World {
         }
     }
 
-    /// Runs on, and holds the mesh to what it is.
+    /// Runs on, and checks that the mesh stays healed.
     fn calm_phase<S: Scenario>(
         &self,
         scenario: &S,
@@ -377,10 +380,10 @@ impl World {
     ) -> Result<(), String> {
         let begin = running.network.elapsed();
         while running.network.elapsed() - begin < self.calm {
-            running.step_until(running.network.elapsed() + LOOK_EVERY)?;
-            let look = running.look(since);
-            if !scenario.healed(&look) {
-                return Err(format!("it has not stayed healed: {look:?}"));
+            running.step_until(running.network.elapsed() + POLL_INTERVAL)?;
+            let view = running.view(since);
+            if !scenario.healed(&view) {
+                return Err(format!("it has not stayed healed: {view:?}"));
             }
         }
         Ok(())
@@ -392,38 +395,39 @@ fn guarded<F, S>(future: F, log: Log<S>, node: usize) -> SpinGuard<F, impl Fn() 
     SpinGuard::new(future, move || log.spins(node, "a task was polled again and again"))
 }
 
-/// A world that runs.
+/// Running world.
 struct Running<'a, S: Scenario> {
     network: SimulatedNetwork<'a>,
-    hosts: Vec<Arc<Host<S::Seen>>>,
-    log: Log<S::Seen>,
+    hosts: Vec<Arc<Host<S::Observation>>>,
+    log: Log<S::Observation>,
 }
 
 impl<S: Scenario> Running<'_, S> {
     fn new(
         world: &World,
         scenario: &S,
-        entropy: &mut SeededRng,
-        (log, gauges): (&Log<S::Seen>, &Gauges),
+        rng: &mut SeededRng,
+        log: &Log<S::Observation>,
+        gauges: &Gauges,
     ) -> Result<Self, macula_core::identity::IssueError> {
         let identities = RealmIdentities::simulated(world.nodes, world.roles)?;
         let (ids, certificates) = (identities.ids(), identities.issue()?);
-        let (seed, Faults { latency_max, loss, .. }) = (entropy.next_u64(), world.faults);
+        let (seed, Faults { latency_max, loss, .. }) = (rng.next_u64(), world.faults);
         let mut network = SimulatedNetwork::new(seed, latency_max, loss, log.clock());
         let mut hosts = Vec::new();
         for (index, certificate) in certificates.into_iter().enumerate() {
             let mut config = world.config.clone();
-            (world.of_each)(index, &mut config);
+            (world.configure_node)(index, &mut config);
             let node = SimulatedNode {
                 index,
                 ids: Arc::clone(&ids),
                 certificate,
-                seed: entropy.next_u64(),
+                seed: rng.next_u64(),
                 config,
                 contacts: if world.joins { InitialContacts::First } else { InitialContacts::All },
                 is_restored: world.restored == Some(index),
                 clock: VirtualClock::new(log.clock()),
-                incarnations: match world.faults.clock_every {
+                incarnations: match world.faults.clock_interval {
                     None => IncarnationSource::Counted,
                     Some(_) if world.loses_counters => IncarnationSource::WallClock,
                     Some(_) => IncarnationSource::Stored(Counters::in_memory()),
@@ -442,9 +446,10 @@ impl<S: Scenario> Running<'_, S> {
             network.add_node(index, move || {
                 let (host, scenario) = (Arc::clone(&host), scenario.clone());
                 async move {
-                    let life = host.begin().await?;
-                    guarded(scenario.live(life), host.log.clone(), host.node.index).await;
-                    // The node goes on after all that its scenario does.
+                    let incarnation = host.begin().await?;
+                    guarded(scenario.run_node(incarnation), host.log.clone(), host.node.index)
+                        .await;
+                    // The node keeps running after its scenario has ended.
                     std::future::pending().await
                 }
             });
@@ -457,7 +462,7 @@ impl<S: Scenario> Running<'_, S> {
         if let Some(spins) = self.log.spinning() {
             return Err(spins);
         }
-        self.network.datagrams(|endpoints, len| self.log.stir((endpoints, len)));
+        self.network.datagrams(|endpoints, len| self.log.hash_details((endpoints, len)));
         Ok(())
     }
 
@@ -468,29 +473,29 @@ impl<S: Scenario> Running<'_, S> {
         Ok(())
     }
 
-    fn change(&mut self, change: Change, weather: &mut Weather) {
+    fn change(&mut self, change: Change, schedule: &mut FaultSchedule) {
         match change {
             Change::Part(a, b) => {
                 self.network.cut(a, b);
-                self.tell(a, What::Parted(b));
+                self.record(a, LogEvent::Partitioned(b));
             }
             Change::Hold(a, b) => {
                 self.network.hold(a, b);
-                self.tell(a, What::Held(b));
+                self.record(a, LogEvent::Held(b));
             }
-            Change::Mend(a, b) => {
+            Change::Repair(a, b) => {
                 self.network.release(a, b);
-                self.tell(a, What::Mended(b));
+                self.record(a, LogEvent::Repaired(b));
             }
             Change::Crash(node) => {
-                self.tell(node, What::Crashed);
+                self.record(node, LogEvent::Crashed);
                 if let Some(host) = self.hosts.get(node) {
                     *host.running.lock() = None;
                 }
                 self.network.crash(node);
             }
             Change::SetClock(node, ahead_ms) => {
-                self.tell(node, What::ClockSet(ahead_ms));
+                self.record(node, LogEvent::ClockSet(ahead_ms));
                 if let Some(host) = self.hosts.get(node) {
                     host.node.clock.set(ahead_ms);
                 }
@@ -498,20 +503,20 @@ impl<S: Scenario> Running<'_, S> {
             Change::Start(node) => self.network.start(node),
             Change::Kill(node, part) => {
                 if self.hosts.get(node).is_some_and(|host| host.kill(part)) {
-                    self.tell(node, What::Killed(part));
+                    self.record(node, LogEvent::Killed(part));
                 } else {
-                    weather.kill_again(self.network.elapsed(), node, part);
+                    schedule.retry_kill(self.network.elapsed(), node, part);
                 }
             }
         }
     }
 
-    fn heal(&mut self, weather: &mut Weather, apart: &[(usize, usize)]) {
+    fn heal(&mut self, schedule: &mut FaultSchedule, apart: &[(usize, usize)]) {
         self.network.calm(Faults::NONE.latency_max);
-        self.tell_all(&What::Calm);
-        for change in weather.clear() {
-            if !matches!(change, Change::Mend(a, b) if apart.contains(&(a, b))) {
-                self.change(change, weather);
+        self.record_all(&LogEvent::Calm);
+        for change in schedule.clear() {
+            if !matches!(change, Change::Repair(a, b) if apart.contains(&(a, b))) {
+                self.change(change, schedule);
             }
         }
         // A link may also be broken by loss.
@@ -524,31 +529,31 @@ impl<S: Scenario> Running<'_, S> {
         }
     }
 
-    fn look(&self, since: Duration) -> Look<'_, S::Seen> {
+    fn view(&self, since: Duration) -> View<'_, S::Observation> {
         let nodes = self.hosts.iter().map(|host| host.running.lock().clone()).collect();
-        Look { nodes, log: &self.log, since }
+        View { nodes, log: &self.log, since }
     }
 
-    fn tell(&self, node: usize, what: What<S::Seen>) {
-        let life = self.hosts.get(node).map_or(0, |host| host.node.incarnation());
-        self.log.push(node, life, what);
+    fn record(&self, node: usize, event: LogEvent<S::Observation>) {
+        let incarnation = self.hosts.get(node).map_or(0, |host| host.node.incarnation());
+        self.log.push(node, incarnation, event);
     }
 
-    fn tell_all(&self, what: &What<S::Seen>) {
+    fn record_all(&self, event: &LogEvent<S::Observation>) {
         for node in 0..self.hosts.len() {
-            self.tell(node, what.clone());
+            self.record(node, event.clone());
         }
     }
 }
 
-/// The nodes as they are at one moment after the faults.
-pub struct Look<'a, S> {
+/// State of the nodes at one moment after the faults.
+pub struct View<'a, S> {
     nodes: Vec<Option<Arc<Node>>>,
     log: &'a Log<S>,
     since: Duration,
 }
 
-impl<S> Debug for Look<'_, S> {
+impl<S> Debug for View<'_, S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (index, node) in self.nodes.iter().enumerate() {
             write!(f, "\n  node {index}: ")?;
@@ -557,9 +562,9 @@ impl<S> Debug for Look<'_, S> {
                 Some(node) => {
                     let (members, table) =
                         (node.mesh().membership(), node.mesh().dht().stats().table);
-                    let (entries, doubtful) = (table.entries, table.questionable);
+                    let (entries, questionable) = (table.entries, table.questionable);
                     write!(f, "{} members, {entries} entries ", members.members().len())?;
-                    write!(f, "({doubtful} questionable); ")?;
+                    write!(f, "({questionable} questionable); ")?;
                     for link in node.mesh().links() {
                         write!(f, "{link:?}{} ", if link.is_draining() { " leaving" } else { "" })?;
                     }
@@ -570,14 +575,14 @@ impl<S> Debug for Look<'_, S> {
     }
 }
 
-impl<S> Look<'_, S> {
-    /// The nodes; none for one whose tree is not up.
+impl<S> View<'_, S> {
+    /// Returns the nodes, with `None` for a node whose tree is not up.
     #[must_use]
     pub fn nodes(&self) -> &[Option<Arc<Node>>] {
         &self.nodes
     }
 
-    /// The log.
+    /// Returns the log.
     #[must_use]
     pub const fn log(&self) -> &Log<S> {
         self.log

@@ -11,60 +11,60 @@ pub struct Faults {
     /// Probability that a datagram breaks its link, for itself and for all traffic under way in
     /// both directions. Loss thus comes in bursts.
     pub loss: f64,
-    /// The longest that a datagram is under way. Each takes its own time, so they overtake.
+    /// Maximum latency. Each datagram has its own, so datagrams are reordered.
     pub latency_max: Duration,
     /// Mean interval between partitions of two nodes.
-    pub part_every: Option<Duration>,
-    /// For how long at most.
-    pub part_max: Duration,
+    pub partition_interval: Option<Duration>,
+    /// Maximum duration of that fault.
+    pub partition_max: Duration,
     /// Mean interval between stalls of all traffic between two nodes.
-    pub hold_every: Option<Duration>,
-    /// For how long at most.
+    pub hold_interval: Option<Duration>,
+    /// Maximum duration of that fault.
     pub hold_max: Duration,
     /// Mean interval between splits of the network into two parts that cannot reach each other.
-    pub split_every: Option<Duration>,
-    /// For how long at most.
+    pub split_interval: Option<Duration>,
+    /// Maximum duration of that fault.
     pub split_max: Duration,
     /// Mean interval between crashes of a node.
-    pub crash_every: Option<Duration>,
-    /// For how long it is down at most.
+    pub crash_interval: Option<Duration>,
+    /// Maximum time until a crashed node restarts.
     pub down_max: Duration,
     /// Mean interval between changes of a node's wall clock, whether the node runs or is down.
-    pub clock_every: Option<Duration>,
+    pub clock_interval: Option<Duration>,
     /// Maximum offset of a changed clock, ahead or behind.
     pub clock_max: Duration,
 }
 
 impl Faults {
-    /// A network that is fast and whole, and nodes that do not crash.
+    /// Fast network without faults, and no crashes.
     pub const NONE: Self = Self {
         loss: 0.0,
         latency_max: Duration::from_millis(10),
-        part_every: None,
-        part_max: Duration::ZERO,
-        hold_every: None,
+        partition_interval: None,
+        partition_max: Duration::ZERO,
+        hold_interval: None,
         hold_max: Duration::ZERO,
-        split_every: None,
+        split_interval: None,
         split_max: Duration::ZERO,
-        crash_every: None,
+        crash_interval: None,
         down_max: Duration::ZERO,
-        clock_every: None,
+        clock_interval: None,
         clock_max: Duration::ZERO,
     };
 
-    /// All at once but for splits, and often.
+    /// Frequent losses, partitions, stalls and crashes, without splits.
     pub const STORM: Self = Self {
         loss: 0.05,
         latency_max: Duration::from_millis(50),
-        part_every: Some(Duration::from_secs(3)),
-        part_max: Duration::from_secs(3),
-        hold_every: Some(Duration::from_secs(4)),
+        partition_interval: Some(Duration::from_secs(3)),
+        partition_max: Duration::from_secs(3),
+        hold_interval: Some(Duration::from_secs(4)),
         hold_max: Duration::from_secs(2),
-        split_every: None,
+        split_interval: None,
         split_max: Duration::ZERO,
-        crash_every: Some(Duration::from_secs(4)),
+        crash_interval: Some(Duration::from_secs(4)),
         down_max: Duration::from_secs(2),
-        clock_every: None,
+        clock_interval: None,
         clock_max: Duration::ZERO,
     };
 }
@@ -72,30 +72,30 @@ impl Faults {
 /// Actor or connection that can be killed alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
-    /// The one that knows who is in the mesh.
+    /// The actor of the membership.
     Membership,
-    /// The one of the distributed hash table.
+    /// The actor of the DHT.
     Dht,
-    /// The one that publishes and subscribes.
+    /// The actor of pub/sub.
     PubSub,
     /// The actor that keeps relay reservations and grants them to others. If the node does neither,
     /// the kill is impossible and the run fails.
     Relay,
     /// The actor that replicates the CRDTs.
     Replicator,
-    /// A connection, whichever is its turn.
+    /// A connection, chosen round-robin.
     Connection,
 }
 
 /// Delay before another attempt after a kill that found no actor.
-const KILL_AGAIN: Duration = Duration::from_millis(100);
+const KILL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Next fault, or its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Part(usize, usize),
     Hold(usize, usize),
-    Mend(usize, usize),
+    Repair(usize, usize),
     Crash(usize),
     Start(usize),
     Kill(usize, Part),
@@ -113,10 +113,10 @@ enum Due {
     Change(Change),
 }
 
-/// The weather: which faults come when. It knows which nodes and links are well.
+/// Schedule of the faults, with the nodes and links that are down.
 #[derive(Debug)]
-pub(super) struct Weather {
-    entropy: SeededRng,
+pub(super) struct FaultSchedule {
+    rng: SeededRng,
     faults: Faults,
     nodes: usize,
     /// Number of nodes that may crash.
@@ -129,28 +129,19 @@ pub(super) struct Weather {
     kills: usize,
 }
 
-impl Weather {
-    pub(super) fn new(mut entropy: SeededRng, faults: Faults, nodes: usize) -> Self {
+impl FaultSchedule {
+    pub(super) fn new(mut rng: SeededRng, faults: Faults, nodes: usize) -> Self {
         let queue = BTreeMap::new();
         let (down, broken) = (vec![false; nodes], Vec::new());
-        let entropy = entropy.split();
-        let mut weather = Self {
-            entropy,
-            faults,
-            nodes,
-            crashing: nodes,
-            down,
-            broken,
-            queue,
-            numbers: 0,
-            kills: 0,
-        };
-        weather.forecast(Duration::ZERO, faults.part_every, Due::Part);
-        weather.forecast(Duration::ZERO, faults.hold_every, Due::Hold);
-        weather.forecast(Duration::ZERO, faults.crash_every, Due::Crash);
-        weather.forecast(Duration::ZERO, faults.split_every, Due::Split);
-        weather.forecast(Duration::ZERO, faults.clock_every, Due::Clock);
-        weather
+        let rng = rng.split();
+        let mut schedule =
+            Self { rng, faults, nodes, crashing: nodes, down, broken, queue, numbers: 0, kills: 0 };
+        schedule.schedule_next(Duration::ZERO, faults.partition_interval, Due::Part);
+        schedule.schedule_next(Duration::ZERO, faults.hold_interval, Due::Hold);
+        schedule.schedule_next(Duration::ZERO, faults.crash_interval, Due::Crash);
+        schedule.schedule_next(Duration::ZERO, faults.split_interval, Due::Split);
+        schedule.schedule_next(Duration::ZERO, faults.clock_interval, Due::Clock);
+        schedule
     }
 
     /// Limits random crashes to the first `crashing` nodes. With 0, no node crashes.
@@ -158,32 +149,32 @@ impl Weather {
         self.crashing = crashing.min(self.nodes);
     }
 
-    /// Two nodes, the lesser first, are parted, and nothing changes that before the end of all faults.
-    pub(super) fn part_for_good(&mut self, a: usize, b: usize) {
+    /// Partitions two nodes until the end of all faults. `a` is the lower index.
+    pub(super) fn partition_permanently(&mut self, a: usize, b: usize) {
         self.broken.push((a, b));
     }
 
-    /// Has each of these parts killed on each node, one after the other until `end`.
+    /// Schedules a kill of each of these parts on each node, one after the other until `end`.
     pub(super) fn kill_each(&mut self, parts: &[Part], end: Duration) {
         let of = |node| parts.iter().map(move |part| (node, *part));
         let mut kills: Vec<(usize, Part)> = (0..self.nodes).flat_map(of).collect();
         self.kills = kills.len();
-        let places = u32::try_from(kills.len() + 1).unwrap_or(u32::MAX);
-        for place in 1..places {
+        let slots = u32::try_from(kills.len() + 1).unwrap_or(u32::MAX);
+        for slot in 1..slots {
             let (node, part) = kills.swap_remove(self.pick(kills.len()));
-            self.schedule(end / places * place, Due::Change(Change::Kill(node, part)));
+            self.schedule(end / slots * slot, Due::Change(Change::Kill(node, part)));
         }
     }
 
-    /// Has a node crash at a time, for good.
+    /// Schedules the crash of a node, without a restart.
     pub(super) fn crash_at(&mut self, node: usize, at: Duration) {
         self.schedule(at, Due::Change(Change::Crash(node)));
     }
 
-    /// An actor could not be killed, because it was not there.
-    pub(super) fn kill_again(&mut self, now: Duration, node: usize, part: Part) {
+    /// Schedules another attempt to kill an actor that did not exist.
+    pub(super) fn retry_kill(&mut self, now: Duration, node: usize, part: Part) {
         self.kills += 1;
-        self.schedule(now + KILL_AGAIN, Due::Change(Change::Kill(node, part)));
+        self.schedule(now + KILL_RETRY_DELAY, Due::Change(Change::Kill(node, part)));
     }
 
     /// Returns true if actors are still to be killed.
@@ -197,27 +188,27 @@ impl Weather {
             let entry = self.queue.first_entry().filter(|entry| entry.key().0 <= now)?;
             let change = match entry.remove() {
                 Due::Part => {
-                    self.forecast(now, self.faults.part_every, Due::Part);
-                    self.break_link(now, self.faults.part_max, Change::Part)
+                    self.schedule_next(now, self.faults.partition_interval, Due::Part);
+                    self.break_link(now, self.faults.partition_max, Change::Part)
                 }
                 Due::Hold => {
-                    self.forecast(now, self.faults.hold_every, Due::Hold);
+                    self.schedule_next(now, self.faults.hold_interval, Due::Hold);
                     self.break_link(now, self.faults.hold_max, Change::Hold)
                 }
                 Due::Split => {
-                    self.forecast(now, self.faults.split_every, Due::Split);
+                    self.schedule_next(now, self.faults.split_interval, Due::Split);
                     self.split(now);
                     None
                 }
                 Due::Crash => {
-                    self.forecast(now, self.faults.crash_every, Due::Crash);
+                    self.schedule_next(now, self.faults.crash_interval, Due::Crash);
                     self.crash(now)
                 }
                 Due::Clock => {
-                    self.forecast(now, self.faults.clock_every, Due::Clock);
+                    self.schedule_next(now, self.faults.clock_interval, Due::Clock);
                     let by = i64::try_from(self.up_to(self.faults.clock_max).as_millis());
                     let by = by.unwrap_or(i64::MAX);
-                    let ahead_ms = if self.entropy.gen_bool(0.5) { by } else { -by };
+                    let ahead_ms = if self.rng.gen_bool(0.5) { by } else { -by };
                     Some(Change::SetClock(self.pick(self.nodes), ahead_ms))
                 }
                 Due::Change(change) => {
@@ -234,20 +225,21 @@ impl Weather {
     /// Ends all faults, and returns the changes that repair their effects.
     pub(super) fn clear(&mut self) -> Vec<Change> {
         self.queue.clear();
-        let mends = std::mem::take(&mut self.broken).into_iter().map(|(a, b)| Change::Mend(a, b));
+        let repairs =
+            std::mem::take(&mut self.broken).into_iter().map(|(a, b)| Change::Repair(a, b));
         let down = std::mem::replace(&mut self.down, vec![false; self.nodes]);
         let starts = down.into_iter().enumerate().filter(|(_, down)| *down);
         // Clocks are corrected before the nodes start, because changes also apply to nodes that are
         // down.
         let clocks = (0..self.nodes).map(|node| Change::SetClock(node, 0));
-        let clocks = clocks.filter(|_| self.faults.clock_every.is_some());
-        mends.chain(clocks).chain(starts.map(|(node, _)| Change::Start(node))).collect()
+        let clocks = clocks.filter(|_| self.faults.clock_interval.is_some());
+        repairs.chain(clocks).chain(starts.map(|(node, _)| Change::Start(node))).collect()
     }
 
     fn break_link(
         &mut self,
         now: Duration,
-        lasts_max: Duration,
+        duration_max: Duration,
         how: impl Fn(usize, usize) -> Change,
     ) -> Option<Change> {
         let (one, other) = (self.pick(self.nodes), self.pick(self.nodes.checked_sub(1)?));
@@ -257,21 +249,21 @@ impl Weather {
             return None;
         }
         self.broken.push(pair);
-        let lasts = self.up_to(lasts_max);
-        self.schedule(now + lasts, Due::Change(Change::Mend(pair.0, pair.1)));
+        let duration = self.up_to(duration_max);
+        self.schedule(now + duration, Due::Change(Change::Repair(pair.0, pair.1)));
         Some(how(pair.0, pair.1))
     }
 
-    /// Parts each node of one side from each of the other, until all is mended together.
+    /// Splits the nodes into two sides. All links between them are repaired at the same time.
     fn split(&mut self, now: Duration) {
-        let sides: Vec<bool> = (0..self.nodes).map(|_| self.entropy.gen_bool(0.5)).collect();
-        let lasts = self.up_to(self.faults.split_max);
+        let sides: Vec<bool> = (0..self.nodes).map(|_| self.rng.gen_bool(0.5)).collect();
+        let duration = self.up_to(self.faults.split_max);
         for (b, one) in sides.iter().enumerate() {
             for (a, other) in sides.iter().enumerate().take(b) {
                 if one != other && !self.broken.contains(&(a, b)) {
                     self.broken.push((a, b));
                     self.schedule(now, Due::Change(Change::Part(a, b)));
-                    self.schedule(now + lasts, Due::Change(Change::Mend(a, b)));
+                    self.schedule(now + duration, Due::Change(Change::Repair(a, b)));
                 }
             }
         }
@@ -284,14 +276,14 @@ impl Weather {
         let node = self.pick(self.crashing);
         let down = self.down.get_mut(node).filter(|down| !**down)?;
         *down = true;
-        let lasts = self.up_to(self.faults.down_max);
-        self.schedule(now + lasts, Due::Change(Change::Start(node)));
+        let duration = self.up_to(self.faults.down_max);
+        self.schedule(now + duration, Due::Change(Change::Start(node)));
         Some(Change::Crash(node))
     }
 
     fn ended(&mut self, change: Change) {
         match change {
-            Change::Mend(a, b) => self.broken.retain(|pair| *pair != (a, b)),
+            Change::Repair(a, b) => self.broken.retain(|pair| *pair != (a, b)),
             Change::Start(node) => {
                 if let Some(down) = self.down.get_mut(node) {
                     *down = false;
@@ -302,26 +294,26 @@ impl Weather {
         }
     }
 
-    fn forecast(&mut self, now: Duration, every: Option<Duration>, what: Due) {
-        if let Some(mean) = every {
+    fn schedule_next(&mut self, now: Duration, interval: Option<Duration>, due: Due) {
+        if let Some(mean) = interval {
             let wait = self.up_to(mean * 2);
-            self.schedule(now + wait, what);
+            self.schedule(now + wait, due);
         }
     }
 
-    fn schedule(&mut self, at: Duration, what: Due) {
+    fn schedule(&mut self, at: Duration, due: Due) {
         self.numbers += 1;
-        self.queue.insert((at, self.numbers), what);
+        self.queue.insert((at, self.numbers), due);
     }
 
     fn pick(&mut self, of: usize) -> usize {
-        let drawn = self.entropy.gen_range(u64::try_from(of).unwrap_or(u64::MAX));
+        let drawn = self.rng.gen_range(u64::try_from(of).unwrap_or(u64::MAX));
         usize::try_from(drawn).unwrap_or_default()
     }
 
-    /// From one millisecond to `max`.
+    /// Returns a random duration from one millisecond to `max`.
     fn up_to(&mut self, max: Duration) -> Duration {
         let max_ms = u64::try_from(max.as_millis()).unwrap_or(u64::MAX);
-        Duration::from_millis(self.entropy.gen_range(max_ms) + 1)
+        Duration::from_millis(self.rng.gen_range(max_ms) + 1)
     }
 }

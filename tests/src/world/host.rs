@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::faults::Part;
 use super::gauges::Gauges;
 use super::guarded;
-use super::log::{Log, What};
+use super::log::{Log, LogEvent};
 
 /// State that all incarnations of a node share.
 pub(super) struct Host<S> {
@@ -63,22 +63,22 @@ impl<S> Host<S> {
 
 impl<S: Clone + Hash + Debug> Host<S> {
     /// Starts a new incarnation of the node.
-    pub(super) async fn begin(self: &Arc<Self>) -> HostResult<Life<S>> {
+    pub(super) async fn begin(self: &Arc<Self>) -> HostResult<Incarnation<S>> {
         let (index, number) = (self.node.index, self.node.begin());
         self.gauges.clear();
-        self.log.push(index, number, What::Born);
-        let (node, entropy) = self.node.start(number).await?;
+        self.log.push(index, number, LogEvent::Started);
+        let (node, rng) = self.node.start(number).await?;
         let node = Arc::new(node);
         *self.running.lock() = Some(Arc::clone(&node));
-        self.log.push(index, number, What::Up);
+        self.log.push(index, number, LogEvent::Up);
         let ids = Arc::clone(&self.node.ids);
         let (log, gauges) = (self.log.clone(), self.gauges.clone());
-        Ok(Life { index, number, node, ids, entropy, log, gauges })
+        Ok(Incarnation { index, number, node, ids, rng, log, gauges })
     }
 }
 
 /// Incarnation of a node, from the start of its supervision tree until it crashes or the run ends.
-pub struct Life<S> {
+pub struct Incarnation<S> {
     /// Index of the node, from 0.
     pub index: usize,
     /// Number of the incarnation, from 1.
@@ -88,38 +88,38 @@ pub struct Life<S> {
     /// Ids of all nodes.
     pub ids: Arc<[NodeId]>,
     /// RNG for the scenario.
-    pub entropy: SeededRng,
+    pub rng: SeededRng,
     log: Log<S>,
     gauges: Gauges,
 }
 
-impl<S> Clone for Life<S> {
+impl<S> Clone for Incarnation<S> {
     fn clone(&self) -> Self {
         Self {
             index: self.index,
             number: self.number,
             node: Arc::clone(&self.node),
             ids: Arc::clone(&self.ids),
-            entropy: self.entropy.clone(),
+            rng: self.rng.clone(),
             log: self.log.clone(),
             gauges: self.gauges.clone(),
         }
     }
 }
 
-impl<S> Debug for Life<S> {
+impl<S> Debug for Incarnation<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Life")
+        f.debug_struct("Incarnation")
             .field("index", &self.index)
             .field("number", &self.number)
             .finish_non_exhaustive()
     }
 }
 
-impl<S: Clone + Hash + Debug> Life<S> {
+impl<S: Clone + Hash + Debug> Incarnation<S> {
     /// Adds an entry to the log.
-    pub fn saw(&self, what: S) {
-        self.log.push(self.index, self.number, What::Seen(what));
+    pub fn record(&self, event: S) {
+        self.log.push(self.index, self.number, LogEvent::Observation(event));
     }
 
     /// Spawns a task that ends with this incarnation, and fails the run if it spins.
@@ -138,13 +138,13 @@ impl<S: Clone + Hash + Debug> Life<S> {
         self.gauges.read()
     }
 
-    /// The virtual time since the beginning of the run.
+    /// Returns the virtual time since the beginning of the run.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.log.now()
     }
 
-    /// The other nodes.
+    /// Returns the indices and ids of the other nodes.
     pub fn others(&self) -> impl Iterator<Item = (usize, NodeId)> + use<S> {
         let (ids, here) = (Arc::clone(&self.ids), self.index);
         (0..ids.len())

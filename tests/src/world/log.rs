@@ -12,23 +12,23 @@ use macula_core::sim::trace::Trace;
 
 use super::faults::Part;
 
-/// Something that happens.
+/// Event in a world.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum What<S> {
+pub enum LogEvent<S> {
     /// A new incarnation of the node starts.
-    Born,
+    Started,
     /// The node's supervision tree is up.
     Up,
     /// The node crashes.
     Crashed,
     /// An actor of the node is killed.
     Killed(Part),
-    /// Nothing gets from it to another node, or back; what was under way is lost.
-    Parted(usize),
-    /// Everything between it and another node is held.
+    /// The link to another node is cut, and its datagrams in flight are lost.
+    Partitioned(usize),
+    /// The link to another node holds back all datagrams.
     Held(usize),
-    /// The way to another node is whole again; what was held gets through.
-    Mended(usize),
+    /// The link to another node works again, and delivers the held datagrams.
+    Repaired(usize),
     /// The node's wall clock is set to this many milliseconds ahead, or behind if negative.
     ClockSet(i64),
     /// All faults have ended, everywhere.
@@ -36,7 +36,7 @@ pub enum What<S> {
     /// The mesh has healed, everywhere.
     Healed,
     /// Entry of the scenario.
-    Seen(S),
+    Observation(S),
 }
 
 /// An entry of the log.
@@ -47,22 +47,22 @@ pub struct Entry<S> {
     /// Index of the node.
     pub node: usize,
     /// Incarnation of the node, from 1.
-    pub life: u64,
+    pub incarnation: u64,
     /// Event.
-    pub what: What<S>,
+    pub event: LogEvent<S>,
 }
 
 struct Inner<S> {
     entries: Vec<Entry<S>>,
     trace: Trace,
     /// Current instant, and its number of entries.
-    crowd: (Duration, usize),
+    instant_entries: (Duration, usize),
     /// Description of the node that spins, if one does.
     spins: Option<String>,
 }
 
 /// Maximum number of entries within one virtual millisecond.
-const CROWD_MAX: usize = 20_000;
+const INSTANT_ENTRIES_MAX: usize = 20_000;
 
 /// The log of a run. Clones are the same.
 pub struct Log<S> {
@@ -88,7 +88,7 @@ impl<S> Default for Log<S> {
         let inner = Inner {
             entries: Vec::new(),
             trace: Trace::default(),
-            crowd: (Duration::ZERO, 0),
+            instant_entries: (Duration::ZERO, 0),
             spins: None,
         };
         Self { now_ms: Arc::default(), inner: Arc::new(Mutex::new(inner)) }
@@ -96,7 +96,7 @@ impl<S> Default for Log<S> {
 }
 
 impl<S> Log<S> {
-    /// The virtual time since the beginning of the run.
+    /// Returns the virtual time since the beginning of the run.
     #[must_use]
     pub fn now(&self) -> Duration {
         Duration::from_millis(self.now_ms.load(Ordering::Relaxed))
@@ -109,9 +109,9 @@ impl<S> Log<S> {
         self.inner.lock().trace.hash()
     }
 
-    /// Looks at all entries so far.
-    pub fn read<T>(&self, look: impl FnOnce(&[Entry<S>]) -> T) -> T {
-        look(&self.inner.lock().entries)
+    /// Passes all entries so far to a function.
+    pub fn read<T>(&self, inspect: impl FnOnce(&[Entry<S>]) -> T) -> T {
+        inspect(&self.inner.lock().entries)
     }
 
     pub(super) fn clock(&self) -> Arc<AtomicU64> {
@@ -119,10 +119,10 @@ impl<S> Log<S> {
     }
 
     /// Notes that a node does not let time go on.
-    pub(super) fn spins(&self, node: usize, what: &str) {
+    pub(super) fn spins(&self, node: usize, event: &str) {
         let at = self.now();
-        let told = format!("node {node} spins in one virtual instant, at {at:?}: {what}");
-        self.inner.lock().spins.get_or_insert(told);
+        let description = format!("node {node} spins in one virtual instant, at {at:?}: {event}");
+        self.inner.lock().spins.get_or_insert(description);
     }
 
     /// Returns a description of the node that spins, if one does.
@@ -131,33 +131,33 @@ impl<S> Log<S> {
     }
 
     /// Adds details to the hash that are not shown in the log.
-    pub(super) fn stir(&self, details: impl Hash + Debug) {
+    pub(super) fn hash_details(&self, details: impl Hash + Debug) {
         let now = self.now();
         self.inner.lock().trace.event(now, "network", details);
     }
 }
 
 impl<S: Clone + Hash + Debug> Log<S> {
-    pub(super) fn push(&self, node: usize, life: u64, what: What<S>) {
-        let entry = Entry { at: self.now(), node, life, what };
+    pub(super) fn push(&self, node: usize, incarnation: u64, event: LogEvent<S>) {
+        let entry = Entry { at: self.now(), node, incarnation, event };
         let mut inner = self.inner.lock();
-        if inner.crowd.0 != entry.at {
-            inner.crowd = (entry.at, 0);
+        if inner.instant_entries.0 != entry.at {
+            inner.instant_entries = (entry.at, 0);
         }
-        inner.crowd.1 += 1;
-        if inner.crowd.1 > CROWD_MAX {
+        inner.instant_entries.1 += 1;
+        if inner.instant_entries.1 > INSTANT_ENTRIES_MAX {
             drop(inner);
             return self.spins(node, "it tells of too much at once");
         }
-        inner.trace.event(entry.at, "entry", (entry.node, entry.life, &entry.what));
+        inner.trace.event(entry.at, "entry", (entry.node, entry.incarnation, &entry.event));
         inner.entries.push(entry);
     }
 
-    /// The last entries as text, for people.
+    /// Returns the last entries as text.
     #[must_use]
     pub fn lines(&self, lines_max: usize) -> String {
-        let line = |Entry { at, node, life, what }: &Entry<S>| {
-            format!("{:>8} ms  node {node}.{life}  {what:?}\n", at.as_millis())
+        let line = |Entry { at, node, incarnation, event }: &Entry<S>| {
+            format!("{:>8} ms  node {node}.{incarnation}  {event:?}\n", at.as_millis())
         };
         self.read(|entries| {
             entries.iter().skip(entries.len().saturating_sub(lines_max)).map(line).collect()

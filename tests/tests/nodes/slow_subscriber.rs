@@ -17,7 +17,7 @@ use macula_infra::pubsub::{
     Subscription,
 };
 use macula_tests::nodes::{Wait, config_with_seed, start_node};
-use macula_tests::seeds::tell;
+use macula_tests::seeds::print_uncaptured;
 use macula_workload::identity::EphemeralRealm;
 use macula_workload::{Config, Node};
 
@@ -142,7 +142,9 @@ async fn promises_wait(one: &Node, mut slow: Subscription) {
         }
     };
     WAIT.run("the queue is full", full).await;
-    tell(&format!("beside one that reads nothing {accepted} promised messages are taken"));
+    print_uncaptured(&format!(
+        "beside one that reads nothing {accepted} promised messages are taken"
+    ));
     let mut got = 0;
     while got < accepted {
         match WAIT.run("a message arrives", slow.next()).await {
@@ -186,14 +188,16 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
     let begin = TokioClock.now();
     let (sizes, ()) = tokio::join!(read_all(quick, &slow, count), publish_all(&one, count, 2));
     let beside = TokioClock.now() - begin;
-    tell(&format!(
+    print_uncaptured(&format!(
         "the quick subscriber reads {:.0} messages a second, and {:.0} if there is no other",
         rate(count, beside),
         rate(alone_count, alone),
     ));
     let report = ended(&one).await;
     let grown = growth(&sizes);
-    tell(&format!("{count} messages of {LEN} bytes: {sizes:?} KiB in memory, {grown:?} more"));
+    print_uncaptured(&format!(
+        "{count} messages of {LEN} bytes: {sizes:?} KiB in memory, {grown:?} more"
+    ));
     let all = alone_count + count * 2;
     assert_eq!(report.accepted, all);
     let slowed = report.dropped.get(&DropReason::SlowSubscriber).copied().unwrap_or_default();
@@ -210,7 +214,9 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
             let kept = resident_kib().unwrap().saturating_sub(before);
             assert!(kept > GROWTH_MAX_KIB, "{} messages take {kept} KiB", hoard.len());
         }
-        None => tell("this system does not say what is in memory: that part is left out"),
+        None => {
+            print_uncaptured("this system does not say what is in memory: that part is left out")
+        }
     }
     for node in [one, two, three] {
         node.stop().await.unwrap();

@@ -1,4 +1,4 @@
-//! Whole nodes on a faulty network in virtual time: calls keep their promises in the storm, and
+//! Whole nodes on a faulty network in virtual time: calls keep their guarantees in the storm, and
 //! the mesh heals after it.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
@@ -13,9 +13,9 @@ use std::time::Duration;
 use counting::{Bug, Counting, STORM};
 use macula_infra::pool::proto;
 use macula_tests::seeds::{self, FailedSeed};
-use macula_tests::world::{self, Life, Log, Look, Run, Scenario, World};
+use macula_tests::world::{self, Incarnation, Log, Run, Scenario, View, World};
 
-/// Number of worlds in which the promises are checked.
+/// Number of worlds in which the guarantees are checked.
 const SEEDS: u64 = 15;
 
 /// Maximum number of seeds that are tried to find a planted bug.
@@ -25,8 +25,8 @@ fn world(seed: u64) -> World {
     World::builder(seed).nodes(3).storm(STORM)
 }
 
-fn run(seed: u64, bug: Option<Bug>) -> Result<Run<counting::Seen>, String> {
-    world(seed).run(&Counting { bug }).map_err(|broken| broken.to_string())
+fn run(seed: u64, bug: Option<Bug>) -> Result<Run<counting::Observation>, String> {
+    world(seed).run(&Counting { bug }).map_err(|violation| violation.to_string())
 }
 
 #[test]
@@ -48,24 +48,27 @@ fn seeds_have_one_distinct_trace_each() {
     assert_eq!(once.iter().map(Log::hash).collect::<BTreeSet<_>>().len(), once.len());
 }
 
-/// The first seed that finds a bug of the scenario.
+/// Returns the first seed that finds a bug of the scenario.
 fn found(bug: Bug) -> Option<FailedSeed> {
     seeds::find(0..BUG_SEEDS, |seed| run(seed, Some(bug)).map(drop))
 }
 
-/// The first seed from `first` on that finds a bug of the product: one that is planted in the pools
+/// Returns the first seed from `first` on that finds a bug of the product: one that is planted in the pools
 /// of all nodes.
 fn found_in_pool(bug: proto::PoolDefect, first: u64) -> FailedSeed {
     let planted = |seed| world(seed).config(|config| config.pool.bug = Some(bug));
     seeds::must_find(first..first + BUG_SEEDS, bug, |seed| {
-        planted(seed).run(&Counting { bug: None }).map(drop).map_err(|broken| broken.to_string())
+        planted(seed)
+            .run(&Counting { bug: None })
+            .map(drop)
+            .map_err(|violation| violation.to_string())
     })
 }
 
 #[test]
 fn injected_pool_that_keeps_duplicate_connections_is_detected() {
-    let why = found_in_pool(proto::PoolDefect::KeepsBothConnections, 1).why;
-    assert!(why.contains("healed"), "{why}");
+    let reason = found_in_pool(proto::PoolDefect::KeepsBothConnections, 1).reason;
+    assert!(reason.contains("healed"), "{reason}");
 }
 
 #[test]
@@ -73,7 +76,7 @@ fn injected_pool_that_returns_lost_connections_is_detected() {
     found_in_pool(proto::PoolDefect::GrantsTheLost, 4);
 }
 
-/// Does not let time go on, in this or that way.
+/// Scenario that keeps virtual time from passing.
 #[derive(Clone, Copy)]
 enum Spins {
     InSilence,
@@ -81,16 +84,16 @@ enum Spins {
 }
 
 impl Scenario for Spins {
-    type Seen = ();
+    type Observation = ();
 
-    async fn live(&self, life: Life<()>) {
-        let (spins, told) = (*self, life.clone());
-        life.spawn(async move {
+    async fn run_node(&self, incarnation: Incarnation<()>) {
+        let (spins, recorder) = (*self, incarnation.clone());
+        incarnation.spawn(async move {
             loop {
                 match spins {
                     Self::InSilence => tokio::task::yield_now().await,
-                    Self::InTheLog if told.now() < STORM => {
-                        (0..100_000).for_each(|_| told.saw(()));
+                    Self::InTheLog if recorder.now() < STORM => {
+                        (0..100_000).for_each(|_| recorder.record(()));
                         tokio::time::sleep(STORM).await;
                     }
                     Self::InTheLog => return,
@@ -99,7 +102,7 @@ impl Scenario for Spins {
         });
     }
 
-    fn healed(&self, _look: &Look<'_, ()>) -> bool {
+    fn healed(&self, _look: &View<'_, ()>) -> bool {
         true
     }
 
@@ -111,33 +114,33 @@ impl Scenario for Spins {
 #[test]
 fn world_detects_node_that_spins_without_passing_time() {
     for spins in [Spins::InSilence, Spins::InTheLog] {
-        let why = world(1).run(&spins).unwrap_err().to_string();
-        assert!(why.contains("spins in one virtual instant"), "{why}");
+        let reason = world(1).run(&spins).unwrap_err().to_string();
+        assert!(reason.contains("spins in one virtual instant"), "{reason}");
     }
 }
 
 #[test]
 fn injected_repeat_of_interrupted_request_is_detected() {
-    let why = found(Bug::AsksAgain).unwrap().why;
-    assert!(why.contains("was handled twice"), "{why}");
+    let reason = found(Bug::RepeatsRequest).unwrap().reason;
+    assert!(reason.contains("was handled twice"), "{reason}");
 }
 
 #[test]
 fn injected_mixed_up_responses_are_detected() {
-    let why = found(Bug::MixesUp).unwrap().why;
-    assert!(why.contains("got the answer"), "{why}");
+    let reason = found(Bug::MixesUp).unwrap().reason;
+    assert!(reason.contains("got the answer"), "{reason}");
 }
 
 #[test]
 fn injected_missed_exit_notification_is_detected() {
-    let why = found(Bug::MissesTheEnd).unwrap().why;
-    assert!(why.contains("was never told"), "{why}");
+    let reason = found(Bug::MissesTheEnd).unwrap().reason;
+    assert!(reason.contains("was never notified"), "{reason}");
 }
 
 #[test]
 fn storm_contains_all_fault_kinds() {
     let lines = run(0, None).unwrap().log.lines(usize::MAX);
-    let words = ["Crashed", "Parted", "Held", "Mended", "Answered", "Failed", "Down"];
+    let words = ["Crashed", "Partitioned", "Held", "Repaired", "Responded", "Failed", "Down"];
     for word in words {
         assert!(lines.contains(word), "there is no {word}");
     }

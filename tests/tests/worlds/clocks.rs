@@ -16,7 +16,7 @@ use macula_infra::membership::proto::MembershipDefect;
 use macula_infra::membership::update::MemberStatus;
 use macula_infra::pubsub::{Event, PublishOptions, Subscription};
 use macula_tests::seeds::{self, FailedSeed};
-use macula_tests::world::{self, Faults, Life, Log, Look, Scenario, What, World};
+use macula_tests::world::{self, Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 
 /// Default number of seeds.
 const SEEDS: u64 = 2;
@@ -31,9 +31,9 @@ const STORM: Duration = Duration::from_secs(12);
 
 /// Nodes crash and start again, and their clocks are set.
 const FAULTS: Faults = Faults {
-    crash_every: Some(Duration::from_secs(3)),
+    crash_interval: Some(Duration::from_secs(3)),
     down_max: Duration::from_secs(2),
-    clock_every: Some(Duration::from_secs(1)),
+    clock_interval: Some(Duration::from_secs(1)),
     clock_max: Duration::from_secs(3_600),
     ..Faults::NONE
 };
@@ -48,7 +48,7 @@ const PROVIDED: &[u8] = b"provided";
 
 /// Observation of another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Seen {
+enum Observation {
     /// A message of it.
     Heard(usize),
     /// Provider record of the node.
@@ -59,33 +59,33 @@ enum Seen {
 
 /// Each node provides, puts, publishes and subscribes, and looks for what the others do.
 #[derive(Debug, Clone, Copy)]
-struct Taking;
+struct Participation;
 
-impl Scenario for Taking {
-    type Seen = Seen;
+impl Scenario for Participation {
+    type Observation = Observation;
 
-    async fn live(&self, life: Life<Seen>) {
+    async fn run_node(&self, incarnation: Incarnation<Observation>) {
         let pattern: Pattern = "clocks.*".parse().unwrap();
-        let pubsub = life.node.mesh().pubsub();
+        let pubsub = incarnation.node.mesh().pubsub();
         let subscription = pubsub
             .receive(pattern.as_str())
             .acknowledge_on_arrival()
             .into_future()
             .into_inner()
             .unwrap();
-        life.spawn(listen(life.clone(), subscription));
-        life.spawn(publish(life.clone()));
-        life.spawn(put(life.clone()));
-        life.spawn(look(life.clone()));
+        incarnation.spawn(listen(incarnation.clone(), subscription));
+        incarnation.spawn(publish(incarnation.clone()));
+        incarnation.spawn(put(incarnation.clone()));
+        incarnation.spawn(look_up(incarnation.clone()));
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        are_members(look)
-            && look.log().read(|entries| {
-                let calm = entries.iter().filter(|entry| entry.at >= look.since());
-                let seen: BTreeSet<(usize, Seen)> = calm
-                    .filter_map(|entry| match entry.what {
-                        What::Seen(seen) => Some((entry.node, seen)),
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        are_members(view)
+            && view.log().read(|entries| {
+                let calm = entries.iter().filter(|entry| entry.at >= view.since());
+                let seen: BTreeSet<(usize, Observation)> = calm
+                    .filter_map(|entry| match entry.event {
+                        LogEvent::Observation(seen) => Some((entry.node, seen)),
                         _ => None,
                     })
                     .collect();
@@ -94,37 +94,38 @@ impl Scenario for Taking {
             })
     }
 
-    fn check(&self, _log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, _log: &Log<Observation>) -> Result<(), String> {
         Ok(())
     }
 }
 
 /// Returns true if each node considers all others alive.
-fn are_members(look: &Look<'_, Seen>) -> bool {
-    look.nodes().iter().all(|node| {
+fn are_members(view: &View<'_, Observation>) -> bool {
+    view.nodes().iter().all(|node| {
         let members = node.iter().flat_map(|node| node.mesh().membership().members());
         members.filter(|member| member.status == MemberStatus::Alive).count() == NODES - 1
     })
 }
 
-fn place(life: &Life<Seen>, node: macula_workload::NodeId) -> usize {
-    life.ids.iter().position(|id| *id == node).unwrap()
+fn index_of(incarnation: &Incarnation<Observation>, node: macula_workload::NodeId) -> usize {
+    incarnation.ids.iter().position(|id| *id == node).unwrap()
 }
 
-async fn listen(life: Life<Seen>, mut subscription: Subscription) {
+async fn listen(incarnation: Incarnation<Observation>, mut subscription: Subscription) {
     while let Some(event) = subscription.next().await {
         if let Event::Message(message) = event {
-            life.saw(Seen::Heard(place(&life, message.publisher)));
+            incarnation.record(Observation::Heard(index_of(&incarnation, message.publisher)));
         }
     }
 }
 
-async fn publish(life: Life<Seen>) {
-    let topic: Topic = format!("clocks.{}", life.index).parse().unwrap();
+async fn publish(incarnation: Incarnation<Observation>) {
+    let topic: Topic = format!("clocks.{}", incarnation.index).parse().unwrap();
     loop {
         let options = PublishOptions::default();
         drop(
-            life.node
+            incarnation
+                .node
                 .mesh()
                 .pubsub()
                 .send_bytes(&topic, Bytes::new())
@@ -138,22 +139,26 @@ async fn publish(life: Life<Seen>) {
 
 /// Provides until that succeeds, and puts a record again and again: one that was put while the clock was an
 /// hour behind has expired.
-async fn put(life: Life<Seen>) {
-    let (dht, index) = (life.node.mesh().dht().clone(), u8::try_from(life.index).unwrap());
+async fn put(incarnation: Incarnation<Observation>) {
+    let (dht, index) =
+        (incarnation.node.mesh().dht().clone(), u8::try_from(incarnation.index).unwrap());
     drop(dht.start_providing((space::ANY, PROVIDED), Bytes::new(), TTL, Quorum::One).await);
     loop {
-        let place = (space::ANY, &[index][..]);
-        drop(dht.put(place, Bytes::new(), TTL, RecordCondition::Any, Quorum::One).await);
+        let key = (space::ANY, &[index][..]);
+        drop(dht.put(key, Bytes::new(), TTL, RecordCondition::Any, Quorum::One).await);
         tokio::time::sleep(ROUND).await;
     }
 }
 
-async fn look(life: Life<Seen>) {
-    let dht = life.node.mesh().dht().clone();
+async fn look_up(incarnation: Incarnation<Observation>) {
+    let dht = incarnation.node.mesh().dht().clone();
     loop {
         if let Ok(found) = dht.get_providers(space::ANY, PROVIDED, 2 * NODES).await {
             for provider in found.providers {
-                life.saw(Seen::Provides(place(&life, provider.provider().node())));
+                incarnation.record(Observation::Provides(index_of(
+                    &incarnation,
+                    provider.provider().node(),
+                )));
             }
         }
         for index in 0..NODES {
@@ -161,7 +166,7 @@ async fn look(life: Life<Seen>) {
             if let Ok(got) = dht.get(space::ANY, &name, true).await
                 && got.record.is_some()
             {
-                life.saw(Seen::Read(index));
+                incarnation.record(Observation::Read(index));
             }
         }
         tokio::time::sleep(ROUND).await;
@@ -179,7 +184,7 @@ fn world(seed: u64) -> World {
 }
 
 fn run(world: World) -> Result<Duration, String> {
-    let run = world.run(&Taking).map_err(|broken| broken.to_string())?;
+    let run = world.run(&Participation).map_err(|violation| violation.to_string())?;
     Ok(run.healed_after)
 }
 
@@ -188,7 +193,7 @@ fn node_rejoins_within_seconds_after_clock_correction() -> Result<(), FailedSeed
     world::check_all(SEEDS, |seed| {
         let healed_after = run(world(seed))?;
         if seeds::is_replay() {
-            seeds::tell(&format!("seed {seed} is whole after {healed_after:?}"));
+            seeds::print_uncaptured(&format!("seed {seed} is whole after {healed_after:?}"));
         }
         Ok(())
     })

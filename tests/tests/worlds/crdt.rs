@@ -24,16 +24,16 @@ const BUG_SEEDS: u64 = 20;
 
 const KILLS: &[Part] = &[Part::Replicator, Part::Connection];
 
-/// As the storm of three nodes has them, with fewer losses, so that something is acknowledged.
+/// Faults of [`Faults::STORM`] with fewer losses, so that some writes are acknowledged.
 const FAULTS: Faults = Faults {
     loss: 0.01,
-    part_every: Some(Duration::from_millis(1_500)),
-    part_max: Duration::from_millis(1_500),
-    crash_every: Some(Duration::from_secs(3)),
+    partition_interval: Some(Duration::from_millis(1_500)),
+    partition_max: Duration::from_millis(1_500),
+    crash_interval: Some(Duration::from_secs(3)),
     ..Faults::STORM
 };
 
-/// The files of one run, which go with it.
+/// Files of one run, which are removed at its end.
 struct Files(PathBuf);
 
 impl Files {
@@ -63,7 +63,7 @@ fn configure(config: &mut Config, files: &Files, bug: Option<Bug>) {
     (bucket.sync_ms, bucket.collect_ms) = (1_000, 1_000);
 }
 
-/// A file for each node.
+/// Gives each node its own folder.
 fn apart(index: usize, config: &mut Config) {
     if let DataPath::At(folder) = &mut config.crdt.folder {
         folder.push(index.to_string());
@@ -80,13 +80,13 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
         .healing_max(Duration::from_secs(40))
         .faults(FAULTS)
         .config(|config| configure(config, &files, bug))
-        .of_each(apart);
+        .configure_node(apart);
     let goes = seed % 3;
     let (world, remain) = match usize::try_from(goes).unwrap_or_default() {
         0 => (world.crashing(1).kills(KILLS), 3),
         node => (world.crashing(0).vanishes(node, STORM / 2), 2),
     };
-    world.run(&Sharing { remain, bug }).map(drop).map_err(|broken| broken.to_string())
+    world.run(&Sharing { remain, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
 #[test]
@@ -94,18 +94,18 @@ fn acknowledged_writes_survive_loss_of_any_node() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(seed, None))
 }
 
-/// All nodes crash, whenever they like. What is in memory only may go with them.
+/// Runs a seed in which any node may crash at any time. Data that is only in memory may be lost.
 fn run_disks(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     let files = Files::new("disks", seed, bug);
     let world = World::builder(seed)
         .joins()
         .storm(STORM)
         .healing_max(Duration::from_secs(40))
-        .faults(Faults { crash_every: Some(Duration::from_millis(1_500)), ..FAULTS })
+        .faults(Faults { crash_interval: Some(Duration::from_millis(1_500)), ..FAULTS })
         .config(|config| configure(config, &files, bug))
-        .of_each(apart);
+        .configure_node(apart);
     let bug = Some(bug.unwrap_or(Bug::HasNoMajorities));
-    world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|broken| broken.to_string())
+    world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
 #[test]
@@ -120,12 +120,12 @@ fn run_restored(seed: u64) -> Result<(), String> {
         .joins()
         .storm(STORM)
         .healing_max(Duration::from_secs(40))
-        .faults(Faults { crash_every: Some(Duration::from_millis(1_500)), ..FAULTS })
+        .faults(Faults { crash_interval: Some(Duration::from_millis(1_500)), ..FAULTS })
         .crashing(1)
         .restores(0)
         .config(|config| configure(config, &files, bug))
-        .of_each(apart);
-    world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|broken| broken.to_string())
+        .configure_node(apart);
+    world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn restored_backup_keeps_writes_held_by_two_nodes() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, run_restored)
 }
 
-/// The first seed from `first` on that finds a bug.
+/// Returns the first seed from `first` on that finds a bug.
 fn found(bug: Bug, first: u64, run: impl Fn(u64) -> Result<(), String>) -> FailedSeed {
     seeds::must_find(first..first + BUG_SEEDS, bug, run)
 }
@@ -141,13 +141,13 @@ fn found(bug: Bug, first: u64, run: impl Fn(u64) -> Result<(), String>) -> Faile
 #[test]
 fn injected_majority_of_one_is_detected() {
     let bug = Bug::TakesOneForAMajority;
-    let why = found(bug, 1, |seed| run(seed, Some(bug))).why;
-    assert!(why.contains("is lost"), "{why}");
+    let reason = found(bug, 1, |seed| run(seed, Some(bug))).reason;
+    assert!(reason.contains("is lost"), "{reason}");
 }
 
 #[test]
 fn injected_loss_of_disk_is_detected() {
     let bug = Bug::ForgetsTheDisk;
-    let why = found(bug, 0, |seed| run_disks(seed, Some(bug))).why;
-    assert!(why.contains("is lost"), "{why}");
+    let reason = found(bug, 0, |seed| run_disks(seed, Some(bug))).reason;
+    assert!(reason.contains("is lost"), "{reason}");
 }

@@ -6,7 +6,7 @@
 mod history;
 mod invariants;
 mod load;
-mod seen;
+mod observation;
 
 use std::time::Duration;
 
@@ -35,19 +35,19 @@ const FEW_NODES: usize = 4;
 /// crashed node lasts, and records take to be stored again.
 const HEALING_MAX: Duration = Duration::from_secs(40);
 
-/// As the storm of three nodes has them, for seven times as many links; and splits that last longer
+/// Faults of [`Faults::STORM`], for seven times as many links; and splits that last longer
 /// than a suspect has to refute.
 const FAULTS: Faults = Faults {
     loss: 0.01,
-    part_every: Some(Duration::from_secs(1)),
-    hold_every: Some(Duration::from_secs(2)),
-    crash_every: Some(Duration::from_secs(3)),
-    split_every: Some(Duration::from_secs(3)),
+    partition_interval: Some(Duration::from_secs(1)),
+    hold_interval: Some(Duration::from_secs(2)),
+    crash_interval: Some(Duration::from_secs(3)),
+    split_interval: Some(Duration::from_secs(3)),
     split_max: Duration::from_secs(8),
     ..Faults::STORM
 };
 
-/// Times that are short enough for virtual seconds.
+/// Sets timeouts that are short enough for virtual seconds.
 fn quick(config: &mut Config, nodes: usize) {
     world::meet_quickly(config);
     config.dht.node.agree = nodes / 2 + 1;
@@ -64,8 +64,8 @@ fn world(seed: u64, nodes: usize) -> World {
         .config(move |config| quick(config, nodes))
 }
 
-fn run(world: World) -> Result<Run<seen::Seen>, String> {
-    world.run(&Load).map_err(|broken| broken.to_string())
+fn run(world: World) -> Result<Run<observation::Observation>, String> {
+    world.run(&Load).map_err(|violation| violation.to_string())
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn mesh_heals_after_crashes_and_kills() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
         let run = run(world(seed, NODES))?;
         if seeds::is_replay() {
-            seeds::tell(&format!("seed {seed} is whole after {:?}", run.healed_after));
+            seeds::print_uncaptured(&format!("seed {seed} is whole after {:?}", run.healed_after));
         }
         Ok(())
     })
@@ -96,7 +96,7 @@ fn found(bug: impl std::fmt::Debug, planted: impl Fn(&mut Config)) -> String {
         let world = world(seed, FEW_NODES).healing_max(BUG_HEALING_MAX);
         run(world.config(|config| planted(config))).map(drop)
     })
-    .why
+    .reason
 }
 
 fn found_in_table(bug: node::DhtDefect) -> String {
@@ -114,8 +114,8 @@ fn injected_dht_without_republishing_is_detected() {
 
 #[test]
 fn injected_dht_that_drops_callers_is_detected() {
-    let why = found_in_table(node::DhtDefect::ForgetsItsCallers);
-    assert!(why.contains("was not told"), "{why}");
+    let reason = found_in_table(node::DhtDefect::ForgetsItsCallers);
+    assert!(reason.contains("was not notified"), "{reason}");
 }
 
 #[test]

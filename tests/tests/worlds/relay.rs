@@ -3,7 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
-mod hops;
+mod gateways;
 mod invariants;
 mod storm;
 
@@ -22,7 +22,7 @@ const SEEDS: u64 = 1;
 /// Maximum number of seeds for finding a planted bug.
 const BUG_SEEDS: u64 = 5;
 
-/// The pairs that nothing gets between directly.
+/// Pairs of nodes without a direct link.
 const APART: &[(usize, usize)] = &[(3, 4)];
 
 /// Maximum healing time.
@@ -34,22 +34,22 @@ const BUG_HEALING_MAX: Duration = Duration::from_secs(20);
 /// Relays crash, and all links are bad.
 const FAULTS: Faults = Faults {
     loss: 0.01,
-    part_every: Some(Duration::from_secs(2)),
-    hold_every: Some(Duration::from_secs(3)),
-    crash_every: Some(Duration::from_secs(2)),
+    partition_interval: Some(Duration::from_secs(2)),
+    hold_interval: Some(Duration::from_secs(3)),
+    crash_interval: Some(Duration::from_secs(2)),
     ..Faults::STORM
 };
 
 /// Relays crash one after the other, each for a while, and nothing else is wrong.
 const CRASHES: Faults = Faults {
     latency_max: Duration::from_millis(30),
-    crash_every: Some(Duration::from_secs(3)),
+    crash_interval: Some(Duration::from_secs(3)),
     down_max: Duration::from_millis(2_500),
     ..Faults::NONE
 };
 
 /// Makes the first nodes relays, and has the others keep reservations.
-fn of_each(index: usize, config: &mut Config) {
+fn configure_node(index: usize, config: &mut Config) {
     if index < RELAYS {
         config.relay.gives.serve = true;
     } else {
@@ -66,12 +66,12 @@ fn world(seed: u64) -> World {
         .faults(FAULTS)
         .apart(APART)
         .crashing(RELAYS)
-        .of_each(of_each)
+        .configure_node(configure_node)
         .config(world::meet_quickly)
 }
 
-fn run(world: World, storm: Storm) -> Result<Run<storm::Seen>, String> {
-    world.run(&storm).map_err(|broken| broken.to_string())
+fn run(world: World, storm: Storm) -> Result<Run<storm::Observation>, String> {
+    world.run(&storm).map_err(|violation| violation.to_string())
 }
 
 #[test]
@@ -87,14 +87,14 @@ fn relayed_calls_and_streams_survive_sequential_relay_crashes() -> Result<(), Fa
 #[test]
 fn relayed_connection_becomes_direct_without_interruption() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
-        let world = world(seed).faults(Faults::NONE).storm(STORM / 2).met_at_last();
+        let world = world(seed).faults(Faults::NONE).storm(STORM / 2).apart_ends_with_storm();
         let lines = run(world, Storm::MEETING)?.log.lines(usize::MAX);
         let both = lines.contains("relayed: true") && lines.contains("relayed: false");
         both.then_some(()).ok_or_else(|| "it was never relayed".to_owned())
     })
 }
 
-/// The first seed that finds a bug.
+/// Returns the first seed that finds a bug.
 fn found(bug: ForwardingDefect, faults: Faults) -> FailedSeed {
     seeds::must_find(0..BUG_SEEDS, bug, |seed| {
         let world = world(seed).faults(faults).config(|config| config.relay.bug = Some(bug));
@@ -104,8 +104,8 @@ fn found(bug: ForwardingDefect, faults: Faults) -> FailedSeed {
 
 #[test]
 fn injected_forwarding_over_dead_relay_is_detected() {
-    let why = found(ForwardingDefect::StaysWithTheDead, CRASHES).why;
-    assert!(why.contains("has broken") || why.contains("has failed"), "{why}");
+    let reason = found(ForwardingDefect::StaysWithTheDead, CRASHES).reason;
+    assert!(reason.contains("has broken") || reason.contains("has failed"), "{reason}");
 }
 
 #[test]
@@ -117,11 +117,13 @@ fn injected_lost_relay_reservation_is_detected() {
 fn storm_contains_all_fault_kinds() {
     let log = run(world(0), Storm::APART).unwrap().log;
     let lines = log.lines(usize::MAX);
-    for word in ["Crashed", "Parted", "Held", "Mended", "Answered", "Finished", "relayed: true"] {
+    for word in
+        ["Crashed", "Partitioned", "Held", "Repaired", "Responded", "Finished", "relayed: true"]
+    {
         assert!(lines.contains(word), "there is no {word}");
     }
     assert!(!lines.contains("relayed: false"), "they are apart");
     let lines = run(world(0).faults(CRASHES), Storm::GENTLE).unwrap().log.lines(usize::MAX);
     let count = |word: &str| lines.matches(word).count();
-    assert!(count("Crashed") >= 3 && count("Finished") >= 20 && count("Answered") >= 300);
+    assert!(count("Crashed") >= 3 && count("Finished") >= 20 && count("Responded") >= 300);
 }

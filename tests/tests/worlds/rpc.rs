@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test may panic")]
 
 mod failover;
-mod killed;
+mod provider_loss;
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use std::time::Duration;
 use macula_core::topic::Topic;
 use macula_infra::remote::CallError;
 use macula_infra::rpc::{CallOptions, Rpc};
-use macula_tests::world::{Faults, Life, Log, Look, Scenario, What, World};
+use macula_tests::world::{Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 use tokio::sync::mpsc;
 
 /// Maximum time that a handler runs after its caller has gone.
-const STOPPED_WITHIN: Duration = Duration::from_millis(50);
+const STOP_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Time that a caller waits.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval of lookups for a procedure without a provider.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Seen {
+enum Observation {
     /// The innermost handler has begun.
     Begun,
     /// The innermost handler has stopped.
@@ -45,29 +45,29 @@ fn topic(name: &str) -> Topic {
 }
 
 /// Guard that reports when it is dropped.
-struct Guard(mpsc::Sender<Seen>);
+struct Guard(mpsc::Sender<Observation>);
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        let _told = self.0.try_send(Seen::Stopped);
+        let _sent = self.0.try_send(Observation::Stopped);
     }
 }
 
-async fn inner(life: &Life<Seen>, rpc: &Rpc) {
-    let (tell, mut told) = mpsc::channel(16);
+async fn inner(incarnation: &Incarnation<Observation>, rpc: &Rpc) {
+    let (sender, mut receiver) = mpsc::channel(16);
     let handler = move |(): ()| {
-        let tell = tell.clone();
+        let sender = sender.clone();
         async move {
-            tell.try_send(Seen::Begun).unwrap();
-            let guard = Guard(tell);
+            sender.try_send(Observation::Begun).unwrap();
+            let guard = Guard(sender);
             std::future::pending::<()>().await;
             drop(guard);
             Ok::<_, Infallible>(())
         }
     };
     rpc.serve("inner", handler).scoped().unwrap().keep();
-    while let Some(seen) = told.recv().await {
-        life.saw(seen);
+    while let Some(seen) = receiver.recv().await {
+        incarnation.record(seen);
     }
 }
 
@@ -86,16 +86,16 @@ fn outer(rpc: &Rpc) {
 
 /// Makes the call once both procedures are found. Then cancels it after a while, or lets it time
 /// out.
-async fn call(rpc: &Rpc, gives_up: bool) -> Seen {
-    let within = if gives_up { PATIENCE * 2 } else { PATIENCE };
+async fn call(rpc: &Rpc, gives_up: bool) -> Observation {
+    let within = if gives_up { CALL_TIMEOUT * 2 } else { CALL_TIMEOUT };
     let (outer, options) = (topic("outer"), CallOptions { within, ..CallOptions::default() });
     loop {
         let called = rpc.request::<_, ()>(&outer, &()).options(options.clone());
-        match tokio::time::timeout(PATIENCE + PATIENCE / 2, called).await {
-            Err(_elapsed) => return Seen::GivenUp,
-            Ok(Err(CallError::TimedOut { .. })) => return Seen::TimedOut,
+        match tokio::time::timeout(CALL_TIMEOUT + CALL_TIMEOUT / 2, called).await {
+            Err(_elapsed) => return Observation::GivenUp,
+            Ok(Err(CallError::TimedOut { .. })) => return Observation::TimedOut,
             Ok(Err(CallError::Unavailable(_) | CallError::Failed(_))) => {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(other) => panic!("{other:?}"),
         }
@@ -103,58 +103,62 @@ async fn call(rpc: &Rpc, gives_up: bool) -> Seen {
 }
 
 impl Scenario for Nested {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, life: Life<Seen>) {
-        for (_, id) in life.others() {
-            while life.node.mesh().connect(id).await.is_err() {
-                tokio::time::sleep(LOOK_EVERY).await;
+    async fn run_node(&self, incarnation: Incarnation<Observation>) {
+        for (_, id) in incarnation.others() {
+            while incarnation.node.mesh().connect(id).await.is_err() {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
-        let rpc = life.node.mesh().rpc().clone();
-        match life.index {
+        let rpc = incarnation.node.mesh().rpc().clone();
+        match incarnation.index {
             0 => {
                 for gives_up in [true, false, true, false] {
-                    life.saw(call(&rpc, gives_up).await);
+                    incarnation.record(call(&rpc, gives_up).await);
                 }
             }
             1 => outer(&rpc),
-            _ => inner(&life, &rpc).await,
+            _ => inner(&incarnation, &rpc).await,
         }
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        look.log().read(|log| log.iter().filter(|entry| ends(&entry.what)).count() >= 4)
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        view.log().read(|log| log.iter().filter(|entry| ends(&entry.event)).count() >= 4)
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
         log.read(|log| {
             let mut running = false;
-            for (place, entry) in log.iter().enumerate() {
-                match entry.what {
-                    What::Seen(Seen::Begun) => running = true,
-                    What::Seen(Seen::Stopped) => running = false,
+            for (position, entry) in log.iter().enumerate() {
+                match entry.event {
+                    LogEvent::Observation(Observation::Begun) => running = true,
+                    LogEvent::Observation(Observation::Stopped) => running = false,
                     _ => {}
                 }
-                if !ends(&entry.what) {
+                if !ends(&entry.event) {
                     continue;
                 }
-                let until = entry.at + STOPPED_WITHIN;
-                let after = log.iter().skip(place).take_while(|after| after.at <= until);
-                let mut after = after.filter(|after| after.what == What::Seen(Seen::Stopped));
+                let until = entry.at + STOP_DELAY_MAX;
+                let after = log.iter().skip(position).take_while(|after| after.at <= until);
+                let mut after = after
+                    .filter(|after| after.event == LogEvent::Observation(Observation::Stopped));
                 // Both sides know when the time of a call is over, and either may be first.
                 if running && after.next().is_none() {
                     return Err(format!("it goes on after {:?}", entry.at));
                 }
             }
-            let begun = log.iter().filter(|entry| entry.what == What::Seen(Seen::Begun)).count();
+            let begun = log
+                .iter()
+                .filter(|entry| entry.event == LogEvent::Observation(Observation::Begun))
+                .count();
             if begun == 4 { Ok(()) } else { Err(format!("{begun} handlers have begun")) }
         })
     }
 }
 
-fn ends(what: &What<Seen>) -> bool {
-    matches!(what, What::Seen(Seen::GivenUp | Seen::TimedOut))
+fn ends(event: &LogEvent<Observation>) -> bool {
+    matches!(event, LogEvent::Observation(Observation::GivenUp | Observation::TimedOut))
 }
 
 #[test]
@@ -163,6 +167,6 @@ fn nested_handler_stops_within_50_ms_after_first_call_ends() {
         let world = World::builder(seed).nodes(3).storm(Duration::ZERO).faults(Faults::NONE);
         let world = world.joins().config(macula_tests::world::meet_quickly);
         let run = world.healing_max(Duration::from_secs(60)).run(&Nested);
-        assert!(run.unwrap().healed_after > PATIENCE, "seed {seed}");
+        assert!(run.unwrap().healed_after > CALL_TIMEOUT, "seed {seed}");
     }
 }

@@ -16,7 +16,7 @@ use macula_core::escape::is_hidden;
 use macula_infra::access::{Action, PermissionRule, RuleEffect};
 use macula_infra::membership::proto::MembershipDefect;
 use macula_tests::seeds::{self, FailedSeed};
-use macula_tests::world::{self, Faults, Life, Log, Look, Scenario, World};
+use macula_tests::world::{self, Faults, Incarnation, Log, Scenario, View, World};
 use macula_workload::Config;
 use macula_workload::config::DataPath;
 use macula_workload::consensus::ClusterRole;
@@ -42,11 +42,11 @@ const RUN_MAX: Duration = Duration::from_secs(60);
 const BUG_RUN_MAX: Duration = Duration::from_secs(12);
 
 /// Interval at which a node checks whether others are ready.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Seen {
+enum Observation {
     /// The node can use all services.
     Ready,
     /// The test double begins to misbehave in this way.
@@ -94,33 +94,33 @@ struct BadMember {
 impl BadMember {
     async fn wait_ready(&self) {
         while self.ready.load(Ordering::Relaxed) < HONEST {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 impl Scenario for BadMember {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, life: Life<Seen>) {
-        if life.index == HONEST {
+    async fn run_node(&self, incarnation: Incarnation<Observation>) {
+        if incarnation.index == HONEST {
             self.wait_ready().await;
             tokio::time::sleep(USUAL).await;
-            return Box::pin(TestDouble::new(life).misbehave(self.misbehaviours)).await;
+            return Box::pin(TestDouble::new(incarnation).misbehave(self.misbehaviours)).await;
         }
-        let worker = work::Worker::start(life.clone());
+        let worker = work::Worker::start(incarnation.clone());
         worker.wait_ready().await;
-        life.saw(Seen::Ready);
+        incarnation.record(Observation::Ready);
         self.ready.fetch_add(1, Ordering::Relaxed);
         self.wait_ready().await;
         worker.work_always();
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        look.log().read(invariants::is_as_before)
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        view.log().read(invariants::is_as_before)
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
         log.read(invariants::check)
     }
 }
@@ -189,7 +189,7 @@ fn configure(config: &mut Config, audit: &Path, bug: Option<MembershipDefect>) {
     }];
 }
 
-fn of_each(index: usize, config: &mut Config) {
+fn configure_node(index: usize, config: &mut Config) {
     if let DataPath::At(folder) = &mut config.admin.audit_folder {
         folder.push(index.to_string());
     }
@@ -219,9 +219,9 @@ fn run(
         .healing_max(if bug.is_some() { BUG_RUN_MAX } else { RUN_MAX })
         .roles(roles)
         .config(|config| configure(config, &audit.0, bug))
-        .of_each(of_each);
+        .configure_node(configure_node);
     let scenario = BadMember { misbehaviours, ready: Arc::default() };
-    world.run(&scenario).map_err(|broken| broken.to_string())?;
+    world.run(&scenario).map_err(|violation| violation.to_string())?;
     if misbehaviours.contains(&Misbehaviour::HostileText) { audit.check() } else { Ok(()) }
 }
 
@@ -234,6 +234,6 @@ fn mesh_works_as_usual_while_one_member_misbehaves() -> Result<(), FailedSeed> {
 fn injected_trust_in_made_up_members_is_detected() {
     let bug = MembershipDefect::CountsUnverifiedNodes;
     let run = |seed| run(seed, &[Misbehaviour::MadeUpMembers], Some(bug));
-    let why = seeds::must_find(0..SEEDS, bug, run).why;
-    assert!(why.contains("macula_membership_members"), "{why}");
+    let reason = seeds::must_find(0..SEEDS, bug, run).reason;
+    assert!(reason.contains("macula_membership_members"), "{reason}");
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use macula_tests::world::{Life, Log, Look, Scenario, What};
+use macula_tests::world::{Incarnation, Log, LogEvent, Scenario, View};
 use macula_workload::Node;
 use macula_workload::crdt::types::OrSet;
 use macula_workload::crdt::{ConsistencyLevel, Crdts, Error, ReplicatedKey};
@@ -12,7 +12,7 @@ use macula_workload::crdt::{ConsistencyLevel, Crdts, Error, ReplicatedKey};
 pub(crate) const STORM: Duration = Duration::from_secs(8);
 
 /// Timeout for a write to reach its consistency level.
-const WITHIN: Duration = Duration::from_millis(1_500);
+const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Bucket in memory; the next constant is the one that all nodes store on disk.
 pub(crate) const MEMORY: &str = "memory";
@@ -21,31 +21,31 @@ pub(crate) const DISK: &str = "disk";
 /// Number of nodes.
 const NODES: usize = 3;
 
-/// A bug that is put in on purpose, or what is not to be looked at.
+/// Planted bug, or a condition that limits the checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Bug {
     /// A client treats the acknowledgement of one node as that of a majority.
     TakesOneForAMajority,
     /// A durable bucket is kept in memory only.
     ForgetsTheDisk,
-    /// None: but more nodes crash than a majority can miss.
+    /// No bug: more nodes crash than a majority can miss.
     HasNoMajorities,
-    /// None: but the files of a node are restored from a backup. What it wrote since is at another node, and
+    /// No bug: the files of a node are restored from a backup. What it wrote since is at another node, and
     /// what is on disk counts once two nodes have it.
     IsRestored,
 }
 
 /// Entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Seen {
+pub(crate) enum Observation {
     /// An element is about to be added, or a number to be counted.
-    Asked { element: u64 },
+    Requested { element: u64 },
     /// The write was acknowledged by a majority, or is on the node's disk.
     Acknowledged { bucket: &'static str, element: u64 },
     /// State of the node.
     Has(State),
     /// The node does not report its state.
-    Silent { why: String },
+    Silent { reason: String },
 }
 
 /// State of a node.
@@ -78,23 +78,25 @@ async fn state(node: &Node) -> Result<State, Error> {
 }
 
 impl Scenario for Sharing {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, life: Life<Seen>) {
+    async fn run_node(&self, incarnation: Incarnation<Observation>) {
         for bucket in [MEMORY, DISK] {
-            life.spawn(write_always(life.clone(), bucket, self.bug));
+            incarnation.spawn(write_always(incarnation.clone(), bucket, self.bug));
         }
-        life.spawn(tell_always(life.clone()));
+        incarnation.spawn(report_always(incarnation.clone()));
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        let running = look.nodes().iter().flatten().count();
-        let last = look.log().read(|entries| {
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        let running = view.nodes().iter().flatten().count();
+        let last = view.log().read(|entries| {
             let mut last = BTreeMap::new();
             for entry in entries {
-                match &entry.what {
-                    What::Seen(Seen::Has(state)) => drop(last.insert(entry.node, state.clone())),
-                    What::Crashed => drop(last.remove(&entry.node)),
+                match &entry.event {
+                    LogEvent::Observation(Observation::Has(state)) => {
+                        last.insert(entry.node, state.clone());
+                    }
+                    LogEvent::Crashed => drop(last.remove(&entry.node)),
                     _ => {}
                 }
             }
@@ -105,21 +107,21 @@ impl Scenario for Sharing {
             && last.windows(2).all(|pair| pair[0] == pair[1])
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
         let without = [Bug::HasNoMajorities, Bug::ForgetsTheDisk, Bug::IsRestored];
         let expects_majorities = self.bug.is_none_or(|bug| !without.contains(&bug));
         log.read(|entries| {
-            let (mut asked, mut acknowledged) = (BTreeSet::new(), Vec::new());
+            let (mut requested, mut acknowledged) = (BTreeSet::new(), Vec::new());
             let (mut last, mut is_over) = (BTreeMap::new(), false);
             for entry in entries {
-                match &entry.what {
-                    What::Healed => is_over = true,
-                    What::Seen(Seen::Asked { element }) => drop(asked.insert(*element)),
-                    What::Seen(Seen::Acknowledged { bucket, element }) => {
+                match &entry.event {
+                    LogEvent::Healed => is_over = true,
+                    LogEvent::Observation(Observation::Requested { element }) => drop(requested.insert(*element)),
+                    LogEvent::Observation(Observation::Acknowledged { bucket, element }) => {
                         acknowledged.push((entry.node, *bucket, *element));
                     }
-                    What::Seen(Seen::Has(state)) => drop(last.insert(entry.node, state)),
-                    What::Crashed => drop(last.remove(&entry.node)),
+                    LogEvent::Observation(Observation::Has(state)) => drop(last.insert(entry.node, state)),
+                    LogEvent::Crashed => drop(last.remove(&entry.node)),
                     _ => {}
                 }
             }
@@ -141,12 +143,12 @@ impl Scenario for Sharing {
                 }
             }
             for (at, state) in &last {
-                let strange = state.kept.values().flatten().find(|it| !asked.contains(it));
+                let strange = state.kept.values().flatten().find(|it| !requested.contains(it));
                 if let Some(strange) = strange {
-                    return Err(format!("node {at} has {strange:x}, which nobody has added"));
+                    return Err(format!("node {at} has {strange:x}, which no node has added"));
                 }
                 let counted = acknowledged.iter().filter(|(_, bucket, _)| *bucket == MEMORY).count();
-                let (least, most) = (i128::try_from(counted), i128::try_from(asked.len()));
+                let (least, most) = (i128::try_from(counted), i128::try_from(requested.len()));
                 let is_right = state.sum >= least.unwrap_or(0) && state.sum <= most.unwrap_or(0);
                 if expects_majorities && !is_right {
                     return Err(format!("the sum is {} at node {at}: {counted} is lost", state.sum));
@@ -159,52 +161,57 @@ impl Scenario for Sharing {
 
 /// Adds unique elements during the storm. In memory, a write needs a majority of the three nodes,
 /// once all know each other. On disk, the local node is enough.
-async fn write_always(mut life: Life<Seen>, bucket: &'static str, bug: Option<Bug>) {
+async fn write_always(
+    mut incarnation: Incarnation<Observation>,
+    bucket: &'static str,
+    bug: Option<Bug>,
+) {
     let wide = |number: usize| u64::try_from(number).unwrap();
     let kind = u64::from(bucket == DISK);
-    let node = life.node.clone();
+    let node = incarnation.node.clone();
     let lies = bug == Some(Bug::TakesOneForAMajority);
     let level = match bug {
         Some(Bug::IsRestored) => ConsistencyLevel::N(2),
         _ if bucket == DISK || lies => ConsistencyLevel::Local,
         _ => ConsistencyLevel::Majority,
     };
-    let set = set(node.crdt(), bucket).with_level(level).timeout(WITHIN);
-    let sum = node.crdt().counter("memory/sum").with_level(level).timeout(WITHIN);
+    let set = set(node.crdt(), bucket).with_level(level).timeout(TIMEOUT);
+    let sum = node.crdt().counter("memory/sum").with_level(level).timeout(TIMEOUT);
     for n in 0.. {
-        tokio::time::sleep(Duration::from_millis(life.entropy.gen_range(150) + 1)).await;
-        if life.now() >= STORM {
+        tokio::time::sleep(Duration::from_millis(incarnation.rng.gen_range(150) + 1)).await;
+        if incarnation.now() >= STORM {
             return;
         }
         let stats = node.crdt().stats(bucket).await;
         if bucket == MEMORY && stats.map_or(true, |stats| stats.members < NODES) {
             continue;
         }
-        let element = (wide(life.index) << 56) | (kind << 48) | (life.number << 32) | n;
-        life.saw(Seen::Asked { element });
+        let element =
+            (wide(incarnation.index) << 56) | (kind << 48) | (incarnation.number << 32) | n;
+        incarnation.record(Observation::Requested { element });
         // The sum counts attempted writes, and nothing else.
         let counted = bucket == DISK || sum.increment(1).await.is_ok();
         if set.insert(&element).await.is_ok() && counted {
-            life.saw(Seen::Acknowledged { bucket, element });
+            incarnation.record(Observation::Acknowledged { bucket, element });
         }
     }
 }
 
 /// Reports the state of the node after the faults have ended, whenever it changes.
-async fn tell_always(life: Life<Seen>) {
-    let mut told = None;
+async fn report_always(incarnation: Incarnation<Observation>) {
+    let mut reported = None;
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        if life.now() < STORM {
+        if incarnation.now() < STORM {
             continue;
         }
-        let seen = match state(&life.node).await {
-            Ok(state) => Seen::Has(state),
-            Err(error) => Seen::Silent { why: error.to_string() },
+        let seen = match state(&incarnation.node).await {
+            Ok(state) => Observation::Has(state),
+            Err(error) => Observation::Silent { reason: error.to_string() },
         };
-        if told.as_ref() != Some(&seen) {
-            life.saw(seen.clone());
-            told = Some(seen);
+        if reported.as_ref() != Some(&seen) {
+            incarnation.record(seen.clone());
+            reported = Some(seen);
         }
     }
 }

@@ -12,20 +12,20 @@ use macula_infra::dht::proto::records::RecordCondition;
 use macula_infra::dht::validation::space;
 use macula_infra::dht::{Dht, Error};
 use macula_infra::membership::update::MemberStatus;
-use macula_tests::world::{Life, Log, Look, Scenario};
+use macula_tests::world::{Incarnation, Log, Scenario, View};
 use macula_workload::{Node, NodeId};
 
 use super::history::History;
 use super::invariants;
-use super::seen::{End, Op, Seen, Value, Wish};
+use super::observation::{End, Observation, Op, Operation, Value};
 
 /// Duration of the faults.
 pub(crate) const STORM: Duration = Duration::from_secs(5);
 
-/// Under how many names values are put.
+/// Number of keys with values.
 pub(crate) const KEYS: u8 = 5;
 
-/// Under how many names nodes provide.
+/// Number of keys with providers.
 pub(crate) const PROVIDED: u8 = 2;
 
 /// Lifetime of a value. Longer than any run.
@@ -48,30 +48,36 @@ const CALM_PAUSE_MAX_MS: u64 = 1_000;
 pub(crate) struct Load;
 
 impl Scenario for Load {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, mut life: Life<Seen>) {
-        life.spawn(watch(life.clone()));
+    async fn run_node(&self, mut incarnation: Incarnation<Observation>) {
+        incarnation.spawn(watch(incarnation.clone()));
         for kind in 0..3 {
-            let entropy = life.entropy.split();
-            let client =
-                Client { life: life.clone(), kind, entropy, count: 0, known: None, blamed: 0 };
-            life.spawn(client.work());
+            let rng = incarnation.rng.split();
+            let client = Client {
+                incarnation: incarnation.clone(),
+                kind,
+                rng,
+                count: 0,
+                known: None,
+                blamed: 0,
+            };
+            incarnation.spawn(client.work());
         }
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        is_whole(look) && look.log().read(|entries| History::of(entries).is_settled(look.since()))
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        is_whole(view) && view.log().read(|entries| History::of(entries).is_settled(view.since()))
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
         log.read(invariants::check)
     }
 }
 
 /// Returns true if each node has all others as members and in its routing table.
-fn is_whole(look: &Look<'_, Seen>) -> bool {
-    let nodes: Option<Vec<_>> = look.nodes().iter().map(Option::as_ref).collect();
+fn is_whole(view: &View<'_, Observation>) -> bool {
+    let nodes: Option<Vec<_>> = view.nodes().iter().map(Option::as_ref).collect();
     let Some(nodes) = nodes else { return false };
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.id()).collect();
     nodes.iter().all(|node| has_all_others(node, &ids))
@@ -92,23 +98,23 @@ fn has_all_others(node: &Node, ids: &[NodeId]) -> bool {
 }
 
 /// Logs the restarts that supervision reports.
-async fn watch(life: Life<Seen>) {
-    let mut events = life.node.events();
+async fn watch(incarnation: Incarnation<Observation>) {
+    let mut events = incarnation.node.events();
     while let Ok(event) = events.recv().await {
         let part = event.path.to_string();
         let is_restart = event.what == TreeEventKind::Life(LifecycleChange::Started);
         if is_restart && event.incarnation > 1 && part.contains("/services/") {
-            life.saw(Seen::Restarted { part, incarnation: event.incarnation });
+            incarnation.record(Observation::Restarted { part, incarnation: event.incarnation });
         }
     }
 }
 
 /// Sequential operations of one node.
 struct Client {
-    life: Life<Seen>,
+    incarnation: Incarnation<Observation>,
     /// Kind of operations: values, providers or nodes.
     kind: u64,
-    entropy: SeededRng,
+    rng: SeededRng,
     count: u64,
     /// Key that was found last, with its sequence number.
     known: Option<(u8, u64)>,
@@ -119,13 +125,13 @@ struct Client {
 impl Client {
     async fn work(mut self) {
         loop {
-            if self.life.now() < STORM {
-                let wish = self.wish();
-                self.fulfil(wish).await;
+            if self.incarnation.now() < STORM {
+                let operation = self.operation();
+                self.perform(operation).await;
                 self.pause(PAUSE_MAX_MS).await;
             } else {
-                for wish in self.all() {
-                    self.fulfil(wish).await;
+                for operation in self.all() {
+                    self.perform(operation).await;
                 }
                 self.pause(CALM_PAUSE_MAX_MS).await;
             }
@@ -133,135 +139,140 @@ impl Client {
     }
 
     async fn pause(&mut self, max_ms: u64) {
-        tokio::time::sleep(Duration::from_millis(self.entropy.gen_range(max_ms) + 1)).await;
+        tokio::time::sleep(Duration::from_millis(self.rng.gen_range(max_ms) + 1)).await;
     }
 
     fn key(&mut self, of: u8) -> u8 {
-        u8::try_from(self.entropy.gen_range(u64::from(of))).unwrap()
+        u8::try_from(self.rng.gen_range(u64::from(of))).unwrap()
     }
 
     /// Returns the next operation during the storm.
-    fn wish(&mut self) -> Wish {
+    fn operation(&mut self) -> Operation {
         match self.kind {
             0 => match self.known.take() {
-                Some((key, sequence)) if self.entropy.gen_bool(0.7) => {
+                Some((key, sequence)) if self.rng.gen_bool(0.7) => {
                     let condition = if sequence == 0 {
                         RecordCondition::Absent
                     } else {
                         RecordCondition::Sequence(sequence)
                     };
-                    Wish::Put { key, condition }
+                    Operation::Put { key, condition }
                 }
-                _ if self.entropy.gen_bool(0.3) => {
-                    Wish::Put { key: self.key(KEYS), condition: RecordCondition::Any }
+                _ if self.rng.gen_bool(0.3) => {
+                    Operation::Put { key: self.key(KEYS), condition: RecordCondition::Any }
                 }
-                _ => Wish::Get { key: self.key(KEYS) },
+                _ => Operation::Get { key: self.key(KEYS) },
             },
-            1 if self.entropy.gen_bool(0.5) => Wish::Provide { key: self.key(PROVIDED) },
-            1 => Wish::Withdraw { key: self.key(PROVIDED) },
-            _ if self.entropy.gen_bool(0.7) => Wish::Find { key: self.key(PROVIDED) },
-            _ => Wish::Lookup,
+            1 if self.rng.gen_bool(0.5) => Operation::Provide { key: self.key(PROVIDED) },
+            1 => Operation::Withdraw { key: self.key(PROVIDED) },
+            _ if self.rng.gen_bool(0.7) => Operation::Find { key: self.key(PROVIDED) },
+            _ => Operation::Lookup,
         }
     }
 
-    /// All that can be looked at.
-    fn all(&self) -> Vec<Wish> {
+    /// Returns all lookups of this client's kind.
+    fn all(&self) -> Vec<Operation> {
         match self.kind {
-            0 => (0..KEYS).map(|key| Wish::Get { key }).collect(),
-            1 => (0..PROVIDED).map(|key| Wish::Find { key }).collect(),
-            _ => vec![Wish::Lookup],
+            0 => (0..KEYS).map(|key| Operation::Get { key }).collect(),
+            1 => (0..PROVIDED).map(|key| Operation::Find { key }).collect(),
+            _ => vec![Operation::Lookup],
         }
     }
 
-    async fn fulfil(&mut self, wish: Wish) {
-        if matches!(wish, Wish::Put { .. }) {
+    async fn perform(&mut self, operation: Operation) {
+        if matches!(operation, Operation::Put { .. }) {
             // Until then a put waits, and the table does not know of it.
-            let mut is_known = self.life.node.mesh().membership().is_known();
+            let mut is_known = self.incarnation.node.mesh().membership().is_known();
             drop(is_known.wait_for(|known| *known).await);
         }
         let op = self.number();
-        self.life.saw(Seen::Asked { op, wish });
-        let end = self.ended(op, wish).await;
-        self.life.saw(Seen::Ended { op, end });
-        let blamed = self.life.node.mesh().dht().stats().blamed;
+        self.incarnation.record(Observation::Requested { op, operation });
+        let end = self.ended(op, operation).await;
+        self.incarnation.record(Observation::Ended { op, end });
+        let blamed = self.incarnation.node.mesh().dht().stats().blamed;
         if std::mem::replace(&mut self.blamed, blamed) < blamed {
-            self.life.saw(Seen::Blamed { times: blamed });
+            self.incarnation.record(Observation::Blamed { times: blamed });
         }
     }
 
-    /// A number that no other operation has.
+    /// Returns a number that no other operation has.
     fn number(&mut self) -> Op {
         self.count += 1;
-        let node = u64::try_from(self.life.index).unwrap();
-        Op((node << 48) | (self.life.number << 32) | (self.kind << 28) | self.count)
+        let node = u64::try_from(self.incarnation.index).unwrap();
+        Op((node << 48) | (self.incarnation.number << 32) | (self.kind << 28) | self.count)
     }
 
-    async fn ended(&mut self, op: Op, wish: Wish) -> End {
-        let dht = self.life.node.mesh().dht().clone();
-        self.done(&dht, op, wish).await.unwrap_or_else(|error| {
-            let unsure = matches!(error, Error::Restarting | Error::TimedOut { .. });
-            End::Failed { why: error.to_string(), unsure }
+    async fn ended(&mut self, op: Op, operation: Operation) -> End {
+        let dht = self.incarnation.node.mesh().dht().clone();
+        self.done(&dht, op, operation).await.unwrap_or_else(|error| {
+            let outcome_unknown = matches!(error, Error::Restarting | Error::TimedOut { .. });
+            End::Failed { reason: error.to_string(), outcome_unknown }
         })
     }
 
-    async fn done(&mut self, dht: &Dht, op: Op, wish: Wish) -> Result<End, Error> {
-        let quorum = if self.entropy.gen_bool(0.2) { Quorum::All } else { Quorum::Majority };
-        Ok(match wish {
-            Wish::Put { key, condition } => {
+    async fn done(&mut self, dht: &Dht, op: Op, operation: Operation) -> Result<End, Error> {
+        let quorum = if self.rng.gen_bool(0.2) { Quorum::All } else { Quorum::Majority };
+        Ok(match operation {
+            Operation::Put { key, condition } => {
                 let value = Bytes::from(op.0.to_string());
                 let name = [key];
-                let place = (space::ANY, &name[..]);
+                let key_name = (space::ANY, &name[..]);
                 let (sequence, stored) =
-                    dht.put(place, value, VALUE_TTL, condition, quorum).await?;
+                    dht.put(key_name, value, VALUE_TTL, condition, quorum).await?;
                 self.stored(sequence, &stored)
             }
-            Wish::Get { key } => {
+            Operation::Get { key } => {
                 let got = dht.get(space::ANY, &[key], true).await?;
                 let value = got.record.as_ref().map(|record| {
                     let record = record.record();
                     let op = std::str::from_utf8(&record.value).unwrap().parse().unwrap();
-                    Value { by: self.place(record.author), op: Op(op), sequence: record.sequence }
+                    Value {
+                        by: self.index_of(record.author),
+                        op: Op(op),
+                        sequence: record.sequence,
+                    }
                 });
                 self.known = Some((key, value.map_or(0, |value| value.sequence)));
                 End::Got { value, agreed: got.agreed, answered: got.answered }
             }
-            Wish::Provide { key } => {
+            Operation::Provide { key } => {
                 let name = [b'p', key];
                 let stored = dht
                     .start_providing((space::ANY, &name), Bytes::new(), PROVIDER_TTL, quorum)
                     .await?;
                 self.stored(0, &stored)
             }
-            Wish::Withdraw { key } => {
+            Operation::Withdraw { key } => {
                 let stored = dht.stop_providing((space::ANY, &[b'p', key]), quorum).await?;
                 self.stored(0, &stored)
             }
-            Wish::Find { key } => {
+            Operation::Find { key } => {
                 let found = dht.get_providers(space::ANY, &[b'p', key], FIND_MAX).await?.providers;
                 let nodes = found.iter().map(|found| found.provider().node());
-                End::Found { nodes: self.places(nodes) }
+                End::Found { nodes: self.indices(nodes) }
             }
-            Wish::Lookup => {
-                let name = self.entropy.next_u64().to_be_bytes();
+            Operation::Lookup => {
+                let name = self.rng.next_u64().to_be_bytes();
                 let found = dht.lookup(dht.key(space::ANY, &name)).await?;
-                End::Nodes { nodes: self.places(found.closest.iter().map(|peer| peer.node())) }
+                End::Nodes { nodes: self.indices(found.closest.iter().map(|peer| peer.node())) }
             }
         })
     }
 
     fn stored(&self, sequence: u64, stored: &PutRecordOk) -> End {
-        let kept = stored.nodes.iter().filter(|(_, told)| told.is_kept()).map(|(node, _)| *node);
+        let kept =
+            stored.nodes.iter().filter(|(_, outcome)| outcome.is_kept()).map(|(node, _)| *node);
         let (of, wanted) = (stored.nodes.len(), stored.wanted);
-        End::Stored { sequence, kept: self.places(kept), of, wanted }
+        End::Stored { sequence, kept: self.indices(kept), of, wanted }
     }
 
-    fn places(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<usize> {
-        let mut places: Vec<usize> = nodes.map(|node| self.place(node)).collect();
-        places.sort_unstable();
-        places
+    fn indices(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<usize> {
+        let mut indices: Vec<usize> = nodes.map(|node| self.index_of(node)).collect();
+        indices.sort_unstable();
+        indices
     }
 
-    fn place(&self, node: NodeId) -> usize {
-        self.life.ids.iter().position(|id| *id == node).unwrap()
+    fn index_of(&self, node: NodeId) -> usize {
+        self.incarnation.ids.iter().position(|id| *id == node).unwrap()
     }
 }

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use macula_infra::pubsub::DeliveryReport;
-use macula_tests::world::{Entry, Part, What};
+use macula_tests::world::{Entry, LogEvent, Part};
 
-use super::load::{Cast, TOPICS};
-use super::seen::{End, Op, Seen, Told};
+use super::load::{TOPICS, Topology};
+use super::observation::{DeliveryReports, End, Observation, Op};
 
 /// Node and incarnation.
-pub(crate) type Living = (usize, u64);
+pub(crate) type IncarnationId = (usize, u64);
 
 /// Message received by a subscriber.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Got {
-    pub(crate) by: Living,
+    pub(crate) by: IncarnationId,
     pub(crate) op: Op,
     pub(crate) topic: usize,
     pub(crate) sequence: u64,
@@ -31,65 +31,70 @@ pub(crate) struct Sent<'a> {
     pub(crate) end: Option<&'a End>,
 }
 
-/// All of it.
+/// History of a run.
 #[derive(Debug, Default)]
 pub(crate) struct History<'a> {
-    pub(crate) cast: Cast,
+    pub(crate) topology: Topology,
     pub(crate) sent: BTreeMap<Op, Sent<'a>>,
     pub(crate) got: Vec<Got>,
-    pub(crate) crashed: BTreeMap<Living, Duration>,
-    pub(crate) killed: Vec<(Living, Part, Duration)>,
+    pub(crate) crashed: BTreeMap<IncarnationId, Duration>,
+    pub(crate) killed: Vec<(IncarnationId, Part, Duration)>,
     /// Latest incarnation of each node.
-    pub(crate) lives: BTreeMap<usize, u64>,
+    pub(crate) incarnations: BTreeMap<usize, u64>,
     /// Last delivery report of each incarnation, with its time.
-    pub(crate) settled: BTreeMap<Living, (Duration, &'a Told)>,
+    pub(crate) settled: BTreeMap<IncarnationId, (Duration, &'a DeliveryReports)>,
     /// Deliveries that should have ended and have not.
-    pub(crate) stuck: Vec<(Living, Duration, &'a DeliveryReport)>,
+    pub(crate) stuck: Vec<(IncarnationId, Duration, &'a DeliveryReport)>,
 }
 
 impl<'a> History<'a> {
-    pub(crate) fn of(entries: &'a [Entry<Seen>], cast: Cast) -> Self {
-        let mut history = Self { cast, ..Self::default() };
+    pub(crate) fn of(entries: &'a [Entry<Observation>], topology: Topology) -> Self {
+        let mut history = Self { topology, ..Self::default() };
         for entry in entries {
             history.entry(entry);
         }
         history
     }
 
-    fn entry(&mut self, Entry { at, node, life, what }: &'a Entry<Seen>) {
-        let by = (*node, *life);
-        match what {
-            What::Born => drop(self.lives.insert(*node, *life)),
-            What::Crashed => drop(self.crashed.insert(by, *at)),
-            What::Killed(part) => self.killed.push((by, *part, *at)),
-            What::Seen(Seen::Asked { op, topic }) => {
+    fn entry(&mut self, Entry { at, node, incarnation, event }: &'a Entry<Observation>) {
+        let by = (*node, *incarnation);
+        match event {
+            LogEvent::Started => drop(self.incarnations.insert(*node, *incarnation)),
+            LogEvent::Crashed => drop(self.crashed.insert(by, *at)),
+            LogEvent::Killed(part) => self.killed.push((by, *part, *at)),
+            LogEvent::Observation(Observation::Requested { op, topic }) => {
                 self.sent.insert(*op, Sent { topic: *topic, at: *at, end: None });
             }
-            What::Seen(Seen::Ended { op, end }) => {
+            LogEvent::Observation(Observation::Ended { op, end }) => {
                 if let Some(sent) = self.sent.get_mut(op) {
                     sent.end = Some(end);
                 }
             }
-            What::Seen(Seen::Got { op, topic, sequence, priority }) => {
+            LogEvent::Observation(Observation::Got { op, topic, sequence, priority }) => {
                 let (op, topic, sequence, priority) = (*op, *topic, *sequence, *priority);
                 self.got.push(Got { by, op, topic, sequence, priority, at: *at });
             }
-            What::Seen(Seen::Settled(told)) => drop(self.settled.insert(by, (*at, told))),
-            What::Seen(Seen::Stuck(report)) => self.stuck.push((by, *at, report)),
-            What::Seen(Seen::Missed { .. } | Seen::Relayed { .. })
-            | What::Up
-            | What::Parted(_)
-            | What::Held(_)
-            | What::Mended(_)
-            | What::Calm
-            | What::ClockSet(_)
-            | What::Healed => {}
+            LogEvent::Observation(Observation::Settled(reports)) => {
+                self.settled.insert(by, (*at, reports));
+            }
+            LogEvent::Observation(Observation::Stuck(report)) => {
+                self.stuck.push((by, *at, report));
+            }
+            LogEvent::Observation(Observation::Missed { .. } | Observation::Relayed { .. })
+            | LogEvent::Up
+            | LogEvent::Partitioned(_)
+            | LogEvent::Held(_)
+            | LogEvent::Repaired(_)
+            | LogEvent::Calm
+            | LogEvent::ClockSet(_)
+            | LogEvent::Healed => {}
         }
     }
 
     /// Returns true if the incarnation is the last of its node and has not crashed.
-    pub(crate) fn lives_on(&self, living: Living) -> bool {
-        !self.crashed.contains_key(&living) && self.lives.get(&living.0) == Some(&living.1)
+    pub(crate) fn is_alive(&self, incarnation_id: IncarnationId) -> bool {
+        !self.crashed.contains_key(&incarnation_id)
+            && self.incarnations.get(&incarnation_id.0) == Some(&incarnation_id.1)
     }
 
     /// Returns true if each node has since reported the end of all deliveries. Each subscriber must
@@ -99,24 +104,24 @@ impl<'a> History<'a> {
         if !self.stuck.is_empty() {
             return true;
         }
-        let takes_part = |node: &usize| self.cast.takes_part(*node);
-        let has_settled = |(node, life): (&usize, &u64)| {
-            self.settled.get(&(*node, *life)).is_some_and(|(at, _)| *at > since)
+        let takes_part = |node: &usize| self.topology.takes_part(*node);
+        let has_settled = |(node, incarnation): (&usize, &u64)| {
+            self.settled.get(&(*node, *incarnation)).is_some_and(|(at, _)| *at > since)
         };
         let fresh = |got: &&Got| {
-            self.lives_on(got.by) && self.sent.get(&got.op).is_some_and(|sent| sent.at >= since)
+            self.is_alive(got.by) && self.sent.get(&got.op).is_some_and(|sent| sent.at >= since)
         };
-        let way = |got: &Got| (self.cast.subscriber(got.by.0), got.op.by().0, got.topic);
+        let way = |got: &Got| (self.topology.subscriber(got.by.0), got.op.by().0, got.topic);
         let ways: BTreeSet<(usize, usize, usize)> =
             self.got.iter().filter(fresh).map(way).collect();
-        let nodes = || self.lives.keys().copied().filter(takes_part);
+        let nodes = || self.incarnations.keys().copied().filter(takes_part);
         let all = nodes().flat_map(|to| {
-            let topics = (0..TOPICS.len()).filter(move |topic| self.cast.wants(to, *topic));
+            let topics = (0..TOPICS.len()).filter(move |topic| self.topology.wants(to, *topic));
             topics.flat_map(move |topic| {
-                nodes().map(move |from| (self.cast.subscriber(to), from, topic))
+                nodes().map(move |from| (self.topology.subscriber(to), from, topic))
             })
         });
-        let mut lives = self.lives.iter().filter(|(node, _)| takes_part(node));
-        lives.all(has_settled) && all.into_iter().all(|way| ways.contains(&way))
+        let mut incarnations = self.incarnations.iter().filter(|(node, _)| takes_part(node));
+        incarnations.all(has_settled) && all.into_iter().all(|way| ways.contains(&way))
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use macula_tests::world::{Entry, What};
+use macula_tests::world::{Entry, LogEvent};
 
-use super::storm::{Seen, answer_to};
+use super::storm::{Observation, response_to};
 
 /// Progress of a stream.
 #[derive(Debug, Default)]
@@ -29,54 +29,54 @@ struct Account {
 /// was handled exactly once, and if the error says so, not at all. All items of a stream arrive and
 /// come back once and in order, until it breaks. In a gentle storm, no stream breaks and no call
 /// fails.
-pub(crate) fn check(entries: &[Entry<Seen>], is_gentle: bool) -> Result<(), String> {
+pub(crate) fn check(entries: &[Entry<Observation>], is_gentle: bool) -> Result<(), String> {
     let mut account = Account::default();
     for entry in entries {
-        let What::Seen(seen) = &entry.what else { continue };
-        let told = account.take(seen);
-        told.map_err(|why| format!("{why}, at {:?} on node {}", entry.at, entry.node))?;
+        let LogEvent::Observation(seen) = &entry.event else { continue };
+        let outcome = account.take(seen);
+        outcome.map_err(|reason| format!("{reason}, at {:?} on node {}", entry.at, entry.node))?;
         if is_gentle
-            && let Seen::Broke { why, stream } = seen
+            && let Observation::Broke { reason, stream } = seen
             && account.streams.contains_key(stream)
         {
-            return Err(format!("stream {stream:x} has broken: {why}, at {:?}", entry.at));
+            return Err(format!("stream {stream:x} has broken: {reason}, at {:?}", entry.at));
         }
-        if is_gentle && let Seen::Failed { why, call, may_have_run: true } = seen {
-            return Err(format!("call {call:x} has failed: {why}, at {:?}", entry.at));
+        if is_gentle && let Observation::Failed { reason, call, may_have_run: true } = seen {
+            return Err(format!("call {call:x} has failed: {reason}, at {:?}", entry.at));
         }
     }
     Ok(())
 }
 
 impl Account {
-    fn take(&mut self, seen: &Seen) -> Result<(), String> {
+    fn take(&mut self, seen: &Observation) -> Result<(), String> {
         let holds = match seen {
-            Seen::Asked { call, .. } => self.open.insert(*call),
-            Seen::Handled { call } => self.handled.insert(*call),
-            Seen::Answered { call, answer } => {
-                *answer == answer_to(*call) && self.handled.contains(call) && self.end(*call)
+            Observation::Requested { call, .. } => self.open.insert(*call),
+            Observation::Handled { call } => self.handled.insert(*call),
+            Observation::Responded { call, answer } => {
+                *answer == response_to(*call) && self.handled.contains(call) && self.end(*call)
             }
-            Seen::Failed { call, may_have_run, .. } => {
+            Observation::Failed { call, may_have_run, .. } => {
                 (*may_have_run || !self.handled.contains(call)) && self.end(*call)
             }
-            Seen::Opened { stream, .. } => {
+            Observation::Opened { stream, .. } => {
                 self.streams.insert(*stream, Stream::default()).is_none()
             }
-            Seen::Arrived { stream, item } => {
+            Observation::Arrived { stream, item } => {
                 let stream = self.streams.entry(*stream).or_default();
                 stream.arrived += 1;
                 stream.arrived - 1 == *item
             }
-            Seen::Echoed { stream, item } => {
+            Observation::Echoed { stream, item } => {
                 let stream = self.streams.entry(*stream).or_default();
                 stream.echoed += 1;
                 stream.echoed - 1 == *item && stream.arrived > *item && !stream.is_over
             }
-            Seen::Finished { stream } => {
+            Observation::Finished { stream } => {
                 let stream = self.streams.entry(*stream).or_default();
                 stream.arrived == stream.echoed && !std::mem::replace(&mut stream.is_over, true)
             }
-            Seen::Broke { .. } | Seen::Linked { .. } => true,
+            Observation::Broke { .. } | Observation::Linked { .. } => true,
         };
         if holds { Ok(()) } else { Err(format!("this cannot be: {seen:?}")) }
     }

@@ -1,4 +1,4 @@
-//! The scenario: two nodes that nothing gets between directly call each other and stream to each
+//! The scenario: two nodes without a direct link call each other and stream to each
 //! other all the time, over three others that relay.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use macula_infra::remote::CallError;
 use macula_infra::rpc::{CallOptions, StreamReceiver, StreamSender};
 use macula_infra::transport::overlay::is_overlay;
 use macula_tests::nodes::{Request, responder};
-use macula_tests::world::{Life, Log, Look, Scenario, What};
+use macula_tests::world::{Incarnation, Log, LogEvent, Scenario, View};
 use macula_workload::{Node, NodeId};
 
 use super::invariants;
@@ -25,7 +25,7 @@ pub(crate) const EDGES: usize = 2;
 pub(crate) const STORM: Duration = Duration::from_secs(20);
 
 /// Timeout of a call.
-const WITHIN: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Number of items of a stream.
 const ITEMS: u64 = 60;
@@ -34,14 +34,14 @@ const NAME: &str = "workload/edge";
 
 /// Entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Seen {
+pub(crate) enum Observation {
     /// A request is sent to a node.
-    Asked { call: u64, of: usize },
+    Requested { call: u64, of: usize },
     /// The call got a response.
-    Answered { call: u64, answer: u64 },
+    Responded { call: u64, answer: u64 },
     /// The call failed.
-    Failed { call: u64, may_have_run: bool, why: String },
-    /// A node handles a question.
+    Failed { call: u64, may_have_run: bool, reason: String },
+    /// A node handles a request.
     Handled { call: u64 },
     /// A stream is opened to a node.
     Opened { stream: u64, of: usize },
@@ -52,13 +52,13 @@ pub(crate) enum Seen {
     /// All of it was handled, and both sides know.
     Finished { stream: u64 },
     /// The stream has broken.
-    Broke { stream: u64, why: String },
+    Broke { stream: u64, reason: String },
     /// Current connection to the other node, and whether relays carry it.
     Linked { number: u64, relayed: bool },
 }
 
-/// The answer to a question.
-pub(crate) const fn answer_to(call: u64) -> u64 {
+/// Returns the response to a request.
+pub(crate) const fn response_to(call: u64) -> u64 {
     !call
 }
 
@@ -75,7 +75,7 @@ impl Storm {
     /// The nodes never reach each other.
     pub(crate) const APART: Self = Self { meets: false, is_gentle: false };
 
-    /// Nor do they break anything off.
+    /// The nodes never reach each other, and no call or stream may fail.
     pub(crate) const GENTLE: Self = Self { is_gentle: true, ..Self::APART };
 
     /// The nodes can connect directly in the end, and nothing breaks when they switch to that
@@ -85,13 +85,13 @@ impl Storm {
 
 /// Sends back what it gets. The first item is the number of the stream.
 async fn echo(
-    life: Life<Seen>,
+    incarnation: Incarnation<Observation>,
     mut items: StreamReceiver<u64>,
     mut back: StreamSender<u64>,
 ) -> Result<(), CallError> {
     let stream = items.next().await?.unwrap_or_default();
     while let Some(item) = items.next().await? {
-        life.saw(Seen::Arrived { stream, item });
+        incarnation.record(Observation::Arrived { stream, item });
         back.send(&item).await?;
     }
     Ok(())
@@ -102,50 +102,50 @@ fn topic(index: usize) -> Topic {
 }
 
 impl Scenario for Storm {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, mut life: Life<Seen>) {
-        if life.index < RELAYS {
+    async fn run_node(&self, mut incarnation: Incarnation<Observation>) {
+        if incarnation.index < RELAYS {
             return;
         }
-        let serves = life.clone();
+        let serves = incarnation.clone();
         let edge = responder("edge", move |call| {
-            serves.saw(Seen::Handled { call });
-            answer_to(call)
+            serves.record(Observation::Handled { call });
+            response_to(call)
         });
-        let edge = life.node.spawn(edge).await.unwrap();
-        life.node.serve(NAME, &edge, Request).unwrap().keep();
-        let serves = life.clone();
+        let edge = incarnation.node.spawn(edge).await.unwrap();
+        incarnation.node.serve(NAME, &edge, Request).unwrap().keep();
+        let serves = incarnation.clone();
         let handler = move |items: StreamReceiver<u64>, back: StreamSender<u64>| {
             echo(serves.clone(), items, back)
         };
-        let rpc = life.node.mesh().rpc();
-        rpc.serve_stream(&topic(life.index), handler).scoped().unwrap().keep();
-        for (of, id) in life.others().filter(|(of, _)| *of >= RELAYS) {
-            let (one, other) = (life.entropy.split(), life.entropy.split());
-            let client = |entropy| Client { life: life.clone(), of, id, entropy };
-            life.spawn(client(one).ask_always());
-            life.spawn(client(other).stream_always());
-            life.spawn(watch(life.clone(), id));
+        let rpc = incarnation.node.mesh().rpc();
+        rpc.serve_stream(&topic(incarnation.index), handler).scoped().unwrap().keep();
+        for (of, id) in incarnation.others().filter(|(of, _)| *of >= RELAYS) {
+            let (one, other) = (incarnation.rng.split(), incarnation.rng.split());
+            let client = |rng| Client { incarnation: incarnation.clone(), of, id, rng };
+            incarnation.spawn(client(one).call_always());
+            incarnation.spawn(client(other).stream_always());
+            incarnation.spawn(watch(incarnation.clone(), id));
         }
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        let nodes: Option<Vec<_>> = look.nodes().iter().map(Option::as_ref).collect();
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        let nodes: Option<Vec<_>> = view.nodes().iter().map(Option::as_ref).collect();
         let Some(nodes) = nodes else { return false };
         let [.., one, other] = nodes.as_slice() else { return false };
         is_linked(one, other, self.meets)
             && is_linked(other, one, self.meets)
-            && everything_goes(look)
-            && (self.meets || [one, other].iter().all(|node| has_places(node)))
+            && calls_and_streams_succeed(view)
+            && (self.meets || [one, other].iter().all(|node| has_reservations(node)))
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
         log.read(|entries| invariants::check(entries, self.is_gentle))
     }
 }
 
-fn has_places(node: &Node) -> bool {
+fn has_reservations(node: &Node) -> bool {
     node.mesh().relay().places().len() == RELAYS
 }
 
@@ -158,16 +158,21 @@ fn is_linked(one: &Node, other: &Node, directly: bool) -> bool {
 }
 
 /// Returns true if calls and streams have succeeded in both directions since the faults ended.
-fn everything_goes(look: &Look<'_, Seen>) -> bool {
-    look.log().read(|entries| {
-        let first = entries.partition_point(|entry| entry.at < look.since());
+fn calls_and_streams_succeed(view: &View<'_, Observation>) -> bool {
+    view.log().read(|entries| {
+        let first = entries.partition_point(|entry| entry.at < view.since());
         let (mut begun, mut gone) = (BTreeMap::new(), BTreeSet::new());
         for entry in entries.iter().skip(first) {
-            match entry.what {
-                What::Seen(Seen::Asked { call, .. }) => drop(begun.insert(call, "call")),
-                What::Seen(Seen::Opened { stream, .. }) => drop(begun.insert(stream, "stream")),
-                What::Seen(
-                    Seen::Answered { call: number, .. } | Seen::Finished { stream: number },
+            match entry.event {
+                LogEvent::Observation(Observation::Requested { call, .. }) => {
+                    begun.insert(call, "call");
+                }
+                LogEvent::Observation(Observation::Opened { stream, .. }) => {
+                    begun.insert(stream, "stream");
+                }
+                LogEvent::Observation(
+                    Observation::Responded { call: number, .. }
+                    | Observation::Finished { stream: number },
                 ) => {
                     if let Some(kind) = begun.get(&number) {
                         gone.insert((entry.node, *kind));
@@ -181,14 +186,14 @@ fn everything_goes(look: &Look<'_, Seen>) -> bool {
 }
 
 /// Logs the connection to a node whenever it changes.
-async fn watch(life: Life<Seen>, id: NodeId) {
+async fn watch(incarnation: Incarnation<Observation>, id: NodeId) {
     let mut known = None;
     loop {
-        let links = life.node.mesh().links();
+        let links = incarnation.node.mesh().links();
         let link = links.iter().find(|link| link.node() == id && !link.is_draining());
         let now = link.map(|link| (link.id.0, is_overlay(link.peer().address)));
         if let Some((number, relayed)) = now.filter(|_| now != known) {
-            life.saw(Seen::Linked { number, relayed });
+            incarnation.record(Observation::Linked { number, relayed });
         }
         known = now;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -197,29 +202,29 @@ async fn watch(life: Life<Seen>, id: NodeId) {
 
 /// Client on one node, with calls and streams to another.
 struct Client {
-    life: Life<Seen>,
+    incarnation: Incarnation<Observation>,
     of: usize,
     id: NodeId,
-    entropy: SeededRng,
+    rng: SeededRng,
 }
 
 impl Client {
-    /// A number that no other call and no other stream has.
+    /// Returns a number that no other call and no other stream has.
     fn number(&self, n: u64) -> u64 {
-        (u64::try_from(self.life.index).unwrap() << 56) | (self.life.number << 32) | n
+        (u64::try_from(self.incarnation.index).unwrap() << 56) | (self.incarnation.number << 32) | n
     }
 
-    async fn ask_always(mut self) {
-        let edge = self.life.node.remote(self.id).handle::<u64, u64>(NAME);
+    async fn call_always(mut self) {
+        let edge = self.incarnation.node.remote(self.id).handle::<u64, u64>(NAME);
         for n in 0.. {
             let call = self.number(2 * n);
-            self.life.saw(Seen::Asked { call, of: self.of });
-            let answer = edge.timeout(WITHIN).call(&call).await;
-            self.life.saw(match answer {
-                Ok(answer) => Seen::Answered { call, answer },
+            self.incarnation.record(Observation::Requested { call, of: self.of });
+            let answer = edge.timeout(TIMEOUT).call(&call).await;
+            self.incarnation.record(match answer {
+                Ok(answer) => Observation::Responded { call, answer },
                 Err(error) => {
-                    let (may_have_run, why) = (error.may_have_run(), error.to_string());
-                    Seen::Failed { call, may_have_run, why }
+                    let (may_have_run, reason) = (error.may_have_run(), error.to_string());
+                    Observation::Failed { call, may_have_run, reason }
                 }
             });
             self.pause(100).await;
@@ -230,7 +235,7 @@ impl Client {
         for n in 0.. {
             let stream = self.number(2 * n + 1);
             if let Err(error) = self.stream(stream).await {
-                self.life.saw(Seen::Broke { stream, why: error.to_string() });
+                self.incarnation.record(Observation::Broke { stream, reason: error.to_string() });
             }
             self.pause(100).await;
         }
@@ -240,10 +245,10 @@ impl Client {
     /// way.
     async fn stream(&mut self, stream: u64) -> Result<(), CallError> {
         let options = CallOptions { within: Duration::from_secs(60), ..CallOptions::default() };
-        let rpc = self.life.node.mesh().rpc().clone();
+        let rpc = self.incarnation.node.mesh().rpc().clone();
         let (mut items, mut back) =
             rpc.stream::<u64, u64>(&topic(self.of)).options(options.clone()).await?;
-        self.life.saw(Seen::Opened { stream, of: self.of });
+        self.incarnation.record(Observation::Opened { stream, of: self.of });
         items.send(&stream).await?;
         for item in 0..ITEMS {
             items.send(&item).await?;
@@ -257,7 +262,7 @@ impl Client {
             self.echoed(stream, item, &mut back).await?;
         }
         if back.next().await?.is_none() {
-            self.life.saw(Seen::Finished { stream });
+            self.incarnation.record(Observation::Finished { stream });
         }
         Ok(())
     }
@@ -270,11 +275,11 @@ impl Client {
     ) -> Result<(), CallError> {
         // A stream that ends too early is logged with an item that was never sent.
         let item = back.next().await?.unwrap_or(u64::MAX - expected);
-        self.life.saw(Seen::Echoed { stream, item });
+        self.incarnation.record(Observation::Echoed { stream, item });
         Ok(())
     }
 
     async fn pause(&mut self, max_ms: u64) {
-        tokio::time::sleep(Duration::from_millis(self.entropy.gen_range(max_ms) + 1)).await;
+        tokio::time::sleep(Duration::from_millis(self.rng.gen_range(max_ms) + 1)).await;
     }
 }

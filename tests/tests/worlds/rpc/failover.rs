@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use macula_infra::rpc::{CallOptions, Options, Rpc};
 use macula_tests::seeds::FailedSeed;
-use macula_tests::world::{self, Faults, Life, Log, Look, Scenario, What, World};
+use macula_tests::world::{self, Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 
-use super::{LOOK_EVERY, topic};
+use super::{POLL_INTERVAL, topic};
 
 /// Default number of seeds.
 const SEEDS: u64 = 2;
@@ -21,20 +21,20 @@ const CRASHES: usize = 0;
 /// The node whose handlers panic.
 const PANICS: usize = 1;
 
-/// The node that is well.
-const WELL: usize = 2;
+/// The healthy node.
+const HEALTHY: usize = 2;
 
 /// Number of nodes that provide both procedures, which are the first ones. The others call.
 const PROVIDERS: usize = 3;
 
 /// Timeout of a call.
-const WITHIN: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Idempotent procedure.
-const AGAIN: &str = "work.again";
+const IDEMPOTENT: &str = "work.again";
 
-/// The one that may not.
-const ONCE: &str = "work.once";
+/// Procedure that is not idempotent.
+const AT_MOST_ONCE: &str = "work.once";
 
 /// Number of consecutive responses after which a caller counts as healthy.
 const ANSWERED: usize = 5;
@@ -43,15 +43,15 @@ const ANSWERED: usize = 5;
 const CALLS_MIN: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Seen {
+enum Observation {
     /// A procedure is called.
-    Asked { name: &'static str, call: u64 },
+    Requested { name: &'static str, call: u64 },
     /// A handler has begun with it.
     Handled { call: u64 },
     /// The call got a response.
-    Answered { call: u64 },
+    Responded { call: u64 },
     /// The call failed.
-    Failed { call: u64, may_have_run: bool, why: String },
+    Failed { call: u64, may_have_run: bool, reason: String },
 }
 
 /// The scenario.
@@ -67,90 +67,99 @@ impl Failing {
     const GENTLE: Self = Self { is_gentle: true, ..Self::STORMY };
     const STORMY: Self = Self { is_gentle: false, attempts_max: 3 };
     /// Calls that try only one provider, and fail with it.
-    const STUBBORN: Self = Self { attempts_max: 1, ..Self::GENTLE };
+    const NO_FAILOVER: Self = Self { attempts_max: 1, ..Self::GENTLE };
 }
 
-fn provide(life: &Life<Seen>, name: &str, idempotent: bool) {
+fn provide(incarnation: &Incarnation<Observation>, name: &str, idempotent: bool) {
     let options = Options { idempotent, ..Options::default() };
-    let (seen, index) = (life.clone(), life.index);
+    let (seen, index) = (incarnation.clone(), incarnation.index);
     let handler = move |call: u64| {
         let seen = seen.clone();
         async move {
-            seen.saw(Seen::Handled { call });
+            seen.record(Observation::Handled { call });
             assert!(index != PANICS || !idempotent, "as always");
             tokio::time::sleep(Duration::from_millis(5)).await;
             Ok::<_, Infallible>(!call)
         }
     };
-    life.node.rpc().serve(name, handler).options(options.clone()).scoped().unwrap().keep();
+    incarnation.node.rpc().serve(name, handler).options(options.clone()).scoped().unwrap().keep();
 }
 
-async fn call(life: &Life<Seen>, rpc: &Rpc, attempts_max: usize, name: &'static str, call: u64) {
-    life.saw(Seen::Asked { name, call });
-    let options = CallOptions { within: WITHIN, attempts_max, ..CallOptions::default() };
+async fn call(
+    incarnation: &Incarnation<Observation>,
+    rpc: &Rpc,
+    attempts_max: usize,
+    name: &'static str,
+    call: u64,
+) {
+    incarnation.record(Observation::Requested { name, call });
+    let options = CallOptions { within: TIMEOUT, attempts_max, ..CallOptions::default() };
     let answer = rpc.request::<u64, u64>(name, &call).options(options.clone()).await;
-    life.saw(match answer {
-        Ok(answer) if answer == !call => Seen::Answered { call },
+    incarnation.record(match answer {
+        Ok(answer) if answer == !call => Observation::Responded { call },
         Ok(answer) => panic!("{answer} is no answer to {call}"),
-        Err(error) => {
-            Seen::Failed { call, may_have_run: error.may_have_run(), why: error.to_string() }
-        }
+        Err(error) => Observation::Failed {
+            call,
+            may_have_run: error.may_have_run(),
+            reason: error.to_string(),
+        },
     });
 }
 
 impl Scenario for Failing {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, life: Life<Seen>) {
-        if life.index < PROVIDERS {
-            provide(&life, AGAIN, true);
-            provide(&life, ONCE, false);
+    async fn run_node(&self, incarnation: Incarnation<Observation>) {
+        if incarnation.index < PROVIDERS {
+            provide(&incarnation, IDEMPOTENT, true);
+            provide(&incarnation, AT_MOST_ONCE, false);
             return std::future::pending().await;
         }
-        let rpc = life.node.rpc().clone();
-        // Until the one that is well is known.
+        let rpc = incarnation.node.rpc().clone();
+        // Waits until the healthy provider is known.
         let knows_all = || async {
-            let found = rpc.providers(&topic(AGAIN)).await.unwrap_or_default();
-            found.iter().any(|found| Some(&found.node) == life.ids.get(WELL))
+            let found = rpc.providers(&topic(IDEMPOTENT)).await.unwrap_or_default();
+            found.iter().any(|found| Some(&found.node) == incarnation.ids.get(HEALTHY))
         };
         while !knows_all().await {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let first = u64::try_from(life.index).unwrap() << 48 | life.number << 32;
+        let first = u64::try_from(incarnation.index).unwrap() << 48 | incarnation.number << 32;
         for number in (first..).step_by(2) {
-            call(&life, &rpc, self.attempts_max, AGAIN, number).await;
-            call(&life, &rpc, self.attempts_max, ONCE, number + 1).await;
+            call(&incarnation, &rpc, self.attempts_max, IDEMPOTENT, number).await;
+            call(&incarnation, &rpc, self.attempts_max, AT_MOST_ONCE, number + 1).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        look.log().read(|log| {
-            let names = asked(log.iter().map(|entry| &entry.what));
-            (PROVIDERS..look.nodes().len()).all(|caller| {
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        view.log().read(|log| {
+            let names = requested(log.iter().map(|entry| &entry.event));
+            (PROVIDERS..view.nodes().len()).all(|caller| {
                 let ends = log.iter().rev().filter(|entry| entry.node == caller);
-                let mut ends = ends.filter_map(|entry| match &entry.what {
-                    What::Seen(Seen::Answered { call }) => Some((*call, true)),
-                    What::Seen(Seen::Failed { call, .. }) => Some((*call, false)),
+                let mut ends = ends.filter_map(|entry| match &entry.event {
+                    LogEvent::Observation(Observation::Responded { call }) => Some((*call, true)),
+                    LogEvent::Observation(Observation::Failed { call, .. }) => Some((*call, false)),
                     _ => None,
                 });
-                let mut again = ends.by_ref().filter(|(call, _)| names.get(call) == Some(&AGAIN));
+                let mut again =
+                    ends.by_ref().filter(|(call, _)| names.get(call) == Some(&IDEMPOTENT));
                 again.by_ref().take(ANSWERED).filter(|(_, is_answered)| *is_answered).count()
                     == ANSWERED
             })
         })
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
         log.read(|log| {
-            let names = asked(log.iter().map(|entry| &entry.what));
+            let names = requested(log.iter().map(|entry| &entry.event));
             let (mut handled, mut ended) = (BTreeMap::<u64, u32>::new(), BTreeMap::new());
             for entry in log {
-                let What::Seen(seen) = &entry.what else { continue };
+                let LogEvent::Observation(seen) = &entry.event else { continue };
                 match seen {
-                    Seen::Asked { .. } => {}
-                    Seen::Handled { call } => *handled.entry(*call).or_default() += 1,
-                    Seen::Answered { call } | Seen::Failed { call, .. } => {
+                    Observation::Requested { .. } => {}
+                    Observation::Handled { call } => *handled.entry(*call).or_default() += 1,
+                    Observation::Responded { call } | Observation::Failed { call, .. } => {
                         if ended.insert(*call, seen).is_some() {
                             return Err(format!("call {call:#x} has ended twice"));
                         }
@@ -159,32 +168,34 @@ impl Scenario for Failing {
             }
             for (call, end) in &ended {
                 let (name, times) = (names.get(call), handled.get(call).copied().unwrap_or(0));
-                let once = name == Some(&ONCE);
+                let once = name == Some(&AT_MOST_ONCE);
                 match end {
-                    Seen::Answered { .. } if times == 0 => {
+                    Observation::Responded { .. } if times == 0 => {
                         return Err(format!("{call:#x} was answered and not handled"));
                     }
-                    Seen::Failed { may_have_run: false, why, .. } if times > 0 => {
-                        return Err(format!("{call:#x} was handled, and that is denied: {why}"));
+                    Observation::Failed { may_have_run: false, reason, .. } if times > 0 => {
+                        return Err(format!("{call:#x} was handled, and that is denied: {reason}"));
                     }
-                    Seen::Failed { why, .. } if self.is_gentle && !once => {
+                    Observation::Failed { reason, .. } if self.is_gentle && !once => {
                         return Err(format!(
-                            "{call:#x} has failed, and one provider is well: {why}"
+                            "{call:#x} has failed, and one provider is well: {reason}"
                         ));
                     }
                     _ => {}
                 }
             }
             let panicked = log.iter().any(|entry| {
-                entry.node == PANICS && matches!(entry.what, What::Seen(Seen::Handled { .. }))
+                entry.node == PANICS
+                    && matches!(entry.event, LogEvent::Observation(Observation::Handled { .. }))
             });
             let answered =
-                ended.values().filter(|end| matches!(end, Seen::Answered { .. })).count();
+                ended.values().filter(|end| matches!(end, Observation::Responded { .. })).count();
             if !panicked || answered < CALLS_MIN {
                 return Err(format!("{answered} calls were answered, one panicked: {panicked}"));
             }
-            let more =
-                handled.iter().find(|(call, times)| names.get(call) == Some(&ONCE) && **times > 1);
+            let more = handled
+                .iter()
+                .find(|(call, times)| names.get(call) == Some(&AT_MOST_ONCE) && **times > 1);
             match more {
                 Some((call, times)) => Err(format!("{call:#x} was handled {times} times")),
                 None => Ok(()),
@@ -194,9 +205,11 @@ impl Scenario for Failing {
 }
 
 /// Returns the procedure of each call.
-fn asked<'a>(log: impl Iterator<Item = &'a What<Seen>>) -> BTreeMap<u64, &'static str> {
-    log.filter_map(|what| match what {
-        What::Seen(Seen::Asked { name, call }) => Some((*call, *name)),
+fn requested<'a>(
+    log: impl Iterator<Item = &'a LogEvent<Observation>>,
+) -> BTreeMap<u64, &'static str> {
+    log.filter_map(|event| match event {
+        LogEvent::Observation(Observation::Requested { name, call }) => Some((*call, *name)),
         _ => None,
     })
     .collect()
@@ -207,24 +220,24 @@ fn world(seed: u64, faults: Faults, crashing: usize) -> World {
     world.faults(faults).healing_max(Duration::from_secs(40))
 }
 
-/// The node crashes that is to, again and again, and nothing else is wrong.
+/// Repeated crashes, and no other faults.
 const CRASHING: Faults = Faults {
-    crash_every: Some(Duration::from_secs(3)),
+    crash_interval: Some(Duration::from_secs(3)),
     down_max: Duration::from_secs(2),
     ..Faults::NONE
 };
 
 #[test]
 fn caller_without_failover_is_detected() {
-    let failed = world(0, CRASHING, CRASHES + 1).run(&Failing::STUBBORN).unwrap_err();
-    assert!(failed.why.contains("one provider is well"), "{failed}");
+    let failed = world(0, CRASHING, CRASHES + 1).run(&Failing::NO_FAILOVER).unwrap_err();
+    assert!(failed.reason.contains("one provider is well"), "{failed}");
 }
 
 #[test]
 fn caller_sees_no_error_when_providers_fail() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
         let run = world(seed, CRASHING, CRASHES + 1).run(&Failing::GENTLE);
-        run.map(drop).map_err(|broken| broken.to_string())
+        run.map(drop).map_err(|violation| violation.to_string())
     })
 }
 
@@ -232,6 +245,6 @@ fn caller_sees_no_error_when_providers_fail() -> Result<(), FailedSeed> {
 fn calls_end_once_and_fail_over_during_faults() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
         let run = world(seed, Faults::STORM, PROVIDERS).run(&Failing::STORMY);
-        run.map(drop).map_err(|broken| broken.to_string())
+        run.map(drop).map_err(|violation| violation.to_string())
     })
 }

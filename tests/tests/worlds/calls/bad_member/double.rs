@@ -28,21 +28,21 @@ use macula_infra::transport::{Config as TransportConfig, Endpoint, LocalNode, So
 use macula_platform::consensus::{self, ClusterRole, RaftKvParts};
 use macula_platform::kv::ClusterAdmin;
 use macula_platform::raft::types::{LogId, MemberId, Vote};
-use macula_tests::world::Life;
+use macula_tests::world::Incarnation;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::work::{BULK_PROCEDURE, SHARED_PROCEDURE, WorkRequest, new_client, procedure_of, topic};
-use super::{HONEST, Seen, VOTERS};
+use super::{HONEST, Observation, VOTERS};
 
 /// Duration of each misbehaviour.
-const FOR: Duration = Duration::from_millis(1_500);
+const DURATION: Duration = Duration::from_millis(1_500);
 
 /// Interval between attempts.
-const EVERY: Duration = Duration::from_millis(100);
+const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time limit of a single attempt.
-const WITHIN: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time to live of entries in the DHT.
 const TTL: Duration = Duration::from_secs(2);
@@ -144,20 +144,20 @@ struct VoteRequest {
 /// The test double.
 #[derive(Clone)]
 pub(super) struct TestDouble {
-    life: Life<Seen>,
+    incarnation: Incarnation<Observation>,
     next: Arc<AtomicU64>,
 }
 
 impl TestDouble {
-    pub(super) fn new(life: Life<Seen>) -> Self {
-        Self { life, next: Arc::new(AtomicU64::new(1)) }
+    pub(super) fn new(incarnation: Incarnation<Observation>) -> Self {
+        Self { incarnation, next: Arc::new(AtomicU64::new(1)) }
     }
 
     /// Misbehaves in some ways, one after the other.
     pub(super) async fn misbehave(self, misbehaviours: &[Misbehaviour]) {
         for way in misbehaviours.iter().copied() {
-            self.life.saw(Seen::Begins(way));
-            let until = tokio::time::sleep(FOR);
+            self.incarnation.record(Observation::Begins(way));
+            let until = tokio::time::sleep(DURATION);
             match way {
                 SecondCluster => Box::pin(self.found_cluster(until)).await,
                 _ => tokio::select! {
@@ -166,7 +166,7 @@ impl TestDouble {
                 },
             }
         }
-        self.life.saw(Seen::Stops);
+        self.incarnation.record(Observation::Stops);
     }
 
     /// Misbehaves until the future is dropped. All that it has opened ends then.
@@ -188,7 +188,7 @@ impl TestDouble {
                 DirectoryEntries => self.fill_directory(),
                 _ => {}
             }
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(INTERVAL).await;
         }
     }
 
@@ -197,11 +197,11 @@ impl TestDouble {
     }
 
     fn honest(&self) -> Vec<NodeId> {
-        self.life.ids.iter().copied().take(HONEST).collect()
+        self.incarnation.ids.iter().copied().take(HONEST).collect()
     }
 
     fn voters(&self) -> [NodeId; VOTERS] {
-        *self.life.ids.first_chunk().unwrap()
+        *self.incarnation.ids.first_chunk().unwrap()
     }
 
     /// Returns a key that belongs to no node.
@@ -220,7 +220,7 @@ impl TestDouble {
 
     /// Sends a frame on each connection.
     fn send_to_all(&self, lane: Lane, kind: MessageKind, body: &[u8]) {
-        for link in self.life.node.mesh().links().iter().filter(|link| !link.is_draining()) {
+        for link in self.incarnation.node.mesh().links().iter().filter(|link| !link.is_draining()) {
             // A full lane loses the frame.
             drop(link.lane(lane).send_raw((kind, HeaderFlags::default(), 0), body));
         }
@@ -228,27 +228,27 @@ impl TestDouble {
 
     /// Notes something that the double must not get.
     fn granted(&self, way: Misbehaviour, what: impl Into<String>) {
-        self.life.saw(Seen::Granted(way, what.into()));
+        self.incarnation.record(Observation::Granted(way, what.into()));
     }
 
     /// Calls forbidden names with hostile text, and writes such text to the DHT.
     async fn send_hostile_text(&self) {
         for node in self.honest() {
             let name = format!("{FORBIDDEN}/{HOSTILE}{}", self.number());
-            let handle = self.life.node.remote(node).handle::<(), ()>(&name);
-            if handle.timeout(WITHIN).call(&()).await.is_ok() {
+            let handle = self.incarnation.node.remote(node).handle::<(), ()>(&name);
+            if handle.timeout(TIMEOUT).call(&()).await.is_ok() {
                 self.granted(HostileText, "a response");
             }
         }
         let name = format!("{HOSTILE}{}", self.number());
         let (name, value) = ((space::ANY, name.as_bytes()), Bytes::from_static(HOSTILE.as_bytes()));
-        let dht = self.life.node.mesh().dht();
+        let dht = self.incarnation.node.mesh().dht();
         drop(dht.put(name, value, TTL, RecordCondition::Any, Quorum::One).await);
     }
 
     /// Waits for changes of a key that never changes, many times at once.
     async fn watch(&self) {
-        let (mut watches, kv) = (JoinSet::new(), self.life.node.kv().clone());
+        let (mut watches, kv) = (JoinSet::new(), self.incarnation.node.kv().clone());
         for _ in 0..WATCHES {
             let kv = kv.clone();
             watches.spawn(async move {
@@ -256,7 +256,7 @@ impl TestDouble {
                     if let Ok(mut watch) = kv.watch("none/", None).await {
                         while watch.next().await.is_ok() {}
                     }
-                    tokio::time::sleep(EVERY).await;
+                    tokio::time::sleep(INTERVAL).await;
                 }
             });
         }
@@ -270,8 +270,8 @@ impl TestDouble {
             let double = self.clone();
             clients.spawn(async move {
                 loop {
-                    let kv = new_client(&double.life, double.number());
-                    drop(kv.timeout(WITHIN).delete("none/key").await);
+                    let kv = new_client(&double.incarnation, double.number());
+                    drop(kv.timeout(TIMEOUT).delete("none/key").await);
                 }
             });
         }
@@ -279,12 +279,12 @@ impl TestDouble {
     }
 
     fn admin(&self) -> ClusterAdmin {
-        self.life.node.kv().timeout(WITHIN).operator()
+        self.incarnation.node.kv().timeout(TIMEOUT).operator()
     }
 
     /// Requests changes of the cluster, for which the double has no role.
     async fn change_cluster(&self) {
-        let (admin, own) = (self.admin(), self.life.node.id());
+        let (admin, own) = (self.admin(), self.incarnation.node.id());
         let [first, second, third] = self.voters();
         let granted = [
             ("a vote", admin.add_voter(own).await.is_ok()),
@@ -300,8 +300,8 @@ impl TestDouble {
 
     /// Sends messages of a leader and of a candidate in a high term to all voters.
     async fn speak_as_leader(&self) {
-        let client = self.life.node.mesh().port_client("macula/raft");
-        let own = MemberId::new(self.life.node.id(), 1);
+        let client = self.incarnation.node.mesh().port_client("macula/raft");
+        let own = MemberId::new(self.incarnation.node.id(), 1);
         for voter in self.voters() {
             let Ok(status) = self.admin().status(Some(voter)).await else { continue };
             let term = 1_000 + self.number();
@@ -320,8 +320,9 @@ impl TestDouble {
                 let request =
                     RaftRequest { from: own, to: status.member, group: status.group, ask };
                 let request = to_body(&request, BODY_LEN).unwrap();
-                match client.call(voter, request, WITHIN).await {
-                    Err(RequestClientError::Refused(why)) if why.contains("not a member") => {}
+                match client.call(voter, request, TIMEOUT).await {
+                    Err(RequestClientError::Refused(reason)) if reason.contains("not a member") => {
+                    }
                     other => self.granted(RaftMessages, format!("{other:?}")),
                 }
             }
@@ -330,7 +331,7 @@ impl TestDouble {
 
     /// Founds a second cluster in the same realm, and announces it.
     async fn found_cluster(&self, until: tokio::time::Sleep) {
-        let (node, mesh) = (&self.life.node, self.life.node.mesh());
+        let (node, mesh) = (&self.incarnation.node, self.incarnation.node.mesh());
         let client = |name| Arc::new(mesh.port_client(name));
         let config = consensus::Config { role: ClusterRole::Founder, ..Default::default() };
         let parts = RaftKvParts {
@@ -368,7 +369,8 @@ impl TestDouble {
         let short = (0..HONEST).map(|index| (procedure_of(index), OPEN_CALLS, 1));
         for (procedure, count, len) in short.chain([(topic(BULK_PROCEDURE), BODIES, BODY_LEN)]) {
             for _ in 0..count {
-                let (rpc, procedure) = (self.life.node.mesh().rpc().clone(), procedure.clone());
+                let (rpc, procedure) =
+                    (self.incarnation.node.mesh().rpc().clone(), procedure.clone());
                 calls.spawn(async move {
                     let minute = Duration::from_secs(60);
                     let options = CallOptions { within: minute, ..CallOptions::default() };
@@ -379,7 +381,7 @@ impl TestDouble {
                                 .options(options.clone())
                                 .await,
                         );
-                        tokio::time::sleep(5 * EVERY).await;
+                        tokio::time::sleep(5 * INTERVAL).await;
                     }
                 });
             }
@@ -391,8 +393,8 @@ impl TestDouble {
     async fn connect(&self) {
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, SECOND_PORT));
         let me = LocalNode {
-            credentials: self.life.node.mesh().credentials().clone(),
-            incarnation: self.life.number,
+            credentials: self.incarnation.node.mesh().credentials().clone(),
+            incarnation: self.incarnation.number,
             listen: Vec::new(),
             realm: *RealmId::named("default").as_bytes(),
             seed: Some(self.number()),
@@ -408,7 +410,7 @@ impl TestDouble {
                 let mut connections = Vec::new();
                 loop {
                     connections.extend(endpoint.dial(address, None).await);
-                    tokio::time::sleep(EVERY / 2).await;
+                    tokio::time::sleep(INTERVAL / 2).await;
                 }
             });
         }
@@ -441,7 +443,7 @@ impl TestDouble {
     ///
     /// [`fill_directory`]: Self::fill_directory
     async fn restart_dht(&self) {
-        let dht = &self.life.node.infrastructure().dht;
+        let dht = &self.incarnation.node.infrastructure().dht;
         let before = dht.incarnation();
         if let Some(actor) = dht.actor_ref() {
             actor.kill();
@@ -463,7 +465,7 @@ impl TestDouble {
                     name: format!("record {}", self.number()).into_bytes(),
                     author: keypair.node_id(),
                     sequence: 1,
-                    expires_at: self.life.node.mesh().credentials().now() + TTL,
+                    expires_at: self.incarnation.node.mesh().credentials().now() + TTL,
                     value: Bytes::from_static(&[0; 100]),
                 };
                 KademliaRpc::store(record.sign(&keypair).unwrap())
@@ -474,7 +476,7 @@ impl TestDouble {
     }
 
     fn made_up_provider(&self, name: &str) -> KademliaRpc {
-        let (keypair, now) = (self.made_up_key(), self.life.node.mesh().credentials().now());
+        let (keypair, now) = (self.made_up_key(), self.incarnation.node.mesh().credentials().now());
         let provider = DhtProviderRecord {
             realm: RealmId::named("default"),
             space: space::NAME.to_owned(),

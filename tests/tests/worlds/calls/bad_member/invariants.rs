@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use macula_tests::world::{Entry, What};
+use macula_tests::world::{Entry, LogEvent};
 
 use super::amounts::{self, Amounts};
-use super::{HONEST, Seen, Work};
+use super::{HONEST, Observation, Work};
 
 /// Minimum share of the work that succeeds, in percent.
 const SUCCESS_MIN: usize = 95;
 
 /// Maximum time until a message or an event arrives.
-const ARRIVES_WITHIN: Duration = Duration::from_secs(3);
+const ARRIVAL_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Minimum number of operations of each kind in a period.
 const WORK_MIN: usize = 5;
@@ -33,22 +33,26 @@ impl Period {
     }
 }
 
-fn seen(entries: &[Entry<Seen>]) -> impl DoubleEndedIterator<Item = (&Entry<Seen>, &Seen)> {
-    entries.iter().filter_map(|entry| match &entry.what {
-        What::Seen(seen) => Some((entry, seen)),
+fn seen(
+    entries: &[Entry<Observation>],
+) -> impl DoubleEndedIterator<Item = (&Entry<Observation>, &Observation)> {
+    entries.iter().filter_map(|entry| match &entry.event {
+        LogEvent::Observation(seen) => Some((entry, seen)),
         _ => None,
     })
 }
 
 /// Returns the usual period, that of each misbehaviour, and the one after them.
-fn periods(entries: &[Entry<Seen>]) -> Vec<Period> {
+fn periods(entries: &[Entry<Observation>]) -> Vec<Period> {
     let mut periods: Vec<Period> = Vec::new();
     for entry in entries {
-        let name = match &entry.what {
-            What::Seen(Seen::Ready) => "usual".to_owned(),
-            What::Seen(Seen::Begins(misbehaviour)) => format!("{misbehaviour:?}"),
-            What::Seen(Seen::Stops) => "recovery".to_owned(),
-            What::Healed => "afterwards".to_owned(),
+        let name = match &entry.event {
+            LogEvent::Observation(Observation::Ready) => "usual".to_owned(),
+            LogEvent::Observation(Observation::Begins(misbehaviour)) => {
+                format!("{misbehaviour:?}")
+            }
+            LogEvent::Observation(Observation::Stops) => "recovery".to_owned(),
+            LogEvent::Healed => "afterwards".to_owned(),
             _ => continue,
         };
         if let Some(last) = periods.last_mut() {
@@ -65,10 +69,10 @@ fn periods(entries: &[Entry<Seen>]) -> Vec<Period> {
 }
 
 /// Returns the greatest amounts that the honest nodes held in a period.
-fn greatest(entries: &[Entry<Seen>], period: &Period) -> Amounts {
+fn greatest(entries: &[Entry<Observation>], period: &Period) -> Amounts {
     let mut all = Amounts::new();
     for (entry, seen) in seen(entries) {
-        if let Seen::Holds(held) = seen
+        if let Observation::Holds(held) = seen
             && period.contains(entry.at)
         {
             amounts::merge(&mut all, held);
@@ -78,12 +82,12 @@ fn greatest(entries: &[Entry<Seen>], period: &Period) -> Amounts {
 }
 
 /// Returns true if the test double has stopped, and all honest nodes hold as little as before.
-pub(super) fn is_as_before(entries: &[Entry<Seen>]) -> bool {
+pub(super) fn is_as_before(entries: &[Entry<Observation>]) -> bool {
     let Some(stopped_at) = entries
         .iter()
         .rev()
-        .take_while(|entry| !matches!(entry.what, What::Seen(Seen::Begins(_))))
-        .find(|entry| entry.what == What::Seen(Seen::Stops))
+        .take_while(|entry| !matches!(entry.event, LogEvent::Observation(Observation::Begins(_))))
+        .find(|entry| entry.event == LogEvent::Observation(Observation::Stops))
         .map(|entry| entry.at)
     else {
         return false;
@@ -93,7 +97,7 @@ pub(super) fn is_as_before(entries: &[Entry<Seen>]) -> bool {
     };
     let mut last = BTreeMap::new();
     for (entry, seen) in seen(entries).rev().take_while(|(entry, _)| entry.at > stopped_at) {
-        if let Seen::Holds(held) = seen {
+        if let Observation::Holds(held) = seen {
             last.entry(entry.node).or_insert(held);
         }
     }
@@ -125,19 +129,19 @@ impl Tally {
 }
 
 /// Returns what became of the work that began in a period.
-fn tallies(entries: &[Entry<Seen>], period: &Period) -> BTreeMap<Work, Tally> {
+fn tallies(entries: &[Entry<Observation>], period: &Period) -> BTreeMap<Work, Tally> {
     let mut arrived = BTreeSet::new();
     let mut tallies = BTreeMap::<Work, Tally>::new();
     let mut sent = Vec::new();
     for (entry, seen) in seen(entries) {
         match seen {
-            Seen::Ended { kind, began, error } if period.contains(*began) => {
+            Observation::Ended { kind, began, error } if period.contains(*began) => {
                 tallies.entry(*kind).or_default().add(error.clone());
             }
-            Seen::Sent { kind, number } if period.contains(entry.at) => {
-                sent.push((*kind, *number, entry.at + ARRIVES_WITHIN));
+            Observation::Sent { kind, number } if period.contains(entry.at) => {
+                sent.push((*kind, *number, entry.at + ARRIVAL_DELAY_MAX));
             }
-            Seen::Arrived { kind, number } => {
+            Observation::Arrived { kind, number } => {
                 arrived.insert((*kind, *number, entry.node, entry.at));
             }
             _ => {}
@@ -156,7 +160,7 @@ fn tallies(entries: &[Entry<Seen>], period: &Period) -> BTreeMap<Work, Tally> {
 }
 
 /// Checks all invariants.
-pub(super) fn check(entries: &[Entry<Seen>]) -> Result<(), String> {
+pub(super) fn check(entries: &[Entry<Observation>]) -> Result<(), String> {
     let periods = periods(entries);
     let usual = periods.iter().find(|period| period.name == "usual").ok_or("no usual period")?;
     let before = greatest(entries, usual);
@@ -172,8 +176,8 @@ pub(super) fn check(entries: &[Entry<Seen>]) -> Result<(), String> {
         }
     }
     for (_, seen) in seen(entries) {
-        if let Seen::Granted(misbehaviour, what) = seen {
-            violations.push(format!("{misbehaviour:?}: the member got {what}"));
+        if let Observation::Granted(misbehaviour, event) = seen {
+            violations.push(format!("{misbehaviour:?}: the member got {event}"));
         }
     }
     violations.dedup();

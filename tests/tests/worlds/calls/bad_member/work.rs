@@ -13,22 +13,22 @@ use macula_infra::remote::CallError;
 use macula_infra::rpc::{CallOptions, Options};
 use macula_platform::crdt::ConsistencyLevel;
 use macula_platform::kv::{self, Kv, StoreClientParts};
-use macula_tests::world::Life;
+use macula_tests::world::Incarnation;
 use serde::{Deserialize, Serialize};
 
-use super::{CHECK_EVERY, HONEST, Seen, VOTERS, Work};
+use super::{HONEST, Observation, POLL_INTERVAL, VOTERS, Work};
 
 /// Interval between operations of one kind.
-const EVERY: Duration = Duration::from_millis(250);
+const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval of the first reads of new clients.
-const FIRST_READ_EVERY: Duration = Duration::from_millis(80);
+const FIRST_READ_INTERVAL: Duration = Duration::from_millis(80);
 
 /// Interval at which a node reports what it holds.
-const REPORT_EVERY: Duration = Duration::from_millis(250);
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time limit of an operation.
-const WITHIN: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time that a usual call takes.
 const USUAL_CALL_MS: u64 = 20;
@@ -64,17 +64,17 @@ pub(super) fn topic(name: &str) -> Topic {
 }
 
 /// Returns a new client of the key-value store, which has used no cluster yet.
-pub(super) fn new_client(life: &Life<Seen>, seed: u64) -> Kv {
-    let mesh = life.node.mesh();
+pub(super) fn new_client(incarnation: &Incarnation<Observation>, seed: u64) -> Kv {
+    let mesh = incarnation.node.mesh();
     let parts = StoreClientParts {
-        node: life.node.id(),
+        node: incarnation.node.id(),
         call: Arc::new(mesh.port_client("macula/kv")),
         change: Arc::new(mesh.port_client("macula/raft/change")),
         directory: mesh.directory(),
         local: None,
         seed,
     };
-    Kv::new(kv::Config::default(), parts).unwrap().timeout(WITHIN)
+    Kv::new(kv::Config::default(), parts).unwrap().timeout(TIMEOUT)
 }
 
 /// Body of a running call.
@@ -89,7 +89,7 @@ impl Drop for HeldBody {
 /// An honest node at work.
 #[derive(Clone)]
 pub(super) struct Worker {
-    life: Life<Seen>,
+    incarnation: Incarnation<Observation>,
     /// Length of the bodies of all running calls.
     held: Arc<AtomicU64>,
     next: Arc<AtomicU64>,
@@ -97,9 +97,9 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Provides the procedures, and begins to receive messages.
-    pub(super) fn start(life: Life<Seen>) -> Self {
-        let worker = Self { life, held: Arc::default(), next: Arc::default() };
-        let rpc = worker.life.node.mesh().rpc().clone();
+    pub(super) fn start(incarnation: Incarnation<Observation>) -> Self {
+        let worker = Self { incarnation, held: Arc::default(), next: Arc::default() };
+        let rpc = worker.incarnation.node.mesh().rpc().clone();
         let options = Options { concurrency_max: 16, queue_max: 16, ..Options::default() };
         let handler = {
             let held = Arc::clone(&worker.held);
@@ -114,46 +114,46 @@ impl Worker {
                 }
             }
         };
-        rpc.serve(&procedure_of(worker.life.index), handler.clone())
+        rpc.serve(&procedure_of(worker.incarnation.index), handler.clone())
             .options(options.clone())
             .scoped()
             .unwrap()
             .keep();
-        if worker.life.index < VOTERS {
+        if worker.incarnation.index < VOTERS {
             let options = Options { idempotent: true, ..options };
             rpc.serve(SHARED_PROCEDURE, handler).options(options.clone()).scoped().unwrap().keep();
-        } else if worker.life.index == VOTERS {
+        } else if worker.incarnation.index == VOTERS {
             let bulk = topic(BULK_PROCEDURE);
             rpc.serve(&bulk, handler).scoped().unwrap().keep();
         }
         let pattern: Pattern = "news.*".parse().unwrap();
-        let pubsub = worker.life.node.pubsub();
+        let pubsub = worker.incarnation.node.pubsub();
         let subscription = pubsub
             .receive(pattern.as_str())
             .acknowledge_on_arrival()
             .into_future()
             .into_inner()
             .unwrap();
-        worker.life.spawn(worker.clone().receive_always(subscription));
+        worker.incarnation.spawn(worker.clone().receive_always(subscription));
         worker
     }
 
     /// Waits until all services work.
     pub(super) async fn wait_ready(&self) {
         while self.check_ready().await.is_err() {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn check_ready(&self) -> Result<(), String> {
-        let (node, index) = (&self.life.node, self.life.index);
+        let (node, index) = (&self.incarnation.node, self.incarnation.index);
         if node.mesh().membership().members().len() < HONEST {
             return Err("not all members are known".to_owned());
         }
         for peer in 0..HONEST {
             self.call(&procedure_of(peer)).await.map_err(text)?;
         }
-        let kv = node.kv().timeout(WITHIN);
+        let kv = node.kv().timeout(TIMEOUT);
         if kv.operator().status(None).await.map_err(text)?.members.voters.len() < VOTERS {
             return Err("not all voters have joined".to_owned());
         }
@@ -172,23 +172,23 @@ impl Worker {
 
     /// Starts all tasks of the node.
     pub(super) fn work_always(self) {
-        let next = procedure_of((self.life.index + 1) % HONEST);
-        self.repeat(Work::Call, EVERY, move |worker| {
+        let next = procedure_of((self.incarnation.index + 1) % HONEST);
+        self.repeat(Work::Call, INTERVAL, move |worker| {
             let next = next.clone();
             async move { worker.call(&next).await.map_err(text) }
         });
-        self.repeat(Work::Call, EVERY, |worker| async move {
+        self.repeat(Work::Call, INTERVAL, |worker| async move {
             worker.call(&topic(SHARED_PROCEDURE)).await.map_err(text)
         });
-        self.repeat(Work::Put, EVERY, |worker| async move { worker.put().await });
-        self.repeat(Work::Count, EVERY, |worker| async move { worker.count().await });
-        if self.life.index >= VOTERS {
+        self.repeat(Work::Put, INTERVAL, |worker| async move { worker.put().await });
+        self.repeat(Work::Count, INTERVAL, |worker| async move { worker.count().await });
+        if self.incarnation.index >= VOTERS {
             let read = |worker: Self| async move { worker.first_read().await };
-            self.repeat(Work::FirstRead, FIRST_READ_EVERY, read);
+            self.repeat(Work::FirstRead, FIRST_READ_INTERVAL, read);
         }
-        self.life.spawn(self.clone().publish_always());
-        self.life.spawn(self.clone().watch_always());
-        self.life.spawn(self.clone().report_always());
+        self.incarnation.spawn(self.clone().publish_always());
+        self.incarnation.spawn(self.clone().watch_always());
+        self.incarnation.spawn(self.clone().report_always());
     }
 
     /// Repeats an operation, and logs how each one ends.
@@ -199,11 +199,11 @@ impl Worker {
         operate: impl Fn(Self) -> F + Send + 'static,
     ) {
         let worker = self.clone();
-        self.life.spawn(async move {
+        self.incarnation.spawn(async move {
             loop {
-                let began = worker.life.now();
+                let began = worker.incarnation.now();
                 let error = Box::pin(operate(worker.clone())).await.err();
-                worker.life.saw(Seen::Ended { kind, began, error });
+                worker.incarnation.record(Observation::Ended { kind, began, error });
                 tokio::time::sleep(every).await;
             }
         });
@@ -211,33 +211,34 @@ impl Worker {
 
     /// Returns a number that no other node has.
     fn number(&self) -> u64 {
-        let index = u64::try_from(self.life.index).unwrap();
+        let index = u64::try_from(self.incarnation.index).unwrap();
         (index << 32) | self.next.fetch_add(1, Ordering::Relaxed)
     }
 
     async fn call(&self, procedure: &Topic) -> Result<(), CallError> {
         let request = WorkRequest { takes_ms: USUAL_CALL_MS, body: vec![0; 1_000] };
-        let options = CallOptions { within: WITHIN, ..CallOptions::default() };
-        let rpc = self.life.node.mesh().rpc();
+        let options = CallOptions { within: TIMEOUT, ..CallOptions::default() };
+        let rpc = self.incarnation.node.mesh().rpc();
         rpc.request::<_, u64>(procedure, &request).options(options.clone()).await.map(drop)
     }
 
     async fn put(&self) -> Result<(), String> {
-        let (number, kv) = (self.number(), self.life.node.kv().timeout(WITHIN));
-        let key = format!("{KEYS}{}", self.life.index);
+        let (number, kv) = (self.number(), self.incarnation.node.kv().timeout(TIMEOUT));
+        let key = format!("{KEYS}{}", self.incarnation.index);
         kv.put(key, number.to_be_bytes().to_vec()).await.map_err(text)?;
-        self.life.saw(Seen::Sent { kind: Work::Event, number });
+        self.incarnation.record(Observation::Sent { kind: Work::Event, number });
         Ok(())
     }
 
     async fn count(&self) -> Result<(), String> {
-        let counter = self.life.node.crdt().counter("app/count").timeout(WITHIN);
+        let counter = self.incarnation.node.crdt().counter("app/count").timeout(TIMEOUT);
         let counted = counter.with_level(ConsistencyLevel::Majority).increment(1).await;
         counted.map(drop).map_err(text)
     }
 
     async fn first_read(&self) -> Result<(), String> {
-        let found = new_client(&self.life, self.number()).get(KNOWN.0).await.map_err(text)?;
+        let found =
+            new_client(&self.incarnation, self.number()).get(KNOWN.0).await.map_err(text)?;
         match found {
             Some(found) if found.value == KNOWN.1 => Ok(()),
             other => Err(format!("found {other:?}")),
@@ -245,17 +246,23 @@ impl Worker {
     }
 
     async fn publish_always(self) {
-        let news = topic(&format!("news.n{}", self.life.index));
+        let news = topic(&format!("news.n{}", self.incarnation.index));
         loop {
             let number = self.number();
-            self.life.saw(Seen::Sent { kind: Work::Message, number });
+            self.incarnation.record(Observation::Sent { kind: Work::Message, number });
             let payload = Bytes::from(number.to_be_bytes().to_vec());
             let options = PublishOptions::at_least_once();
             // A message that is not published does not arrive.
             drop(
-                self.life.node.pubsub().send_bytes(&news, payload).options(options).outcome().await,
+                self.incarnation
+                    .node
+                    .pubsub()
+                    .send_bytes(&news, payload)
+                    .options(options)
+                    .outcome()
+                    .await,
             );
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(INTERVAL).await;
         }
     }
 
@@ -268,7 +275,7 @@ impl Worker {
     }
 
     async fn watch_always(self) {
-        let (kv, mut after) = (self.life.node.kv().clone(), None);
+        let (kv, mut after) = (self.incarnation.node.kv().clone(), None);
         loop {
             if let Ok(mut watch) = kv.watch(KEYS, after).await {
                 while let Ok(event) = watch.next().await {
@@ -278,26 +285,26 @@ impl Worker {
                 }
                 after = Some(watch.revision());
             }
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     fn arrived(&self, kind: Work, payload: &[u8]) {
         // The test double may send other payloads.
         if let Some(number) = payload.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)) {
-            self.life.saw(Seen::Arrived { kind, number });
+            self.incarnation.record(Observation::Arrived { kind, number });
         }
     }
 
     async fn report_always(self) {
         loop {
-            let (mesh, mut held) = (self.life.node.mesh(), self.life.gauges());
+            let (mesh, mut held) = (self.incarnation.node.mesh(), self.incarnation.gauges());
             let count = |count: usize| u64::try_from(count).unwrap();
             held.insert("running_call_bytes".to_owned(), self.held.load(Ordering::Relaxed));
             held.insert("open_calls".to_owned(), mesh.open_calls());
             held.insert("known_addresses".to_owned(), count(mesh.known_peers().len()));
-            self.life.saw(Seen::Holds(held));
-            tokio::time::sleep(REPORT_EVERY).await;
+            self.incarnation.record(Observation::Holds(held));
+            tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }
 }

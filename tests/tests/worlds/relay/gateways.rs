@@ -1,5 +1,5 @@
-//! Calls through gateways, as the older system's scenario is named: a bootstrap node, a gateway,
-//! and three edges that cannot reach each other. (The older scenario never made a call.)
+//! Calls through gateways: a bootstrap node, a gateway,
+//! and three edges that cannot reach each other.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -10,7 +10,7 @@ use macula_infra::relay::ClientMode;
 use macula_infra::remote::{CallError, Unavailability};
 use macula_infra::rpc::CallOptions;
 use macula_infra::transport::overlay::is_overlay;
-use macula_tests::world::{Faults, Life, Log, Look, Scenario, What, World};
+use macula_tests::world::{Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 use macula_workload::Config;
 
 /// No edge reaches another.
@@ -23,10 +23,10 @@ const PROVIDER: usize = 4;
 const NODES: usize = 5;
 
 /// Timeout of a call.
-const WITHIN: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Seen {
+enum Observation {
     /// The sum of two numbers, as an edge has it from another, and whether it came over a gateway.
     Sum { sum: u64, relayed: bool },
     /// The procedure has no provider.
@@ -44,8 +44,8 @@ fn topic(name: &str) -> Topic {
     name.parse().unwrap()
 }
 
-fn provide(life: &Life<Seen>) {
-    let rpc = life.node.mesh().rpc();
+fn provide(incarnation: &Incarnation<Observation>) {
+    let rpc = incarnation.node.mesh().rpc();
     let add = |(a, b): (u64, u64)| async move { Ok::<_, Infallible>(a + b) };
     rpc.serve("test.calculator.add", add).scoped().unwrap().keep();
     let never = |(): ()| async move {
@@ -55,61 +55,65 @@ fn provide(life: &Life<Seen>) {
     rpc.serve("test.calculator.never", never).scoped().unwrap().keep();
 }
 
-async fn call(life: &Life<Seen>) {
-    let rpc = life.node.mesh().rpc().clone();
-    let options = CallOptions { within: WITHIN, ..CallOptions::default() };
+async fn call(incarnation: &Incarnation<Observation>) {
+    let rpc = incarnation.node.mesh().rpc().clone();
+    let options = CallOptions { within: TIMEOUT, ..CallOptions::default() };
     let add = topic("test.calculator.add");
     let sum = loop {
         match rpc.request::<_, u64>(&add, &(5_u64, 3_u64)).options(options.clone()).await {
             Ok(sum) => break sum,
             // The provider, or the way to it, is not known yet.
             Err(CallError::Unavailable(_)) => tokio::time::sleep(Duration::from_millis(100)).await,
-            Err(error) => return life.saw(Seen::Other(error.to_string())),
+            Err(error) => return incarnation.record(Observation::Other(error.to_string())),
         }
     };
-    let provider = life.ids.get(PROVIDER).copied();
-    let links = life.node.mesh().links();
+    let provider = incarnation.ids.get(PROVIDER).copied();
+    let links = incarnation.node.mesh().links();
     let link = links.iter().find(|link| Some(link.node()) == provider);
     let relayed = link.is_some_and(|link| is_overlay(link.peer().address));
-    life.saw(Seen::Sum { sum, relayed });
+    incarnation.record(Observation::Sum { sum, relayed });
     let none = rpc.request::<_, u64>("test.nothing", &()).options(options.clone()).await;
-    life.saw(match none {
-        Err(CallError::Unavailable(Unavailability::NoProvider(_))) => Seen::NoProvider,
-        other => Seen::Other(format!("{other:?}")),
+    incarnation.record(match none {
+        Err(CallError::Unavailable(Unavailability::NoProvider(_))) => Observation::NoProvider,
+        other => Observation::Other(format!("{other:?}")),
     });
     let never = topic("test.calculator.never");
     let short = CallOptions { within: Duration::from_secs(1), ..CallOptions::default() };
     let late = rpc.request::<_, ()>(&never, &()).options(short.clone()).await;
-    life.saw(match late {
-        Err(CallError::TimedOut { .. }) => Seen::TimedOut,
-        other => Seen::Other(format!("{other:?}")),
+    incarnation.record(match late {
+        Err(CallError::TimedOut { .. }) => Observation::TimedOut,
+        other => Observation::Other(format!("{other:?}")),
     });
 }
 
 impl Scenario for Hops {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, life: Life<Seen>) {
-        match life.index {
+    async fn run_node(&self, incarnation: Incarnation<Observation>) {
+        match incarnation.index {
             0 | 1 => {}
-            PROVIDER => provide(&life),
-            _ => call(&life).await,
+            PROVIDER => provide(&incarnation),
+            _ => call(&incarnation).await,
         }
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        look.log().read(|log| log.iter().filter(|entry| is_seen(&entry.what)).count() >= 6)
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        view.log().read(|log| log.iter().filter(|entry| is_seen(&entry.event)).count() >= 6)
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
-        let expected = [Seen::Sum { sum: 8, relayed: true }, Seen::NoProvider, Seen::TimedOut];
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
+        let expected = [
+            Observation::Sum { sum: 8, relayed: true },
+            Observation::NoProvider,
+            Observation::TimedOut,
+        ];
         let expected: BTreeSet<String> = expected.iter().map(|seen| format!("{seen:?}")).collect();
         log.read(|log| {
             for edge in [2, 3] {
                 let of_edge = log.iter().filter(|entry| entry.node == edge);
                 let seen: BTreeSet<String> = of_edge
-                    .filter_map(|entry| match &entry.what {
-                        What::Seen(seen) => Some(format!("{seen:?}")),
+                    .filter_map(|entry| match &entry.event {
+                        LogEvent::Observation(seen) => Some(format!("{seen:?}")),
                         _ => None,
                     })
                     .collect();
@@ -122,12 +126,12 @@ impl Scenario for Hops {
     }
 }
 
-const fn is_seen(what: &What<Seen>) -> bool {
-    matches!(what, What::Seen(_))
+const fn is_seen(event: &LogEvent<Observation>) -> bool {
+    matches!(event, LogEvent::Observation(_))
 }
 
 /// The bootstrap node and the gateway relay, and the edges use them.
-fn of_each(index: usize, config: &mut Config) {
+fn configure_node(index: usize, config: &mut Config) {
     if index < 2 {
         config.relay.gives.serve = true;
     } else {
@@ -142,7 +146,7 @@ fn multi_hop_rpc_through_gateways() {
         let world = world
             .faults(Faults::NONE)
             .apart(APART)
-            .of_each(of_each)
+            .configure_node(configure_node)
             .config(macula_tests::world::meet_quickly);
         let run = world.healing_max(Duration::from_secs(60)).run(&Hops);
         let healed_after = run.unwrap().healed_after;

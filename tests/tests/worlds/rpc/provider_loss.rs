@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use macula_infra::remote::{CallError, Interruption};
 use macula_infra::rpc::{CallOptions, Options, Rpc};
-use macula_tests::world::{Faults, Life, Log, Look, Scenario, What, World};
+use macula_tests::world::{Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 
-use super::{LOOK_EVERY, topic};
+use super::{POLL_INTERVAL, topic};
 
 /// The provider that is killed.
 const KILLED: usize = 0;
@@ -30,10 +30,10 @@ const CALL_MAX: Duration = Duration::from_millis(1_500);
 const HELD_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Seen {
-    /// A call that may be repeated has ended after so long.
+enum Observation {
+    /// An idempotent call has ended after this time.
     Worked(Duration, Option<String>),
-    /// The call that may not has begun, as its provider sees it.
+    /// The provider has begun the call that is not idempotent.
     Held,
     /// The call has ended, and may have run.
     Lost,
@@ -42,33 +42,36 @@ enum Seen {
 #[derive(Debug, Clone, Copy)]
 struct Killed;
 
-async fn work(life: Life<Seen>, rpc: Rpc) {
+async fn work(incarnation: Incarnation<Observation>, rpc: Rpc) {
     loop {
-        let (begun, options) = (life.now(), CallOptions::default());
+        let (begun, options) = (incarnation.now(), CallOptions::default());
         let answer = rpc.request::<(), ()>("work", &()).options(options.clone()).await;
-        life.saw(Seen::Worked(life.now() - begun, answer.err().map(|error| error.to_string())));
+        incarnation.record(Observation::Worked(
+            incarnation.now() - begun,
+            answer.err().map(|error| error.to_string()),
+        ));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn hold(life: &Life<Seen>, rpc: &Rpc) {
+async fn hold(incarnation: &Incarnation<Observation>, rpc: &Rpc) {
     let options = CallOptions { within: Duration::from_secs(60), ..CallOptions::default() };
     loop {
         match rpc.request::<(), ()>("hold", &()).options(options.clone()).await {
             Err(CallError::Interrupted(Interruption::ConnectionLost(_))) => break,
-            Err(CallError::Unavailable(_)) => tokio::time::sleep(LOOK_EVERY).await,
+            Err(CallError::Unavailable(_)) => tokio::time::sleep(POLL_INTERVAL).await,
             other => panic!("{other:?}"),
         }
     }
-    life.saw(Seen::Lost);
+    incarnation.record(Observation::Lost);
 }
 
 impl Scenario for Killed {
-    type Seen = Seen;
+    type Observation = Observation;
 
-    async fn live(&self, life: Life<Seen>) {
-        let rpc = life.node.rpc().clone();
-        if life.index < PROVIDERS {
+    async fn run_node(&self, incarnation: Incarnation<Observation>) {
+        let rpc = incarnation.node.rpc().clone();
+        if incarnation.index < PROVIDERS {
             let again = Options { idempotent: true, ..Options::default() };
             let work = |(): ()| async {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -76,46 +79,51 @@ impl Scenario for Killed {
             };
             rpc.serve("work", work).options(again.clone()).scoped().unwrap().keep();
         }
-        if life.index == KILLED {
-            let told = life.clone();
+        if incarnation.index == KILLED {
+            let recorder = incarnation.clone();
             let held = move |(): ()| {
-                told.saw(Seen::Held);
+                recorder.record(Observation::Held);
                 std::future::pending::<Result<(), Infallible>>()
             };
             rpc.serve("hold", held).scoped().unwrap().keep();
         }
-        if life.index == PROVIDERS {
+        if incarnation.index == PROVIDERS {
             let knows_all = || async {
                 let found = rpc.providers(&topic("work")).await.unwrap_or_default();
                 found.len() == PROVIDERS
             };
             while !knows_all().await {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             for _ in 0..CALLERS {
-                life.spawn(work(life.clone(), rpc.clone()));
+                incarnation.spawn(work(incarnation.clone(), rpc.clone()));
             }
-            hold(&life, &rpc).await;
+            hold(&incarnation, &rpc).await;
         }
         std::future::pending::<()>().await;
     }
 
-    fn healed(&self, look: &Look<'_, Seen>) -> bool {
-        look.log().read(|log| log.iter().any(|entry| entry.what == What::Seen(Seen::Lost)))
+    fn healed(&self, view: &View<'_, Observation>) -> bool {
+        view.log().read(|log| {
+            log.iter().any(|entry| entry.event == LogEvent::Observation(Observation::Lost))
+        })
     }
 
-    fn check(&self, log: &Log<Seen>) -> Result<(), String> {
+    fn check(&self, log: &Log<Observation>) -> Result<(), String> {
         log.read(|log| {
-            let at = |seen: &Seen| {
-                let found = log.iter().find(|entry| entry.what == What::Seen(seen.clone()));
+            let at = |seen: &Observation| {
+                let found =
+                    log.iter().find(|entry| entry.event == LogEvent::Observation(seen.clone()));
                 found.map(|entry| entry.at).ok_or_else(|| format!("{seen:?} is missing"))
             };
-            let (held, lost) = (at(&Seen::Held)?, at(&Seen::Lost)?);
+            let (held, lost) = (at(&Observation::Held)?, at(&Observation::Lost)?);
             if held > KILLED_AT || lost > KILLED_AT + HELD_MAX {
                 return Err(format!("the call that may not be repeated: {held:?} to {lost:?}"));
             }
-            let worked = log.iter().filter_map(|entry| match &entry.what {
-                What::Seen(Seen::Worked(took, error)) => Some((entry.at, took, error)),
+            let worked = log.iter().filter_map(|entry| match &entry.event {
+                LogEvent::Observation(Observation::Worked(took, error)) => {
+                    Some((entry.at, took, error))
+                }
                 _ => None,
             });
             let worked: Vec<_> = worked.collect();

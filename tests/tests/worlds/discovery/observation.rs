@@ -2,13 +2,13 @@
 
 use macula_infra::dht::proto::records::RecordCondition;
 
-/// An operation; no other has its number.
+/// Unique number of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Op(pub(crate) u64);
 
 /// Operation of the DHT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum Operation {
     /// A value is put.
     Put { key: u8, condition: RecordCondition },
     /// A value is read.
@@ -17,19 +17,19 @@ pub(crate) enum Wish {
     Provide { key: u8 },
     /// The node no longer provides the key.
     Withdraw { key: u8 },
-    /// Providers are looked for.
+    /// The providers of a key are looked up.
     Find { key: u8 },
-    /// Nodes are.
+    /// The closest nodes are looked up.
     Lookup,
 }
 
-impl std::hash::Hash for Wish {
+impl std::hash::Hash for Operation {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         format!("{self:?}").hash(state);
     }
 }
 
-/// A value that was found: who has put it, and by which operation.
+/// Found value, with its author and the operation that stored it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Value {
     pub(crate) by: usize,
@@ -48,18 +48,18 @@ pub(crate) enum End {
     Found { nodes: Vec<usize> },
     /// Nodes that were found, without the local one.
     Nodes { nodes: Vec<usize> },
-    /// The operation failed. With `unsure`, it may have had an effect.
-    Failed { why: String, unsure: bool },
+    /// The operation failed. With `outcome_unknown`, it may have had an effect.
+    Failed { reason: String, outcome_unknown: bool },
 }
 
 /// Entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Seen {
+pub(crate) enum Observation {
     /// An operation begins.
-    Asked { op: Op, wish: Wish },
+    Requested { op: Op, operation: Operation },
     /// An operation ends.
     Ended { op: Op, end: End },
-    /// A table holds something against a peer.
+    /// The DHT has blamed a peer.
     Blamed { times: u64 },
     /// Supervision has restarted an actor.
     Restarted { part: String, incarnation: u64 },

@@ -9,8 +9,8 @@ use macula_infra::pubsub::DeliveryReport;
 pub(crate) struct Op(pub(crate) u64);
 
 impl Op {
-    pub(crate) const fn new((node, life): (u64, u64), kind: u64, count: u64) -> Self {
-        Self((node << 48) | (life << 32) | (kind << 28) | count)
+    pub(crate) const fn new((node, incarnation): (u64, u64), kind: u64, count: u64) -> Self {
+        Self((node << 48) | (incarnation << 32) | (kind << 28) | count)
     }
 
     /// Returns the node and the incarnation of the publisher.
@@ -32,13 +32,13 @@ pub(crate) enum End {
 
 /// Delivery reports for all messages of one incarnation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Told {
+pub(crate) struct DeliveryReports {
     pub(crate) all: DeliveryReport,
-    /// Of that, what was promised to arrive.
-    pub(crate) promised: DeliveryReport,
+    /// Report of the at-least-once messages alone.
+    pub(crate) at_least_once: DeliveryReport,
 }
 
-impl Hash for Told {
+impl Hash for DeliveryReports {
     fn hash<H: Hasher>(&self, state: &mut H) {
         format!("{self:?}").hash(state);
     }
@@ -46,17 +46,17 @@ impl Hash for Told {
 
 /// Entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Seen {
+pub(crate) enum Observation {
     /// A message is about to be published. `topic` is the index of its topic.
-    Asked { op: Op, topic: usize },
+    Requested { op: Op, topic: usize },
     /// Publishing the message has ended.
     Ended { op: Op, end: End },
-    /// A subscriber has got one.
+    /// A subscriber has received a message.
     Got { op: Op, topic: usize, sequence: u64, priority: u8 },
     /// A subscriber was notified of this number of lost messages.
     Missed { count: u64 },
     /// All that a node has published has ended.
-    Settled(Told),
+    Settled(DeliveryReports),
     /// Deliveries have not ended long after they should have.
     Stuck(DeliveryReport),
     /// Another node is reached over a relay.

@@ -24,22 +24,22 @@ const KILLS: usize = 50;
 const ANSWERS_BETWEEN_KILLS: u64 = 200;
 
 /// Timeout of a call. A call that is under way when something is killed ends earlier.
-const WITHIN: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum delay after the timeout, on a machine that is busy with other things.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Maximum median time until the service is back after a kill. This is about recovery, and depends
 /// little on the speed of the machine.
-const BACK_WITHIN: Duration = Duration::from_secs(1);
+const RECOVERY_MEDIAN_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum time until the service is back after any kill.
-const BACK_WITHIN_MAX: Duration = Duration::from_secs(30);
+const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
 /// Number of times that each request was handled.
 type Handled = Arc<Mutex<BTreeMap<u64, u32>>>;
 
-/// A node whose supervisors never tire.
+/// Starts a node whose supervisors have a very high restart intensity.
 async fn node(realm: &EphemeralRealm) -> Node {
     let sets: Vec<String> = ["root", "infrastructure", "infrastructure/transport"]
         .into_iter()
@@ -50,7 +50,7 @@ async fn node(realm: &EphemeralRealm) -> Node {
 }
 
 /// Kills a random part of a node.
-fn kill(node: &Node, dice: &mut SeededRng) -> &'static str {
+fn kill(node: &Node, rng: &mut SeededRng) -> &'static str {
     let parts = node.infrastructure();
     let link = node.mesh().links().first().cloned();
     let supervisor = |handle: &macula_core::supervision::SupervisorHandle| {
@@ -58,7 +58,7 @@ fn kill(node: &Node, dice: &mut SeededRng) -> &'static str {
             cell.kill();
         }
     };
-    match dice.gen_range(6) {
+    match rng.gen_range(6) {
         0 => {
             if let Some(actor) = parts.endpoint.actor_ref() {
                 actor.kill();
@@ -109,10 +109,10 @@ async fn caller(echo: RemoteHandle<u64, u64>, load: Arc<Load>) -> Vec<Outcome> {
     while !load.over.load(Ordering::Relaxed) {
         let number = load.next.fetch_add(1, Ordering::Relaxed);
         let begin = TokioClock.now();
-        let echo = echo.timeout(WITHIN);
+        let echo = echo.timeout(TIMEOUT);
         let call = echo.call(&number);
         // A call that does not end in time counts as lost, and is no longer awaited.
-        if let Ok(answer) = tokio::time::timeout(WITHIN + GRACE, call).await {
+        if let Ok(answer) = tokio::time::timeout(TIMEOUT + GRACE, call).await {
             if answer.is_ok() {
                 load.answered.fetch_add(1, Ordering::Relaxed);
                 load.answer.notify_one();
@@ -127,51 +127,50 @@ async fn caller(echo: RemoteHandle<u64, u64>, load: Arc<Load>) -> Vec<Outcome> {
 }
 
 /// Kills one part after another, each after enough calls were answered, and waits until a call is
-/// answered again. Gives how long that took.
+/// answered again. Returns the recovery times.
 async fn killer(
     nodes: [&Node; 2],
     echo: RemoteHandle<u64, u64>,
     load: Arc<Load>,
 ) -> Vec<(&'static str, Duration)> {
-    let (mut dice, mut gaps) = (SeededRng::from_seed(7), Vec::new());
+    let (mut rng, mut gaps) = (SeededRng::from_seed(7), Vec::new());
     for _ in 0..KILLS {
         let next = load.answered.load(Ordering::Relaxed) + ANSWERS_BETWEEN_KILLS;
         while load.answered.load(Ordering::Relaxed) < next {
             load.answer.notified().await;
         }
         let [one, two] = nodes;
-        let victim = if dice.gen_bool(0.5) { one } else { two };
-        let what = kill(victim, &mut dice);
+        let victim = if rng.gen_bool(0.5) { one } else { two };
+        let part = kill(victim, &mut rng);
         let begin = TokioClock.now();
         let back = async {
             // No other caller uses this number.
-            while echo.timeout(WITHIN).call(&u64::MAX).await.is_err() {
+            while echo.timeout(TIMEOUT).call(&u64::MAX).await.is_err() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(BACK_WITHIN_MAX, back).await.unwrap();
-        gaps.push((what, TokioClock.now() - begin));
+        tokio::time::timeout(RECOVERY_MAX, back).await.unwrap();
+        gaps.push((part, TokioClock.now() - begin));
     }
     load.over.store(true, Ordering::Relaxed);
     gaps
 }
 
-/// Holds what has ended to what was promised. Gives how many were answered, and the errors of each
-/// kind.
-fn judge(
+/// Checks the guarantees of the ended calls. Returns the number of responses, and of the errors of each kind.
+fn check_outcomes(
     ended: &[Outcome],
-    asked: u64,
+    requested: u64,
     handled: &BTreeMap<u64, u32>,
 ) -> (u64, BTreeMap<&'static str, u32>) {
     let numbers: BTreeSet<u64> = ended.iter().map(|outcome| outcome.number).collect();
     assert_eq!(numbers.len(), ended.len(), "a call ended twice");
-    let lost: Vec<u64> = (0..asked).filter(|number| !numbers.contains(number)).collect();
-    assert!(lost.is_empty(), "calls that did not end within {WITHIN:?} and {GRACE:?}: {lost:?}");
+    let lost: Vec<u64> = (0..requested).filter(|number| !numbers.contains(number)).collect();
+    assert!(lost.is_empty(), "calls that did not end within {TIMEOUT:?} and {GRACE:?}: {lost:?}");
     let (mut answered, mut kinds) = (0, BTreeMap::new());
     for Outcome { number, answer, took } in ended {
         let times = handled.get(number).copied().unwrap_or(0);
         assert!(times <= 1, "question {number} was handled {times} times");
-        assert!(*took <= WITHIN + GRACE, "{number} ended after {took:?}");
+        assert!(*took <= TIMEOUT + GRACE, "{number} ended after {took:?}");
         match answer {
             Ok(answer) => {
                 assert_eq!((answer, times), (number, 1), "an answer to nothing that was handled");
@@ -199,8 +198,8 @@ async fn every_call_ends_once_during_continuous_kills() {
         number
     });
     let worker = worker.mailbox(Mailbox { capacity: 100_000, ..Mailbox::default() });
-    let clerk = two.spawn(worker).await.unwrap();
-    two.serve("workload/clerk", &clerk, Request).unwrap().keep();
+    let actor = two.spawn(worker).await.unwrap();
+    two.serve("workload/clerk", &actor, Request).unwrap().keep();
     let echo = one.remote(two.id()).handle::<u64, u64>("workload/clerk").wait_for_ready();
 
     let load = Arc::new(Load::default());
@@ -213,8 +212,8 @@ async fn every_call_ends_once_during_continuous_kills() {
     while let Some(outcomes) = callers.join_next().await {
         ended.extend(outcomes.unwrap());
     }
-    let asked = load.next.load(Ordering::Relaxed);
-    let (answered, kinds) = judge(&ended, asked, &handled.lock().unwrap());
+    let requested = load.next.load(Ordering::Relaxed);
+    let (answered, kinds) = check_outcomes(&ended, requested, &handled.lock().unwrap());
     let mut waits: Vec<Duration> = gaps.iter().map(|(_, gap)| *gap).collect();
     waits.sort_unstable();
     let median = waits[waits.len() / 2];
@@ -223,7 +222,7 @@ async fn every_call_ends_once_during_continuous_kills() {
         waits.last().unwrap()
     );
     println!("{gaps:?}");
-    assert!(median <= BACK_WITHIN, "service was back after {median:?} in the median");
+    assert!(median <= RECOVERY_MEDIAN_MAX, "service was back after {median:?} in the median");
     one.stop().await.unwrap();
     two.stop().await.unwrap();
 }

@@ -163,7 +163,7 @@ fn churn(size: Size, also: fn(&Node) -> Result<()>) -> Result<Vec<String>> {
 
 /// Waits for the new node, and does the work of a round. The first node stays, and owns every second round.
 async fn play(nodes: &[&Node], round: usize, each: usize) -> Result<()> {
-    realm::until_whole(nodes).await?;
+    realm::until_converged(nodes).await?;
     let stays = nodes.first().context("no node runs")?;
     let other = nodes.get(1 + round / 2 % TRANSIENT).context("too few nodes run")?;
     let (owner, user) = if round.is_multiple_of(2) { (other, stays) } else { (stays, other) };

@@ -12,7 +12,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 
 /// Time after which an example is killed, so that one that hangs fails its test.
-const HANGS_AFTER: Duration = Duration::from_mins(3);
+const HANG_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// The folder of the built examples, beside the `macula` command. They are built as part of the workspace, as
 /// `cargo test --workspace` has done: alone they would have other features, and all dependencies were built again.
@@ -35,16 +35,16 @@ fn run(name: &str) -> String {
     // Without backtraces, the output of an example fits into its pipes.
     example.env("RUST_BACKTRACE", "0");
     let mut child = example.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let end = TokioClock.now() + HANGS_AFTER;
+    let end = TokioClock.now() + HANG_TIMEOUT;
     while child.try_wait().unwrap().is_none() && TokioClock.now() < end {
         std::thread::sleep(Duration::from_millis(10));
     }
     child.kill().unwrap();
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{name} failed: {}\n{said}\n{complaint}", output.status);
-    said
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{name} failed: {}\n{stdout}\n{stderr}", output.status);
+    stdout
 }
 
 #[test]
@@ -54,17 +54,17 @@ fn hello() {
 
 #[test]
 fn supervise() {
-    let said = run("supervise");
-    assert!(said.contains("workload/pipeline/parser"), "{said}");
-    assert!(said.contains("panic: out of paper at "), "{said}");
-    assert!(said.contains("hung: unresponsive for 200ms"), "{said}");
+    let stdout = run("supervise");
+    assert!(stdout.contains("workload/pipeline/parser"), "{stdout}");
+    assert!(stdout.contains("panic: out of paper at "), "{stdout}");
+    assert!(stdout.contains("hung: unresponsive for 200ms"), "{stdout}");
 }
 
 #[test]
 fn policy() {
-    let said = run("policy");
-    assert!(said.contains("life number 4"), "{said}");
-    assert!(said.contains("policy:2:1") && said.contains("intensity"), "{said}");
+    let stdout = run("policy");
+    assert!(stdout.contains("life number 4"), "{stdout}");
+    assert!(stdout.contains("policy:2:1") && stdout.contains("intensity"), "{stdout}");
 }
 
 #[test]
@@ -74,11 +74,11 @@ fn registers() {
 
 #[test]
 fn remote_call() {
-    let said = run("remote_call");
-    assert!(said.contains("ada has 7 points"), "{said}");
-    assert!(said.contains("no response within 100ms"), "{said}");
-    assert!(said.contains("life 1 of scoreboard is down"), "{said}");
-    assert!(said.ends_with("after a restart: ada has 5 points\n"), "{said}");
+    let stdout = run("remote_call");
+    assert!(stdout.contains("ada has 7 points"), "{stdout}");
+    assert!(stdout.contains("no response within 100ms"), "{stdout}");
+    assert!(stdout.contains("life 1 of scoreboard is down"), "{stdout}");
+    assert!(stdout.ends_with("after a restart: ada has 5 points\n"), "{stdout}");
 }
 
 #[test]
@@ -98,42 +98,48 @@ fn matchmaking() {
 
 #[test]
 fn tenants() {
-    let said = run("tenants");
-    assert!(said.contains("each tenant is answered by its own server"), "{said}");
-    assert!(said.contains("blue here: NoSubscribers"), "{said}");
-    assert!(said.contains("refused to call: the node belongs to another realm"), "{said}");
-    assert!(said.contains("refused to call: denied by rule 2"), "{said}");
+    let stdout = run("tenants");
+    assert!(stdout.contains("each tenant is answered by its own server"), "{stdout}");
+    assert!(stdout.contains("blue here: NoSubscribers"), "{stdout}");
+    assert!(stdout.contains("refused to call: the node belongs to another realm"), "{stdout}");
+    assert!(stdout.contains("refused to call: denied by rule 2"), "{stdout}");
 }
 
 #[test]
 fn chat() {
-    let said = run("chat");
-    assert!(said.contains("the moderator hears chat.garden: it rains"), "{said}");
-    assert!(said.contains("a late guest hears chat.garden: it rains"), "{said}");
-    assert!(said.ends_with("copies were delivered, none was lost\n"), "{said}");
+    let stdout = run("chat");
+    assert!(stdout.contains("the moderator hears chat.garden: it rains"), "{stdout}");
+    assert!(stdout.contains("a late guest hears chat.garden: it rains"), "{stdout}");
+    assert!(stdout.ends_with("copies were delivered, none was lost\n"), "{stdout}");
 }
 
 #[test]
 fn pinning() {
-    let said = run("pinning");
-    assert!(said.contains("a friend is answered: 42"), "{said}");
-    assert!(said.contains("a stranger is not: "), "{said}");
+    let stdout = run("pinning");
+    assert!(stdout.contains("a friend is answered: 42"), "{stdout}");
+    assert!(stdout.contains("a stranger is not: "), "{stdout}");
 }
 
 #[test]
 fn coordinator() {
-    let said = run("coordinator");
-    assert!(said.starts_with("20 jobs, "), "{said}");
-    let coordinators: u32 =
-        said.trim_end().trim_start_matches("20 jobs, ").split(' ').next().unwrap().parse().unwrap();
-    assert!(coordinators >= 2, "{said}");
+    let stdout = run("coordinator");
+    assert!(stdout.starts_with("20 jobs, "), "{stdout}");
+    let coordinators: u32 = stdout
+        .trim_end()
+        .trim_start_matches("20 jobs, ")
+        .split(' ')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap();
+    assert!(coordinators >= 2, "{stdout}");
 }
 
 #[test]
 fn lock() {
-    let said = run("lock");
-    assert!(said.starts_with("18 changes by turns; then: token "), "{said}");
-    assert!(said.contains(" is stale: "), "{said}");
+    let stdout = run("lock");
+    assert!(stdout.starts_with("18 changes by turns; then: token "), "{stdout}");
+    assert!(stdout.contains(" is stale: "), "{stdout}");
 }
 
 #[test]
@@ -143,19 +149,19 @@ fn configuration() {
 
 #[test]
 fn scoreboard() {
-    let said = run("scoreboard");
-    assert!(said.starts_with("2 of 3 have it while one is cut off\n"), "{said}");
-    assert!(said.ends_with("on all nodes, and no point is lost\n"), "{said}");
+    let stdout = run("scoreboard");
+    assert!(stdout.starts_with("2 of 3 have it while one is cut off\n"), "{stdout}");
+    assert!(stdout.ends_with("on all nodes, and no point is lost\n"), "{stdout}");
 }
 
 #[test]
 fn cart() {
-    let said = run("cart");
-    assert_eq!(said, "the cart has 3 jam, 1 milk, 1 tea\nit was paid for, and has 5 tea again\n");
+    let stdout = run("cart");
+    assert_eq!(stdout, "the cart has 3 jam, 1 milk, 1 tea\nit was paid for, and has 5 tea again\n");
 }
 
 #[test]
 fn presence() {
-    let said = run("presence");
-    assert_eq!(said, "in the lobby: ada ben dan eve\nwithout that node: ben dan\n");
+    let stdout = run("presence");
+    assert_eq!(stdout, "in the lobby: ada ben dan eve\nwithout that node: ben dan\n");
 }

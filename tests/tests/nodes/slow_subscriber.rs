@@ -104,7 +104,7 @@ async fn read_all(mut quick: Subscription, slow: &Subscription, count: u64) -> V
     for number in 1..=count {
         match WAIT.run("a message arrives", quick.next()).await {
             Some(Event::Message(message)) => assert_eq!(message.payload.len(), LEN),
-            other => panic!("the quick one is told {other:?}"),
+            other => panic!("the fast subscriber received {other:?}"),
         }
         assert!(slow.len() <= QUEUE_LEN);
         if number % (count / 5) == 0 {
@@ -121,9 +121,9 @@ fn growth(sizes: &[u64]) -> Option<u64> {
 
 /// Checks that an at-least-once publisher is told that the queue is full, and can go on once it has
 /// capacity.
-async fn promises_wait(one: &Node, mut slow: Subscription) {
+async fn check_backpressure(one: &Node, mut slow: Subscription) {
     has_subscribers(one, 1).await;
-    let (payload, promised) = (Bytes::from(vec![7; LEN]), PublishOptions::at_least_once());
+    let (payload, at_least_once) = (Bytes::from(vec![7; LEN]), PublishOptions::at_least_once());
     let mut accepted = 0_u64;
     let full = async {
         loop {
@@ -131,7 +131,7 @@ async fn promises_wait(one: &Node, mut slow: Subscription) {
                 .mesh()
                 .pubsub()
                 .send_bytes(&topic(), payload.clone())
-                .options(promised)
+                .options(at_least_once)
                 .try_send()
                 .unwrap()
             {
@@ -149,14 +149,14 @@ async fn promises_wait(one: &Node, mut slow: Subscription) {
     while got < accepted {
         match WAIT.run("a message arrives", slow.next()).await {
             Some(Event::Message(message)) => {
-                got += u64::from(message.qos == promised.qos);
+                got += u64::from(message.qos == at_least_once.qos);
             }
             Some(Event::Gap(gap)) => assert_eq!(gap.topic, topic()),
-            other => panic!("it is told {other:?}"),
+            other => panic!("the slow subscriber received {other:?}"),
         }
     }
     let topic = topic();
-    let again = one.mesh().pubsub().send_bytes(&topic, payload).options(promised).outcome();
+    let again = one.mesh().pubsub().send_bytes(&topic, payload).options(at_least_once).outcome();
     let again = WAIT.run("the message is accepted", again).await;
     assert_eq!(again, Ok(PublishOutcome::Accepted { subscribers: 1 }));
 }
@@ -166,8 +166,9 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
     if macula_tests::process::ran_alone() {
         return;
     }
-    let told = std::env::var("MACULA_SLOW_MESSAGES").ok().and_then(|text| text.trim().parse().ok());
-    let count: u64 = told.unwrap_or(MESSAGES);
+    let configured =
+        std::env::var("MACULA_SLOW_MESSAGES").ok().and_then(|text| text.trim().parse().ok());
+    let count: u64 = configured.unwrap_or(MESSAGES);
     let realm = EphemeralRealm::new().unwrap();
     let one = start_node(&realm, Config::default()).await;
     let two = start_node(&realm, config_with_seed(&one)).await;
@@ -204,7 +205,7 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
     assert!(slowed >= count - u64::try_from(QUEUE_LEN).unwrap(), "{report:?}");
     assert_eq!(report.delivered + slowed, all, "{report:?}");
     has_subscribers(&one, 1).await;
-    promises_wait(&one, slow).await;
+    check_backpressure(&one, slow).await;
     match grown {
         Some(grown) => {
             assert!(grown <= GROWTH_MAX_KIB, "{grown} KiB more: {sizes:?}");
@@ -215,7 +216,7 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
             assert!(kept > GROWTH_MAX_KIB, "{} messages take {kept} KiB", hoard.len());
         }
         None => {
-            print_uncaptured("this system does not say what is in memory: that part is left out")
+            print_uncaptured("this system reports no resident memory, so that check is left out");
         }
     }
     for node in [one, two, three] {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::browser::Browser;
-use super::{Folders, HANGS, Polling, Running, http, macula, text};
+use super::{Folders, HANG_TIMEOUT, Polling, Running, http, macula, text};
 
 const TENANTS: usize = 8;
 const MATCHES: usize = 2_000;
@@ -44,24 +44,25 @@ fn until<T>(goal: &str, mut find: impl FnMut() -> Option<T>) -> T {
     Polling::DEFAULT.until(goal, || find().ok_or("not reached"))
 }
 
-/// Front doors of the servers, as a load balancer knows them.
+/// HTTP frontends of the servers, as a load balancer knows them.
 #[derive(Default)]
 struct LoadBalancer {
-    doors: Mutex<BTreeMap<String, String>>,
+    addresses: Mutex<BTreeMap<String, String>>,
     requests: AtomicUsize,
-    /// Errors with which doors have responded.
+    /// Errors with which frontends have responded.
     errors: Mutex<Vec<String>>,
 }
 
 impl LoadBalancer {
-    /// Sends a request to one door after the other, until one replies.
+    /// Sends a request to one frontend after the other, until one replies.
     fn request(&self, path: &str, body: Option<Value>) -> Value {
         let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
         Polling::DEFAULT.until(path, || {
-            let doors: Vec<_> = self.doors.lock().unwrap().values().cloned().collect();
-            let door = &doors[self.requests.fetch_add(1, Ordering::Relaxed) % doors.len()];
+            let frontends: Vec<_> = self.addresses.lock().unwrap().values().cloned().collect();
+            let frontend =
+                &frontends[self.requests.fetch_add(1, Ordering::Relaxed) % frontends.len()];
             let response =
-                http::ask(door, method, path, &[("content-type", "application/json")], &body);
+                http::ask(frontend, method, path, &[("content-type", "application/json")], &body);
             if ![0, 200].contains(&response.status) {
                 self.errors.lock().unwrap().push(response.body.clone());
             }
@@ -88,16 +89,17 @@ impl LoadBalancer {
 }
 
 /// Plays the matches of a tenant, and checks them at the end. Every fourth is played to its end, and the others time out.
-fn play(doors: &LoadBalancer, tenant: &str, played: &AtomicUsize, may_stop: &AtomicBool) {
+fn play(frontends: &LoadBalancer, tenant: &str, played: &AtomicUsize, may_stop: &AtomicBool) {
     let mut matches = Vec::new();
     while matches.len() < MATCHES / TENANTS || !may_stop.load(Ordering::Relaxed) {
         let number = matches.len();
         let players = [format!("a{}", number % 3), format!("b{}", number % 5)];
-        let path = doors.begin(tenant, number, &players);
+        let path = frontends.begin(tenant, number, &players);
         let turns = 0..if number % 4 == 0 { 4 } else { 1 };
-        let moves = turns.take_while(|turn| doors.take(&path, &players[turn % 2], *turn)).count();
+        let moves =
+            turns.take_while(|turn| frontends.take(&path, &players[turn % 2], *turn)).count();
         assert_eq!(
-            doors.request(&path, None)["moves"],
+            frontends.request(&path, None)["moves"],
             json!(vec![3; moves]),
             "a stale read of {path}"
         );
@@ -111,23 +113,23 @@ fn play(doors: &LoadBalancer, tenant: &str, played: &AtomicUsize, may_stop: &Ato
     matches.iter().for_each(|(.., winner)| *wins.entry(winner).or_default() += 1);
     // Only timers wake the matches meanwhile.
     Polling::DEFAULT.interval_ms(500).until("the leaderboard is exact", || {
-        let board = doors.request(&format!("/{tenant}/board"), None);
+        let board = frontends.request(&format!("/{tenant}/board"), None);
         if board == json!(wins) { Ok(()) } else { Err(board) }
     });
     for (path, moves, winner) in &matches {
-        let game = doors.request(path, None);
+        let game = frontends.request(path, None);
         assert_eq!(
             (&game["moves"], &game["winner"]),
             (&json!(vec![3; *moves]), &json!(winner)),
             "{path}"
         );
     }
-    assert_eq!(doors.request(&format!("/{tenant}/board"), None), json!(wins));
+    assert_eq!(frontends.request(&format!("/{tenant}/board"), None), json!(wins));
 }
 
 struct ArenaServers<'a> {
     folders: &'a Folders,
-    doors: &'a LoadBalancer,
+    frontends: &'a LoadBalancer,
     running: BTreeMap<String, Running>,
 }
 
@@ -151,8 +153,8 @@ impl ArenaServers<'_> {
         let mut server = Running::run(command, String::new());
         let line =
             BufReader::new(server.process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-        self.doors
-            .doors
+        self.frontends
+            .addresses
             .lock()
             .unwrap()
             .insert(name.to_owned(), line.rsplit('/').next().unwrap().to_owned());
@@ -160,7 +162,7 @@ impl ArenaServers<'_> {
     }
 
     fn remove(&mut self, name: &str) -> Running {
-        self.doors.doors.lock().unwrap().remove(name);
+        self.frontends.addresses.lock().unwrap().remove(name);
         self.running.remove(name).unwrap()
     }
 
@@ -191,16 +193,16 @@ impl ArenaServers<'_> {
     /// Pauses the owner of a match until another node has changed the match. The old owner must not answer from memory.
     fn pause_owner(&self) {
         let players = ["ada".to_owned(), "ben".to_owned()];
-        let path = self.doors.begin("pause", 0, &players);
+        let path = self.frontends.begin("pause", 0, &players);
         let any = self.running.keys().next().unwrap();
         let owner =
             until("an owner", || self.command(any, &["entity", "where", "match", "pause/0"]));
         let name = owner["node_name"].as_str().unwrap();
-        let door = self.doors.doors.lock().unwrap().remove(name).unwrap();
+        let frontend = self.frontends.addresses.lock().unwrap().remove(name).unwrap();
         self.running[name].signal("STOP");
-        let moves = usize::from(self.doors.take(&path, "ada", 0));
+        let moves = usize::from(self.frontends.take(&path, "ada", 0));
         let read = std::thread::scope(|scope| {
-            let read = scope.spawn(|| http::ask(&door, "GET", &path, &[], ""));
+            let read = scope.spawn(|| http::ask(&frontend, "GET", &path, &[], ""));
             std::thread::sleep(Duration::from_millis(200));
             self.running[name].signal("CONT");
             read.join().unwrap()
@@ -210,7 +212,7 @@ impl ArenaServers<'_> {
             "a stale read: {}",
             read.body
         );
-        self.doors.doors.lock().unwrap().insert(name.to_owned(), door);
+        self.frontends.addresses.lock().unwrap().insert(name.to_owned(), frontend);
     }
 }
 
@@ -226,9 +228,11 @@ impl Drop for StopsPlayers<'_> {
 #[test]
 fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
     LazyLock::force(&ARENA);
-    let (folders, doors) = (Folders::lasting("arena", 3 * HANGS), LoadBalancer::default());
+    let (folders, frontends) =
+        (Folders::lasting("arena", 3 * HANG_TIMEOUT), LoadBalancer::default());
     folders.init("realm", None);
-    let mut servers = ArenaServers { folders: &folders, doors: &doors, running: BTreeMap::new() };
+    let mut servers =
+        ArenaServers { folders: &folders, frontends: &frontends, running: BTreeMap::new() };
     ["a", "b", "c"].into_iter().for_each(|name| servers.start(name, "old", 3));
     servers.balanced(3);
     let (played, may_stop) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -241,8 +245,8 @@ fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
     std::thread::scope(|scope| {
         let _stops = StopsPlayers(&may_stop);
         for tenant in 0..TENANTS {
-            let (doors, played, may_stop) = (&doors, &played, &may_stop);
-            scope.spawn(move || play(doors, &format!("tenant{tenant}"), played, may_stop));
+            let (frontends, played, may_stop) = (&frontends, &played, &may_stop);
+            scope.spawn(move || play(frontends, &format!("tenant{tenant}"), played, may_stop));
         }
         play_on();
         servers.start("d", "old", 3);
@@ -258,7 +262,7 @@ fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
         }
         servers.balanced(3);
         assert_eq!(
-            *doors.errors.lock().unwrap(),
+            *frontends.errors.lock().unwrap(),
             Vec::<String>::new(),
             "planned moves have failed calls"
         );
@@ -277,12 +281,14 @@ fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
 #[test]
 fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     LazyLock::force(&ARENA);
-    let (folders, doors) = (Folders::new("arena-browser"), LoadBalancer::default());
+    let (folders, frontends) = (Folders::new("arena-browser"), LoadBalancer::default());
     let browser = Browser::start(&folders.path);
     folders.init("realm", None);
-    let mut servers = ArenaServers { folders: &folders, doors: &doors, running: BTreeMap::new() };
+    let mut servers =
+        ArenaServers { folders: &folders, frontends: &frontends, running: BTreeMap::new() };
     servers.start("realm", "1", 0);
-    let page = json!({ "url": format!("http://{}/", doors.doors.lock().unwrap()["realm"]) });
+    let page =
+        json!({ "url": format!("http://{}/", frontends.addresses.lock().unwrap()["realm"]) });
     let tabs = ["ada", "ben"].map(|player| {
         let tab = json!({ "handle": browser.command("window/new", &json!({}))["handle"] });
         browser.command("window", &tab);
@@ -314,5 +320,5 @@ fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     browser.until("document.querySelector('#shards')?.innerText.includes('match\\tb\\t64')");
     browser.until("document.querySelector('#moves').innerText.includes('realm → b')");
     browser.picture("entities");
-    assert_eq!(browser.complaints(), Vec::<String>::new());
+    assert_eq!(browser.errors(), Vec::<String>::new());
 }

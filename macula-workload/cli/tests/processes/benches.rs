@@ -137,8 +137,8 @@ fn bench_kv_reports_all_figures_and_disk() {
     let folder = Folders::new("bench");
     let place = folder.path.to_str().unwrap();
     let output = run(&["bench", "kv", "--json", "--scale", "1000", "--dir", place]);
-    let said = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(0), "{said}");
+    let printed = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(0), "{printed}");
     let suite: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(suite["suite"], "kv");
     assert!(suite["disk"].as_str().unwrap().contains(" on "), "{suite}");

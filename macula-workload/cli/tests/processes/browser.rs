@@ -97,7 +97,7 @@ impl Browser {
     }
 
     /// Returns the errors that the page has logged since the last call.
-    pub(super) fn complaints(&self) -> Vec<String> {
+    pub(super) fn errors(&self) -> Vec<String> {
         let log = self.command("se/log", &json!({ "type": "browser" }));
         let entries = log.as_array().unwrap().iter().filter(|entry| entry["level"] == "SEVERE");
         entries.map(|entry| entry["message"].to_string()).collect()

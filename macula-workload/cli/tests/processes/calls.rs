@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Folders, Running, answered, macula, text, told};
+use super::{Folders, Running, assert_echo, macula, text, told};
 
 #[test]
 fn nodes_answer_calls_of_same_realm_and_refuse_other_realm() {
@@ -18,16 +18,16 @@ fn nodes_answer_calls_of_same_realm_and_refuse_other_realm() {
     assert_eq!(twin.status.code(), Some(2));
     assert!(text(&twin.stderr).contains("another process"), "{}", text(&twin.stderr));
 
-    let question = json!({ "text": "h\u{e9}", "numbers": [1, -2, 2.5, null, true] });
-    answered(&folders.ping("guest", &b, &question.to_string()), &b, &question);
-    answered(&folders.ping("guest", &a, "7"), &a, &json!(7));
+    let request = json!({ "text": "h\u{e9}", "numbers": [1, -2, 2.5, null, true] });
+    assert_echo(&folders.ping("guest", &b, &request.to_string()), &b, &request);
+    assert_echo(&folders.ping("guest", &a, "7"), &a, &json!(7));
 
     let refused = folders.ping("stranger", &b, "7");
     assert_eq!(refused.status.code(), Some(1));
     assert!(refused.stdout.is_empty());
     assert!(text(&refused.stderr).contains("refused"), "{}", text(&refused.stderr));
     // The other side does not know of it, and goes on.
-    answered(&folders.ping("guest", &b, "8"), &b, &json!(8));
+    assert_echo(&folders.ping("guest", &b, "8"), &b, &json!(8));
     a.stop();
     b.signal("TERM");
     b.says("node stopped");
@@ -82,25 +82,25 @@ fn rpc_calls_are_answered_and_forbidden_calls_are_refused_and_audited() {
     assert_eq!(refused.status.code(), Some(1));
     assert!(text(&refused.stderr).contains("denied by rule 1"), "{}", text(&refused.stderr));
     let audit = told(&["audit", "--config", &config("b"), "--json"]);
-    let put_down = audit["refused"].as_array().unwrap().iter().any(|entry| {
+    let is_audited = audit["refused"].as_array().unwrap().iter().any(|entry| {
         entry["node"] == json!(d)
             && entry["action"] == "call"
             && entry["name"] == "node/ping"
             && entry["why"] == "denied by rule 1"
     });
-    assert!(put_down, "{audit}");
+    assert!(is_audited, "{audit}");
     let shown = macula(&["audit", "--config", &config("b")]).output().unwrap();
     let shown = text(&shown.stdout);
     assert!(shown.contains("refused request") && shown.contains("\nTIME "), "{shown}");
 
-    let asked = |procedure: &str| {
+    let call_procedure = |procedure: &str| {
         macula(&["rpc", "call", procedure, "1", "--config", &config("c")]).output().unwrap()
     };
-    let wrong = asked("node..ping");
+    let wrong = call_procedure("node..ping");
     assert_eq!(wrong.status.code(), Some(2));
     assert!(text(&wrong.stderr).contains("invalid procedure name"), "{}", text(&wrong.stderr));
-    let nobody = asked("nobody.there");
-    assert!(text(&nobody.stderr).contains("no node provides"), "{}", text(&nobody.stderr));
+    let missing = call_procedure("nobody.there");
+    assert!(text(&missing.stderr).contains("no node provides"), "{}", text(&missing.stderr));
     [a, b, c].into_iter().for_each(Running::stop);
 }
 
@@ -115,14 +115,14 @@ fn call_reports_reason_when_request_is_invalid_or_node_has_no_address() {
             macula(&["call"]).args(arguments).args(["--config", &config]).output().unwrap();
         (output.status.code(), text(&output.stderr))
     };
-    let (code, said) = call(&[&other, "node/ping", "1"]);
+    let (code, printed) = call(&[&other, "node/ping", "1"]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("no address of the node is known"), "{said}");
-    let (code, said) = call(&[&node, "node/ping", "1"]);
+    assert!(printed.contains("no address of the node is known"), "{printed}");
+    let (code, printed) = call(&[&node, "node/ping", "1"]);
     assert_eq!(code, Some(2));
-    assert!(said.contains("belongs to the called node"), "{said}");
-    let (code, said) = call(&[&other, "node/ping", "{"]);
+    assert!(printed.contains("belongs to the called node"), "{printed}");
+    let (code, printed) = call(&[&other, "node/ping", "{"]);
     assert_eq!(code, Some(2));
-    assert!(said.contains("not valid JSON"), "{said}");
+    assert!(printed.contains("not valid JSON"), "{printed}");
     assert_eq!(call(&["ada", "node/ping", "1"]).0, Some(2));
 }

@@ -89,9 +89,9 @@ fn init_with_join_writes_valid_configuration_with_address_of_other_node() {
         let output = run(&["run", "--check", "--config", &file]);
         assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     }
-    let stranger = run(&["init", &folder.at("third"), "--join", &second]);
-    assert_eq!(stranger.status.code(), Some(1), "the second folder has no key of the realm");
-    assert!(text(&stranger.stderr).contains("realm.key"), "{}", text(&stranger.stderr));
+    let foreign_node = run(&["init", &folder.at("third"), "--join", &second]);
+    assert_eq!(foreign_node.status.code(), Some(1), "the second folder has no key of the realm");
+    assert!(text(&foreign_node.stderr).contains("realm.key"), "{}", text(&foreign_node.stderr));
 }
 
 #[test]
@@ -129,8 +129,9 @@ fn revoke_keeps_earlier_revocations() {
             told(&["init", &place, "--join", &home, "--json"]);
         }
         let file = format!("{place}/node.pem");
-        let said = told(&["identity", "revoke", "--dir", &home, "--certificate", &file, "--json"]);
-        assert_eq!(said["revoked"], revoked, "{said}");
+        let printed =
+            told(&["identity", "revoke", "--dir", &home, "--certificate", &file, "--json"]);
+        assert_eq!(printed["revoked"], revoked, "{printed}");
     }
     let other = folder.at("other");
     let realm = told(&["identity", "show", "--dir", &home, "--json"])["realm"].clone();
@@ -182,8 +183,8 @@ fn revoke_covers_all_certificates_ever_issued_to_node() {
         told(&["identity", "rotate", "--dir", &away, "--realm-dir", &home, "--json"]);
     }
     let revoke = ["identity", "revoke", "--dir", &home, "--node", node.as_str().unwrap(), "--json"];
-    let said = told(&revoke);
-    assert_eq!((said["serials"].as_array().unwrap().len(), &said["revoked"]), (3, &3.into()));
+    let printed = told(&revoke);
+    assert_eq!((printed["serials"].as_array().unwrap().len(), &printed["revoked"]), (3, &3.into()));
     let again = told(&revoke);
     assert_eq!((again["serials"].as_array().unwrap().len(), &again["revoked"]), (0, &3.into()));
 }
@@ -194,36 +195,36 @@ fn run_check_refuses_damaged_identity_files() {
     let home = folder.at("home");
     told(&["init", &home, "--json"]);
     let config = folder.at("home/macula.toml");
-    let said = |what: &str| {
+    let printed = |what: &str| {
         let output = run(&["run", "--check", "--config", &config]);
         assert_eq!(output.status.code(), Some(2), "{what}");
-        let said = text(&output.stderr);
-        assert!(said.contains(what), "{said}");
-        said
+        let printed = text(&output.stderr);
+        assert!(printed.contains(what), "{printed}");
+        printed
     };
     let good = std::fs::read(folder.path.join("home/node.pem")).unwrap();
     std::fs::write(folder.path.join("home/node.pem"), &good[..300]).unwrap();
-    said("certificates are complete");
+    printed("certificates are complete");
     std::fs::remove_file(folder.path.join("home/node.pem")).unwrap();
-    let missing = said("cannot open it");
+    let missing = printed("cannot open it");
     assert_eq!(missing.matches("No such file").count(), 1, "said again and again: {missing}");
     std::fs::write(folder.path.join("home/node.pem"), &good).unwrap();
     for bad in ["", "garbage", "-----BEGIN X509 CRL-----\nMIIB"] {
         std::fs::write(folder.path.join("home/revoked.pem"), bad).unwrap();
-        said("revocation list");
+        printed("revocation list");
     }
     std::fs::remove_file(folder.path.join("home/revoked.pem")).unwrap();
     std::os::unix::fs::symlink("nowhere", folder.path.join("home/revoked.pem")).unwrap();
-    said("revoked.pem");
+    printed("revoked.pem");
 }
 
 #[test]
 fn demo_recovers_from_all_faults_and_exits_with_0() {
     let output = run(&["demo", "--json", "--seed", "7"]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-    let told = lines(&output.stdout);
-    assert!(told.iter().filter(|line| line["type"] == "fault").count() >= 5);
-    let verdict = told.last().unwrap();
+    let events = lines(&output.stdout);
+    assert!(events.iter().filter(|line| line["type"] == "fault").count() >= 5);
+    let verdict = events.last().unwrap();
     assert_eq!(verdict["type"], "verdict");
     assert_eq!(verdict["ok"], true);
     assert!(verdict["failures"].as_u64().unwrap() >= 5, "{verdict}");
@@ -231,20 +232,20 @@ fn demo_recovers_from_all_faults_and_exits_with_0() {
     let kinds: Vec<&str> =
         verdict["kinds"].as_array().unwrap().iter().map(|kind| kind.as_str().unwrap()).collect();
     assert_eq!(kinds, ["error", "hung", "killed", "meltdown", "panic"]);
-    let scores = told.iter().find(|line| line["type"] == "scores").unwrap();
+    let scores = events.iter().find(|line| line["type"] == "scores").unwrap();
     for node in 0..3 {
         let rows = scores["scores"].as_array().unwrap().iter();
         let won: u64 = rows.map(|row| row["found"][node].as_u64().unwrap()).sum();
         assert_eq!(won, 40, "each round has one winner, on each node");
     }
-    let matchmakers: Vec<(&str, u64)> = told
+    let matchmakers: Vec<(&str, u64)> = events
         .iter()
         .filter(|line| line["type"] == "matchmaker")
         .map(|line| (line["node"].as_str().unwrap(), line["token"].as_u64().unwrap()))
         .collect();
     let [(first, before), (second, after)] = matchmakers[..] else { panic!("{matchmakers:?}") };
     assert!(first == "rooms" && second != first && after > before, "{matchmakers:?}");
-    let duel: Vec<_> = told.iter().filter(|line| line["type"] == "match").collect();
+    let duel: Vec<_> = events.iter().filter(|line| line["type"] == "match").collect();
     assert_eq!([&duel[0]["node"], &duel[3]["node"]], ["rooms", "scores"]);
     assert_eq!(duel[3]["moves"].to_string(), r#"["e4","e5","Nf3","Nc6"]"#);
 }
@@ -347,7 +348,7 @@ fn invalid_standard_input_is_refused_before_node_is_queried() {
     let text_max = 1 << 20;
     let long = vec![b'a'; text_max + 1];
     // Messages are text, and values may be anything.
-    for (said, why, all) in [
+    for (printed, reason, all) in [
         (vec![b'a', 0xff], "UTF-8", &[["pub", "a.b"].as_slice()][..]),
         (long, "1048576 bytes", &[&["pub", "a.b"], &["kv", "put", "a"]]),
         (Vec::new(), "there is no value", &[&["kv", "put", "a"]]),
@@ -358,11 +359,11 @@ fn invalid_standard_input_is_refused_before_node_is_queried() {
             let mut child = macula.spawn().unwrap();
             let mut stdin = child.stdin.take().unwrap();
             // The process may stop reading early.
-            drop(stdin.write_all(&said));
+            drop(stdin.write_all(&printed));
             drop(stdin);
             let output = child.wait_with_output().unwrap();
             assert_eq!(output.status.code(), Some(2), "{arguments:?}");
-            assert!(text(&output.stderr).contains(why), "{}", text(&output.stderr));
+            assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
         }
     }
 }

@@ -17,17 +17,17 @@ use super::endpoint::Endpoint;
 use super::{Folders, Running, macula, run, text, told, until_done, until_failed};
 
 /// Runs a command with something on its standard input.
-fn fed(folders: &Folders, at: &str, words: &[&str], said: &[u8]) -> Output {
+fn fed(folders: &Folders, at: &str, words: &[&str], printed: &[u8]) -> Output {
     let mut command = macula(words);
     command.args(["--config", &folders.configuration(at)]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     // The process may end before it has read all input.
-    drop(child.stdin.take().unwrap().write_all(said));
+    drop(child.stdin.take().unwrap().write_all(printed));
     child.wait_with_output().unwrap()
 }
 
-/// Makes the folder of a node as a user does, and gives the id of the node.
+/// Makes the folder of a node as a user does, and returns the id of the node.
 fn init(folders: &Folders, name: &str, flags: &[&str]) -> String {
     let made = told(&[&["init", &folders.at(name), "--json"], flags].concat());
     made.get("node").and_then(Value::as_str).unwrap().to_owned()
@@ -62,8 +62,8 @@ fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     // A removed voter stays removed. It is named by its node name, and by a prefix of its id.
     let forbidden = run(&folders, "c", &["raft", "remove-voter", "b"]);
     assert_eq!(forbidden.status.code(), Some(1), "{}", text(&forbidden.stdout));
-    let why = "the realm reserves this for nodes with the role \"operator\"";
-    assert!(text(&forbidden.stderr).contains(why), "{}", text(&forbidden.stderr));
+    let reason = "the realm reserves this for nodes with the role \"operator\"";
+    assert!(text(&forbidden.stderr).contains(reason), "{}", text(&forbidden.stderr));
     until_done(&folders, "a", &["raft", "remove-voter", "b"]);
     second.says("this voter was removed from its cluster");
     until_failed(&folders, "b", &["status"], "was removed from its cluster");
@@ -76,9 +76,9 @@ fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     assert_eq!(voters(), ["a"]);
     until_done(&folders, "a", &["raft", "add-voter", b.get(..12).unwrap()]);
     assert_eq!(voters().len(), 2);
-    let nobody = run(&folders, "a", &["raft", "add-voter", "nobody"]);
-    assert_eq!(nobody.status.code(), Some(2), "{}", text(&nobody.stdout));
-    assert!(text(&nobody.stderr).contains("macula peers"), "{}", text(&nobody.stderr));
+    let missing = run(&folders, "a", &["raft", "add-voter", "nobody"]);
+    assert_eq!(missing.status.code(), Some(2), "{}", text(&missing.stdout));
+    assert!(text(&missing.stderr).contains("macula peers"), "{}", text(&missing.stderr));
     [third, second, first].into_iter().for_each(Running::stop);
 }
 
@@ -171,9 +171,9 @@ fn watch_and_sub_continue_after_restart_of_node() {
         let mut command = macula(words);
         command.args(["--config", &folders.configuration("a")]);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let said = BufReader::new(child.stderr.take().unwrap()).lines();
-        let heard = BufReader::new(child.stdout.take().unwrap()).lines();
-        (child, heard.map(Result::unwrap), said.map(Result::unwrap))
+        let printed = BufReader::new(child.stderr.take().unwrap()).lines();
+        let received = BufReader::new(child.stdout.take().unwrap()).lines();
+        (child, received.map(Result::unwrap), printed.map(Result::unwrap))
     };
     let (mut watch, mut events, mut watch_said) = follow(&["kv", "watch", "k/", "--count", "3"]);
     let (mut sub, mut messages, mut sub_said) = follow(&["sub", "-t", "home.**", "-C", "2"]);
@@ -194,8 +194,8 @@ fn watch_and_sub_continue_after_restart_of_node() {
     let (first, mut events) = early.join().unwrap();
     assert!(first.unwrap().contains("put k/early"));
     node.stop();
-    for said in [&mut watch_said, &mut sub_said] {
-        let line = said.next().unwrap();
+    for printed in [&mut watch_said, &mut sub_said] {
+        let line = printed.next().unwrap();
         assert!(line.contains("waiting for its restart"), "{line}");
     }
     let node = start(&folders, "a", &a);

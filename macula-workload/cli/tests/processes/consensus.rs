@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Folders, HANGS, Running, run, text, told, until_done};
+use super::{Folders, HANG_TIMEOUT, Running, run, text, told, until_done};
 
 /// Default number of times that all voters are killed.
 const ROUNDS: u32 = 3;
@@ -24,7 +24,7 @@ const WRITES: usize = 20;
 const WRITERS: usize = 6;
 
 /// Maximum wait for an acknowledged write.
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts the nodes, of which the first is known to the others.
 pub(super) fn start(folders: &Folders, ids: &[String; 3]) -> [Running; 3] {
@@ -51,7 +51,7 @@ fn write(
     named: &str,
     through: &str,
     stops: &AtomicBool,
-    told: &SyncSender<Pair>,
+    sender: &SyncSender<Pair>,
 ) {
     for number in 0.. {
         if stops.load(Ordering::Relaxed) {
@@ -59,13 +59,13 @@ fn write(
         }
         let (key, value) = (format!("{named}/{number}"), format!("value {number}"));
         let is_done = run(folders, through, &["kv", "put", &key, &value]).status.success();
-        if is_done && told.send((key, value)).is_err() {
+        if is_done && sender.send((key, value)).is_err() {
             return;
         }
     }
 }
 
-/// All keys and what they have, page by page.
+/// Returns all keys and values, read page by page.
 fn all_of(folders: &Folders, through: &str) -> BTreeMap<String, String> {
     let (mut all, mut from) = (BTreeMap::new(), String::new());
     loop {
@@ -85,15 +85,15 @@ fn all_of(folders: &Folders, through: &str) -> BTreeMap<String, String> {
 /// Kills all nodes while many clients write. Returns the acknowledged values.
 fn kill_in_mid_load(folders: &Folders, nodes: &[Running], round: u32) -> Vec<Pair> {
     let stops = AtomicBool::new(false);
-    let (told, acknowledged) = sync_channel(WRITERS);
+    let (sender, acknowledged) = sync_channel(WRITERS);
     std::thread::scope(|scope| {
         for (writer, through) in (0..WRITERS).zip(["a", "b", "c"].into_iter().cycle()) {
-            let (told, stops) = (told.clone(), &stops);
+            let (sender, stops) = (sender.clone(), &stops);
             let named = format!("{round}/{writer}");
-            scope.spawn(move || write(folders, &named, through, stops, &told));
+            scope.spawn(move || write(folders, &named, through, stops, &sender));
         }
-        drop(told);
-        let pairs = (0..WRITES).map(|_| acknowledged.recv_timeout(WITHIN));
+        drop(sender);
+        let pairs = (0..WRITES).map(|_| acknowledged.recv_timeout(TIMEOUT));
         let pairs: Result<Vec<Pair>, _> = pairs.collect();
         nodes.iter().for_each(|node| node.signal("KILL"));
         stops.store(true, Ordering::Relaxed);
@@ -108,7 +108,7 @@ fn kill_in_mid_load(folders: &Folders, nodes: &[Running], round: u32) -> Vec<Pai
 fn acknowledged_writes_survive_kill_of_all_voters() {
     let rounds = std::env::var("MACULA_POWER_ROUNDS").ok().and_then(|text| text.parse().ok());
     let rounds: u32 = rounds.unwrap_or(ROUNDS);
-    let folders = Folders::lasting("agreement", HANGS * rounds);
+    let folders = Folders::lasting("agreement", HANG_TIMEOUT * rounds);
     let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
     let mut nodes = start(&folders, &ids);
     let [_, b, c] = &ids;
@@ -230,8 +230,8 @@ fn raft_status_shows_silent_voters_and_missing_majority() {
     let client = Running::start_with(&folders, "c", c.clone(), &[&seed]);
     client.says(&format!("joined node={}", first.node));
     let refused = run(&folders, "a", &["raft", "add-voter", &c]);
-    let why = "the node has no voter: set `role = \"voter\"`";
-    assert!(text(&refused.stderr).contains(why), "{}", text(&refused.stderr));
+    let reason = "the node has no voter: set `role = \"voter\"`";
+    assert!(text(&refused.stderr).contains(reason), "{}", text(&refused.stderr));
     client.stop();
     until_done(&folders, "a", &["raft", "add-voter", &b]);
     let status = || told(&["raft", "status", "--json", "--config", &folders.configuration("a")]);
@@ -252,8 +252,8 @@ fn raft_status_shows_silent_voters_and_missing_majority() {
     drop(second);
     let put = run(&folders, "a", &["kv", "put", "x", "1", "--within", "2s"]);
     assert_eq!(put.status.code(), Some(1));
-    let why = "there is no majority: 1 of 2 voters respond, and 2 are needed";
-    assert!(text(&put.stderr).contains(why), "{}", text(&put.stderr));
+    let reason = "there is no majority: 1 of 2 voters respond, and 2 are needed";
+    assert!(text(&put.stderr).contains(reason), "{}", text(&put.stderr));
     let broken = run(&folders, "a", &["raft", "status", "--json"]);
     assert_eq!(broken.status.code(), Some(1), "{}", text(&broken.stderr));
     let broken: Value = serde_json::from_slice(&broken.stdout).unwrap();

@@ -10,7 +10,7 @@ use serde_json::json;
 use test_needs::needs;
 
 use super::browser::Browser;
-use super::{Folders, HANGS, Polling, http};
+use super::{Folders, HANG_TIMEOUT, Polling, http};
 
 /// Actor that fails on request.
 struct Fragile;
@@ -27,10 +27,10 @@ impl Actor for Fragile {
     async fn handle(
         &self,
         _: ActorRef<String>,
-        why: String,
+        reason: String,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        Err(why.into())
+        Err(reason.into())
     }
 }
 
@@ -57,7 +57,7 @@ fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
         TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
     );
     let (node, fragile) = runtime.block_on(start(&folders, &listen));
-    Polling::new(HANGS).until("the node is ready", || {
+    Polling::new(HANG_TIMEOUT).until("the node is ready", || {
         let response = http::ask(&listen, "GET", "/readyz", &[], "");
         if response.status == 200 { Ok(()) } else { Err(response.body) }
     });
@@ -90,7 +90,7 @@ fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
         "document.querySelector('#actor').innerText.includes('Incarnation\\n{}')",
         before + 1
     ));
-    assert_eq!(browser.complaints(), Vec::<String>::new());
+    assert_eq!(browser.errors(), Vec::<String>::new());
 
     // A subsystem that is down is named.
     let parent = Path::new("platform/replicator").to_str().unwrap();

@@ -13,14 +13,14 @@ const HOLD: &str = "crdt.hold=lobby,disk";
 const DURABLE: &str = "crdt.durable=disk";
 
 /// Runs a command until its output is as expected.
-fn until_said(folders: &Folders, through: &str, words: &[&str], expected: &str) {
+fn until_printed(folders: &Folders, through: &str, words: &[&str], expected: &str) {
     Polling::COMMAND.until(&format!("{words:?} prints {expected:?}"), || {
         let printed = until_done(folders, through, words);
         if printed == expected { Ok(()) } else { Err(printed) }
     });
 }
 
-/// Runs a command that has to end with a code, and gives what it complains of.
+/// Runs a command that has to end with a code, and returns its stderr.
 fn fails(folders: &Folders, words: &[&str], code: i32) -> String {
     let output = run(folders, "a", words);
     assert_eq!(output.status.code(), Some(code), "{words:?}: {}", text(&output.stderr));
@@ -50,8 +50,8 @@ fn until_held(folders: &Folders, expected: &[&str]) {
     });
 }
 
-/// Wrong calls, and what could be and is not, while there are two nodes.
-fn what_cannot_be_is_told(folders: &Folders, other: &str) {
+/// Checks the errors of invalid and of impossible commands, while there are two nodes.
+fn check_refusals(folders: &Folders, other: &str) {
     // Wrong calls.
     for words in [
         &["crdt", "inc", "score"][..],
@@ -67,8 +67,8 @@ fn what_cannot_be_is_told(folders: &Folders, other: &str) {
         &["crdt", "keys", &"n".repeat(300)],
         &["crdt", "inc", &format!("wrong/{}", "n".repeat(600))],
     ] {
-        let complaint = fails(folders, words, 2);
-        assert!(complaint.len() < 700, "{complaint}");
+        let stderr = fails(folders, words, 2);
+        assert!(stderr.len() < 700, "{stderr}");
     }
     // Valid commands for keys and elements that do not exist.
     assert!(fails(folders, &["crdt", "get", "lobby/x"], 1).contains("there is no key"));
@@ -104,14 +104,14 @@ fn crdt_updates_of_one_node_reach_all_nodes() {
 
     until_done(&folders, "a", &["crdt", "inc", "lobby/score", "5", "--level", "all"]);
     until_done(&folders, "b", &["crdt", "inc", "lobby/score", "-2", "--level", "2"]);
-    until_said(&folders, "a", &["crdt", "get", "lobby/score"], "3");
+    until_printed(&folders, "a", &["crdt", "get", "lobby/score"], "3");
     until_done(&folders, "a", &["crdt", "add", "lobby/players", "ada"]);
     until_done(&folders, "a", &["crdt", "add", "lobby/players", "7", "--parse"]);
-    until_said(&folders, "b", &["crdt", "get", "lobby/players"], "7\nada");
+    until_printed(&folders, "b", &["crdt", "get", "lobby/players"], "7\nada");
     until_done(&folders, "b", &["crdt", "remove", "lobby/players", "ada", "--level", "all"]);
-    until_said(&folders, "a", &["crdt", "get", "lobby/players", "--level", "all"], "7");
+    until_printed(&folders, "a", &["crdt", "get", "lobby/players", "--level", "all"], "7");
     until_done(&folders, "a", &["crdt", "set", "lobby/open", "true", "--type", "ew-flag"]);
-    until_said(&folders, "b", &["crdt", "get", "lobby/open"], "true");
+    until_printed(&folders, "b", &["crdt", "get", "lobby/open"], "true");
     until_done(&folders, "b", &["crdt", "set", "lobby/topic", "cheese"]);
     let config = folders.configuration("b");
     let got = told(&["crdt", "get", "lobby/topic", "--json", "--config", &config]);
@@ -128,13 +128,13 @@ fn crdt_updates_of_one_node_reach_all_nodes() {
     while watch.try_wait().unwrap().is_none() {
         until_done(&folders, "a", &["crdt", "inc", "lobby/score"]);
     }
-    let heard = watch.wait_with_output().unwrap();
-    let heard: Value = serde_json::from_slice(&heard.stdout).unwrap();
-    assert_eq!(heard.get("key"), Some(&json!("lobby/score")));
-    assert_eq!(heard.get("local"), Some(&json!(false)));
-    assert!(heard.get("value").and_then(Value::as_i64) > Some(3), "{heard}");
+    let received = watch.wait_with_output().unwrap();
+    let received: Value = serde_json::from_slice(&received.stdout).unwrap();
+    assert_eq!(received.get("key"), Some(&json!("lobby/score")));
+    assert_eq!(received.get("local"), Some(&json!(false)));
+    assert!(received.get("value").and_then(Value::as_i64) > Some(3), "{received}");
 
-    what_cannot_be_is_told(&folders, &ids[1]);
+    check_refusals(&folders, &ids[1]);
 
     // A node releases a bucket, and its data stays. The last holder has no other node to hand the
     // data to.
@@ -143,10 +143,10 @@ fn crdt_updates_of_one_node_reach_all_nodes() {
     let alive = fails(&folders, &["crdt", "retire", "lobby", &ids[1]], 1);
     assert!(alive.contains("the member is alive"), "{alive}");
     until_done(&folders, "b", &["crdt", "release", "lobby"]);
-    until_said(&folders, "a", &["crdt", "get", "lobby/players"], "7");
+    until_printed(&folders, "a", &["crdt", "get", "lobby/players"], "7");
     let alone = fails(&folders, &["crdt", "release", "lobby"], 1);
     assert!(alone.contains("no other node has its data"), "{alone}");
-    until_said(&folders, "b", &["crdt", "get", "lobby/topic"], "cheese");
+    until_printed(&folders, "b", &["crdt", "get", "lobby/topic"], "cheese");
     drop(nodes);
 }
 
@@ -184,13 +184,13 @@ fn typed_values_are_put_back_unchanged_and_missed_level_is_an_http_error() {
     done(&["crdt", "remove", "shop/orders", value, "--parse"]);
     for sent in [value, "7", "55"] {
         done(&["pub", "room.7", sent, "--typed", "--retain"]);
-        let heard = done(&["sub", "room.7", "--typed", "--retained", "--count", "1"]);
-        assert_eq!(heard, format!("room.7 {sent}"));
+        let received = done(&["sub", "room.7", "--typed", "--retained", "--count", "1"]);
+        assert_eq!(received, format!("room.7 {sent}"));
     }
     // The text is no value of another number.
     done(&["pub", "room.7", "7", "--retain"]);
-    let heard = done(&["sub", "room.7", "--retained", "--count", "1", "--json"]);
-    assert_eq!(serde_json::from_str::<Value>(&heard).unwrap()["value"], "7 ");
+    let received = done(&["sub", "room.7", "--retained", "--count", "1", "--json"]);
+    assert_eq!(serde_json::from_str::<Value>(&received).unwrap()["value"], "7 ");
 
     let (endpoint, path) = (Endpoint::of(&folders, "a"), "/api/v1/crdt/shop/sum");
     let count = json!({ "deed": { "do": "count", "by": 1 }, "level": "2", "within_ms": 50 });

@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
-use super::{Folders, HANGS, Polling, Running, macula, text, this_test, told};
+use super::{Folders, HANG_TIMEOUT, Polling, Running, macula, text, this_test, told};
 use journal::{Record, Switch};
 use versions::{A, B, Version};
 
 /// Time limit for a state of the deployment.
-const WITHIN: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The way in which a node of the next version takes the place of one that runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ struct Deployment {
 
 impl Deployment {
     fn new(rounds: u32) -> Self {
-        let folders = Folders::lasting("deploy", HANGS * 2 * rounds);
+        let folders = Folders::lasting("deploy", HANG_TIMEOUT * 2 * rounds);
         folders.init("realm", None);
         let mut deployment = Self { folders, instances: Vec::new(), started: 0 };
         for _ in 0..3 {
@@ -125,7 +125,7 @@ impl Deployment {
             assert!(failure.is_none(), "{failure:?}\n{}", self.logs());
             is_reached(&records)
         };
-        Polling::new(WITHIN).interval_ms(100).until_true(state, holds, || self.logs());
+        Polling::new(TIMEOUT).interval_ms(100).until_true(state, holds, || self.logs());
     }
 
     fn records(&self) -> Vec<Record> {

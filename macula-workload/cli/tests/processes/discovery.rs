@@ -36,9 +36,9 @@ fn dht_record_is_found_after_seed_node_was_killed() {
     let late = macula(&late).output().unwrap();
     assert_eq!(late.status.code(), Some(1));
     assert!(text(&late.stderr).contains("sequence number 1"), "{}", text(&late.stderr));
-    let nobody = macula(&["dht", "get", "nothing", "--config", &config("c")]).output().unwrap();
-    assert_eq!(nobody.status.code(), Some(1));
-    let wrong = |how: [&str; 4], why: &str| {
+    let missing = macula(&["dht", "get", "nothing", "--config", &config("c")]).output().unwrap();
+    assert_eq!(missing.status.code(), Some(1));
+    let wrong = |how: [&str; 4], reason: &str| {
         let [command, name, flag, value] = how;
         let mut words = vec!["dht", command, name];
         if command == "put" {
@@ -48,7 +48,7 @@ fn dht_record_is_found_after_seed_node_was_killed() {
         words.extend([flag, value, "--config", at_c.as_str()]);
         let output = macula(&words).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{words:?}");
-        assert!(text(&output.stderr).contains(why), "{}", text(&output.stderr));
+        assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
     };
     wrong(["put", "name", "--quorum", "nonsense"], "invalid quorum");
     wrong(["get", "name", "--space", "nowhere"], "unknown key space");

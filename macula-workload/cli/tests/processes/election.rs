@@ -12,12 +12,12 @@ use super::consensus::start;
 use super::{Folders, macula, text, told, until_done};
 
 /// Command with continuous output, which is killed with its test.
-pub(super) struct Telling {
+pub(super) struct ElectionCommand {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Telling {
+impl ElectionCommand {
     pub(super) fn start(folders: &Folders, through: &str, words: &[&str]) -> Self {
         let mut command = macula(words);
         command.args(["--json", "--config", &folders.configuration(through)]);
@@ -32,13 +32,13 @@ impl Telling {
 
     /// The token of an election that this one has won.
     pub(super) fn elected(&mut self) -> u64 {
-        let told = self.next();
-        assert_eq!(told.get("event").and_then(Value::as_str), Some("elected"), "{told}");
-        told.get("token").and_then(Value::as_u64).unwrap()
+        let event = self.next();
+        assert_eq!(event.get("event").and_then(Value::as_str), Some("elected"), "{event}");
+        event.get("token").and_then(Value::as_u64).unwrap()
     }
 }
 
-impl Drop for Telling {
+impl Drop for ElectionCommand {
     fn drop(&mut self) {
         // The process may have ended already.
         drop(self.process.kill());
@@ -57,17 +57,17 @@ fn election_leader_is_observed_resigns_on_request_and_is_replaced() {
     }
     let list = ["election", "list", "--json", "--config", &folders.configuration("a")];
     assert_eq!(told(&list), json!({ "elections": [], "has_more": false }));
-    let nobody = ["election", "resign", "job", "--config", &folders.configuration("a")];
-    let output = macula(&nobody).output().unwrap();
+    let missing = ["election", "resign", "job", "--config", &folders.configuration("a")];
+    let output = macula(&missing).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", text(&output.stdout));
     assert!(text(&output.stderr).contains("has no leader"), "{}", text(&output.stderr));
 
-    let mut seen = Telling::start(&folders, "a", &["election", "observe", "job"]);
+    let mut seen = ElectionCommand::start(&folders, "a", &["election", "observe", "job"]);
     assert_eq!(seen.next()["leader"], json!(null));
     let campaign = ["election", "campaign", "job", "--ttl", "2s"];
-    let mut at_b = Telling::start(&folders, "b", &campaign);
+    let mut at_b = ElectionCommand::start(&folders, "b", &campaign);
     let first = at_b.elected();
-    let mut at_c = Telling::start(&folders, "c", &campaign);
+    let mut at_c = ElectionCommand::start(&folders, "c", &campaign);
     let listed = told(&list);
     let row = json!({
         "election": "job", "node": b, "node_name": "b", "token": first, "asked_to_resign": false
@@ -90,9 +90,9 @@ fn election_leader_is_observed_resigns_on_request_and_is_replaced() {
     assert!(third > second, "{third} after {second}");
     let mut led = Vec::new();
     while led.last() != Some(&(json!(b), third)) {
-        let told = seen.next();
-        assert_eq!(told["gap"], false, "{told}");
-        let leader = &told["leader"];
+        let event = seen.next();
+        assert_eq!(event["gap"], false, "{event}");
+        let leader = &event["leader"];
         let is_asked = leader["asked_to_resign"] == json!(true);
         if !leader.is_null() && !is_asked {
             led.push((leader["node"].clone(), leader["token"].as_u64().unwrap()));
@@ -125,9 +125,9 @@ fn node_resigns_leadership_of_campaign_command_on_graceful_stop() {
     let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
     let [a, b, c] = start(&folders, &ids);
     let campaign = ["election", "campaign", "job", "--ttl", "1m"];
-    let mut at_b = Telling::start(&folders, "b", &campaign);
+    let mut at_b = ElectionCommand::start(&folders, "b", &campaign);
     let first = at_b.elected();
-    let mut at_c = Telling::start(&folders, "c", &campaign);
+    let mut at_c = ElectionCommand::start(&folders, "c", &campaign);
     let began = TokioClock.now();
     b.stop();
     assert_eq!(at_b.next(), json!({ "event": "deposed", "token": first, "why": "resigned" }));

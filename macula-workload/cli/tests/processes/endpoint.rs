@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::health::until_found;
-use super::http::{self, Answer};
-use super::{Folders, Polling, Running, SILENT, consensus, macula, text, told, until_done};
+use super::http::{self, Response};
+use super::{Folders, Polling, Running, WAIT_TIMEOUT, consensus, macula, text, told, until_done};
 
-/// The endpoint of a node that runs.
+/// Admin endpoint of a running node.
 pub(super) struct Endpoint {
     pub(super) address: String,
     token: String,
@@ -33,15 +33,15 @@ impl Endpoint {
         Self { address, token: token.trim().to_owned() }
     }
 
-    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
         http::ask(&self.address, method, path, headers, body)
     }
 
-    pub(super) fn get(&self, path: &str) -> Answer {
+    pub(super) fn get(&self, path: &str) -> Response {
         self.ask("GET", path, &[], "")
     }
 
-    pub(super) fn change(&self, method: &str, path: &str, body: &impl ToString) -> Answer {
+    pub(super) fn change(&self, method: &str, path: &str, body: &impl ToString) -> Response {
         let token = format!("Bearer {}", self.token);
         self.ask(method, path, &[("authorization", &token)], &body.to_string())
     }
@@ -109,7 +109,7 @@ fn endpoint_refuses_unauthorized_foreign_oversized_and_slow_requests() {
 /// Sends the head of a request, and returns the status code with the open connection.
 fn send_head(endpoint: &Endpoint, head: &str) -> (u16, TcpStream) {
     let mut client = TcpStream::connect(&endpoint.address).unwrap();
-    client.set_read_timeout(Some(SILENT)).unwrap();
+    client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     client.write_all(format!("{head}\r\n\r\n").as_bytes()).unwrap();
     let mut start = [0; 12];
     client.read_exact(&mut start).unwrap();

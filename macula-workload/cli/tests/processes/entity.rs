@@ -6,7 +6,7 @@ use macula_workload::test::PostgresServer;
 use serde_json::json;
 use test_needs::needs;
 
-use super::{Folders, HANGS, Polling, Running, http, macula, text};
+use super::{Folders, HANG_TIMEOUT, Polling, Running, http, macula, text};
 
 /// Starts a node that hosts the kind `hot`, whose request `Work` counts writes.
 fn host(folders: &Folders, sets: &[String]) -> Running {
@@ -173,7 +173,7 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
         refusal(&folders, &["call", "hot", "1", "Work", "\"Read\"", "--within", "3s"], 1)
             .contains("cannot use their store")
     );
-    Polling::new(HANGS).interval_ms(100).until("the status names the missing store", || {
+    Polling::new(HANG_TIMEOUT).interval_ms(100).until("the status names the missing store", || {
         let status = text(&run(&folders, &["status"]).stdout);
         if status.contains("no entity store \"postgres\"") { Ok(()) } else { Err(status) }
     });

@@ -92,12 +92,12 @@ pub(crate) fn until(goal: &str, holds: impl FnMut() -> bool) {
 }
 
 /// Time after which a test counts as hanging. No other test takes that long.
-pub(crate) const HANGS: Duration = Duration::from_mins(5);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Aborts all tests if this one hangs, and prints its name. Otherwise a test would wait forever for
 /// a process that never answers.
 #[expect(clippy::print_stderr, reason = "the process aborts next")]
-pub(crate) fn end_if_it_hangs(name: &str, timeout: Duration) -> SyncSender<()> {
+pub(crate) fn start_watchdog(name: &str, timeout: Duration) -> SyncSender<()> {
     let (stop, stopped) = sync_channel(1);
     let name = name.to_owned();
     std::thread::spawn(move || {
@@ -118,7 +118,7 @@ pub(crate) struct Folders {
 
 impl Folders {
     pub(crate) fn new(name: &str) -> Self {
-        Self::lasting(name, HANGS)
+        Self::lasting(name, HANG_TIMEOUT)
     }
 
     /// Creates the folders of a test that may run for `timeout`.
@@ -126,7 +126,7 @@ impl Folders {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR"))
             .join(format!("processes-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
-        Self { path, _watchdog: end_if_it_hangs(name, timeout) }
+        Self { path, _watchdog: start_watchdog(name, timeout) }
     }
 
     pub(crate) fn at(&self, name: &str) -> String {
@@ -191,7 +191,7 @@ pub(crate) struct Running {
 }
 
 /// Maximum wait for a log line, a response or a state.
-pub(crate) const SILENT: Duration = Duration::from_mins(3);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Maximum number of log lines queued for a test. Further ones are dropped.
 pub(crate) const LINES_MAX: usize = 65_536;
@@ -210,8 +210,12 @@ pub(crate) fn lines_of(stderr: ChildStderr) -> Receiver<String> {
 }
 
 /// Waits until the log has a line with `words`. Earlier lines are added to `skipped`.
-pub(crate) fn heard(log: &Receiver<String>, words: &str, skipped: &mut VecDeque<String>) -> String {
-    let deadline = TokioClock.now() + SILENT;
+pub(crate) fn wait_for_line(
+    log: &Receiver<String>,
+    words: &str,
+    skipped: &mut VecDeque<String>,
+) -> String {
+    let deadline = TokioClock.now() + WAIT_TIMEOUT;
     loop {
         match log.recv_timeout(deadline.saturating_duration_since(TokioClock.now())) {
             Ok(line) if line.contains(words) => return line,
@@ -243,7 +247,7 @@ impl Running {
         let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let log = lines_of(process.stderr.take().unwrap());
         let mut early = VecDeque::new();
-        let up = heard(&log, "node started", &mut early);
+        let up = wait_for_line(&log, "node started", &mut early);
         assert!(up.contains(&node), "{up}");
         let address = up.split("listening=[").nth(1).unwrap().split(']').next().unwrap();
         // A node that listens nowhere has no address.
@@ -278,7 +282,7 @@ impl Running {
             }
             skipped.push_back(line);
         }
-        heard(&self.log, words, &mut skipped)
+        wait_for_line(&self.log, words, &mut skipped)
     }
 
     /// Stops the node in order.
@@ -302,7 +306,7 @@ impl Drop for Running {
 }
 
 /// Asserts that a call of `node/ping` has returned the echo of a node.
-pub(crate) fn answered(output: &Output, by: &Running, request: &Value) {
+pub(crate) fn assert_echo(output: &Output, by: &Running, request: &Value) {
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(answer, json!({ "node": by.node, "incarnation": 1, "echo": request }));

@@ -106,8 +106,11 @@ fn node_with_expired_certificate_is_not_ready_until_its_secret_is_renewed() {
     let status = run(&folders, "a", &["status"]);
     assert_eq!(status.status.code(), Some(1));
     assert!(text(&status.stdout).contains("macula identity rotate"), "{status:?}");
-    let told = systemd.until("STATUS=not ready: the certificate of this node expired");
-    assert!(told.contains("EXTEND_TIMEOUT_USEC") && !told.contains("READY=1"), "{told}");
+    let notifications = systemd.until("STATUS=not ready: the certificate of this node expired");
+    assert!(
+        notifications.contains("EXTEND_TIMEOUT_USEC") && !notifications.contains("READY=1"),
+        "{notifications}"
+    );
 
     // No signal is sent.
     let end = secret.issue(10);

@@ -19,11 +19,11 @@ fn node_without_configuration_keeps_values_after_restart() {
     assert!(put.status.success(), "{}", text(&put.stderr));
     let got = get();
     assert_eq!(text(&got.stdout), "1", "{}", text(&got.stderr));
-    let fails = |words: &[&str], code: i32, why: &str| {
+    let fails = |words: &[&str], code: i32, reason: &str| {
         let output = at_home(words).output().unwrap();
-        let complaint = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{words:?}: {complaint}");
-        assert!(complaint.contains(why), "{words:?}: {complaint}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{words:?}: {stderr}");
+        assert!(stderr.contains(reason), "{words:?}: {stderr}");
     };
     fails(&["kv", "put", "", "1"], 2, "the key is empty");
     fails(&["kv", "put", "b", "1", "--ttl", "1ms"], 2, "the TTL of a lease must be from");

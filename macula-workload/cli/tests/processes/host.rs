@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use test_needs::needs;
 
 use super::namespaces::{self, in_namespaces};
-use super::{Folders, Running, heard, macula, text};
+use super::{Folders, Running, macula, text, wait_for_line};
 
 /// A user that owns nothing.
 const NOBODY: u32 = 65_534;
@@ -71,9 +71,9 @@ fn node_accepts_clients_again_after_shortage_of_file_descriptors() {
     assert!(peers.status.success(), "{}", text(&peers.stderr));
     node.signal("TERM");
     // Nothing was restarted meanwhile.
-    let mut said = VecDeque::new();
-    heard(&node.log, "node stopped", &mut said);
-    assert!(!said.iter().any(|line| line.contains("child failed")), "{said:?}");
+    let mut printed = VecDeque::new();
+    wait_for_line(&node.log, "node stopped", &mut printed);
+    assert!(!printed.iter().any(|line| line.contains("child failed")), "{printed:?}");
 }
 
 #[test]
@@ -152,8 +152,11 @@ fn both_nodes_warn_when_folder_was_copied() {
     first.says("joined node=");
     let second = Running::start_with(&folders, "c", b, &[&seed]);
     for node in [&first, &second] {
-        let told = node.says("another process uses");
-        assert!(told.contains("WARN") && told.contains("macula init DIR --join"), "{told}");
+        let warning = node.says("another process uses");
+        assert!(
+            warning.contains("WARN") && warning.contains("macula init DIR --join"),
+            "{warning}"
+        );
     }
     [second, first, a].into_iter().for_each(Running::stop);
 }
@@ -189,8 +192,8 @@ fn admin_socket_accepts_root_and_refuses_other_users() {
     let socket = ["peers", "--socket", socket.to_str().unwrap()];
     let by_other = Command::new(&program).args(socket).uid(NOBODY - 1).output().unwrap();
     assert_eq!(by_other.status.code(), Some(1));
-    let why = text(&by_other.stderr);
-    assert!(why.contains("root"), "{why}");
+    let reason = text(&by_other.stderr);
+    assert!(reason.contains("root"), "{reason}");
     node.stop();
     std::fs::remove_dir_all(folder).unwrap();
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// The answer to a request; status 0 if there was none.
-pub(super) struct Answer {
+/// Response to a request, with status 0 if there was none.
+pub(super) struct Response {
     pub(super) status: u16,
     pub(super) body: String,
 }
 
-impl Answer {
+impl Response {
     pub(super) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
     }
@@ -25,7 +25,7 @@ pub(super) fn ask(
     path: &str,
     headers: &[(&str, &str)],
     body: &str,
-) -> Answer {
+) -> Response {
     let host = ("host", address);
     let has_host = headers.iter().any(|(name, _)| *name == "host");
     let headers = headers.iter().copied().chain((!has_host).then_some(host));
@@ -34,10 +34,10 @@ pub(super) fn ask(
     let head = format!(
         "{method} {path} HTTP/1.1\r\n{headers}content-length: {len}\r\nconnection: close\r\n\r\n"
     );
-    answer(address, &format!("{head}{body}")).unwrap_or(Answer { status: 0, body: String::new() })
+    answer(address, &format!("{head}{body}")).unwrap_or(Response { status: 0, body: String::new() })
 }
 
-fn answer(address: &str, request: &str) -> Option<Answer> {
+fn answer(address: &str, request: &str) -> Option<Response> {
     let mut client = TcpStream::connect(address).ok()?;
     client.set_read_timeout(Some(Duration::from_mins(2))).ok()?;
     // A server that refuses a request may close before it has all of it.
@@ -69,5 +69,5 @@ fn answer(address: &str, request: &str) -> Option<Answer> {
     } else {
         answer.take(len.unwrap_or(u64::MAX)).read_to_end(&mut body).ok()?;
     }
-    Some(Answer { status, body: String::from_utf8_lossy(&body).into_owned() })
+    Some(Response { status, body: String::from_utf8_lossy(&body).into_owned() })
 }

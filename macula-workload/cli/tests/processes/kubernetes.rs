@@ -18,7 +18,7 @@ use pods::{Pods, document, items};
 use super::Polling;
 
 /// Interval of the writes of one client.
-const EVERY: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pods with a client for each of them.
 struct OperatedCluster {
@@ -69,7 +69,7 @@ impl OperatedCluster {
             if self.ask(pod, put).is_some() {
                 self.acknowledged.lock().insert(key);
             }
-            std::thread::sleep(EVERY);
+            std::thread::sleep(WRITE_INTERVAL);
         }
     }
 

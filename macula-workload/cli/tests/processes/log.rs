@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::{Folders, Running, heard, lines_of, macula, text, told};
+use super::{Folders, Running, lines_of, macula, text, told, wait_for_line};
 
 /// Logs the spans over calls.
 const CALLS: &str = "info,macula_infra::remote=debug";
@@ -28,7 +28,7 @@ fn json_log_has_node_path_and_trace_of_call() {
     let mut command = with_json(macula(&["run", "--config", &config]));
     let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
     let (log, mut early) = (lines_of(process.stderr.take().unwrap()), VecDeque::new());
-    let up = parsed(&heard(&log, "node started", &mut early));
+    let up = parsed(&wait_for_line(&log, "node started", &mut early));
     let address = up["fields"]["listening"].as_str().unwrap().trim_matches(['[', ']']);
     let address = address.parse().unwrap();
     let a = Running { node, address, process, log, early: early.into() };

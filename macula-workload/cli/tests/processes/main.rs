@@ -50,7 +50,7 @@ mod topics;
 mod upgrade;
 
 use harness::{
-    Folders, HANGS, LINES_MAX, Polling, Running, SILENT, answered, coverage_variable,
-    end_if_it_hangs, heard, lines_of, macula, run, text, this_test, told, until, until_done,
-    until_failed,
+    Folders, HANG_TIMEOUT, LINES_MAX, Polling, Running, WAIT_TIMEOUT, assert_echo,
+    coverage_variable, lines_of, macula, run, start_watchdog, text, this_test, told, until,
+    until_done, until_failed, wait_for_line,
 };

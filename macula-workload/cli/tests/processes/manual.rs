@@ -66,7 +66,7 @@ impl Script {
         let (mut lines, mut is_skipped, mut was_run) = (page.lines(), false, false);
         while let Some(line) = lines.next() {
             let Some(language) = line.strip_prefix("```") else {
-                let has_reason = line.strip_prefix(NOT_RUN).is_some_and(|why| why.len() > 10);
+                let has_reason = line.strip_prefix(NOT_RUN).is_some_and(|reason| reason.len() > 10);
                 is_skipped = has_reason || (is_skipped && line.is_empty());
                 let until = line.strip_prefix(UNTIL.0).and_then(|line| line.strip_suffix(UNTIL.1));
                 if let Some(command) = until {
@@ -112,9 +112,9 @@ fn in_background(command: &str, comment: &str, log: &str) -> String {
     let Some(arguments) = command.strip_prefix("macula run") else { return start };
     let folder = arguments.split_whitespace().next();
     let name = folder.and_then(|folder| folder.rsplit('/').next()).unwrap_or_default();
-    let question = if comment.contains("not ready") { "peers" } else { "status" };
+    let request = if comment.contains("not ready") { "peers" } else { "status" };
     let node = folder.map(|folder| format!("--config {folder}")).unwrap_or_default();
-    format!("{start} PID_OF_{}=$!\nanswers \"$!\" {question} {node}", name.to_uppercase())
+    format!("{start} PID_OF_{}=$!\nanswers \"$!\" {request} {node}", name.to_uppercase())
 }
 
 /// Returns the process ids of the nodes that a command stops.

@@ -40,7 +40,7 @@ fn check_pair(networks: [Network; 2], listen: &str) {
     };
     let is_direct = Polling::SLOW.until(&format!("the path of {networks:?} with {listen}"), || {
         assert!(a.calls(&b), "a call has failed between {networks:?}");
-        let (path, path_reason) = (a.sees(&b, "path"), a.sees(&b, "path_reason"));
+        let (path, path_reason) = (a.peer_field(&b, "path"), a.peer_field(&b, "path_reason"));
         match reason {
             Some("no_response") if path == "punched" => Ok(true),
             Some(reason) if path_reason == reason => Ok(false),
@@ -147,7 +147,7 @@ fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
         let seed = LabNode::seed(&folders, &["nat.tcp_ports=[443]"]);
         let (a, b) = (LabNode::on(&folders, "a", &[]), LabNode::on(&folders, "b", &[]));
         a.until_path(&b, "relayed_tcp");
-        assert_eq!(a.sees(&seed, "path"), "tcp");
+        assert_eq!(a.peer_field(&seed, "path"), "tcp");
         assert!(a.ask(&["doctor"]).to_string().contains("UDP does not pass"));
         firewall("r1", "flush chain inet lab through");
         a.until_path(&b, "punched");
@@ -182,7 +182,7 @@ fn calls_continue_while_addresses_of_router_and_host_change() {
             "ip address flush dev lan2; ip address add 192.168.2.77/24 dev lan2; ip route add default via 192.168.2.1",
         );
         a.until_path(&b, "punched");
-        until("the member", || seed.sees(&b, "status") == "alive");
+        until("the member", || seed.peer_field(&b, "status") == "alive");
     });
 }
 
@@ -216,7 +216,10 @@ fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
         let [seed, a, b] = start(&folders, &[]);
         // The relay sees no UDP port, but these routers keep the ports that the nodes listen on.
         a.until_path(&b, "punched");
-        assert_eq!([a.sees(&seed, "path"), a.sees(&seed, "path_reason")], ["tcp", "udp_blocked"]);
+        assert_eq!(
+            [a.peer_field(&seed, "path"), a.peer_field(&seed, "path_reason")],
+            ["tcp", "udp_blocked"]
+        );
     });
 }
 
@@ -229,7 +232,7 @@ fn relay_without_udp_carries_calls_of_nodes_that_cannot_punch() {
         firewall("", RELAY_WITHOUT_UDP);
         let [_seed, a, b] = start(&folders, &[]);
         a.until_path(&b, "relayed_tcp");
-        until("the reason", || a.calls(&b) && a.sees(&b, "path_reason") == "udp_blocked");
+        until("the reason", || a.calls(&b) && a.peer_field(&b, "path_reason") == "udp_blocked");
     });
 }
 
@@ -252,7 +255,7 @@ fn busy_direct_path_stays_while_it_loses_packets_and_all_probes() {
         for call in 0..60 {
             assert!(a.calls(&b), "call {call} has failed");
         }
-        assert_eq!(a.sees(&b, "path"), "punched");
+        assert_eq!(a.peer_field(&b, "path"), "punched");
         assert!(
             !shell("r1", "nft list chain inet lab through").contains("packets 0 "),
             "no packet was lost"
@@ -343,11 +346,11 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
             );
             until("the announcement", || {
                 let mapped = b.ask(&["status"])["mapped"].clone();
-                a.sees(&b, "addresses")
+                a.peer_field(&b, "addresses")
                     .as_array()
                     .is_some_and(|announced| announced.contains(&mapped))
             });
-            until("a direct path", || a.calls(&b) && a.sees(&b, "via").is_null());
+            until("a direct path", || a.calls(&b) && a.peer_field(&b, "via").is_null());
             assert!(a.ask(&["status"])["mapped"].is_null());
             lab::remove_sites();
         }
@@ -369,7 +372,7 @@ fn renewed_port_mapping_still_leads_to_the_node() {
         // The first mapping has expired by then.
         std::thread::sleep(Duration::from_secs(3 * u64::from(LIFETIME_S)));
         let a = LabNode::on(&folders, "a", &[]);
-        until("a direct path", || a.calls(&b) && a.sees(&b, "via").is_null());
+        until("a direct path", || a.calls(&b) && a.peer_field(&b, "via").is_null());
     });
 }
 
@@ -402,7 +405,10 @@ fn nodes_with_loopback_seed_send_nothing_to_other_addresses() {
         let sets = ["transport.listen=[]", "mesh.seeds=127.0.0.1:7400"];
         let (a, b) = (LabNode::on(&folders, "a", &sets), LabNode::on(&folders, "b", &sets));
         a.until_path(&b, "relayed_udp");
-        assert_eq!([a.sees(&b, "path_reason"), b.sees(&a, "path_reason")], ["disabled"; 2]);
+        assert_eq!(
+            [a.peer_field(&b, "path_reason"), b.peer_field(&a, "path_reason")],
+            ["disabled"; 2]
+        );
         // Longer than the delay of any probe or TCP connection.
         std::thread::sleep(Duration::from_secs(4));
         assert!(shell("", "nft list chain ip lab out").contains("packets 0 "));

@@ -65,8 +65,8 @@ impl Collector {
     fn pair(&self, parent: &str, child: &str) -> [Exported; 2] {
         let mut all: Vec<Exported> = Vec::new();
         loop {
-            all.push(self.spans.recv_timeout(super::SILENT).unwrap_or_else(|why| {
-                panic!("{why}: no {child} within a {parent}: {all:?}");
+            all.push(self.spans.recv_timeout(super::WAIT_TIMEOUT).unwrap_or_else(|reason| {
+                panic!("{reason}: no {child} within a {parent}: {all:?}");
             }));
             let children = all.iter().filter(|(_, span)| span.name == child);
             for child in children {
@@ -202,7 +202,7 @@ fn traces_are_exported_over_https_with_gzip_only_to_trusted_collector() {
     for (name, variable) in [("own", "OTEL_EXPORTER_OTLP_CERTIFICATE"), ("system", "SSL_CERT_FILE")]
     {
         let node = start(name, variable, "collector.pem");
-        let sender = || collector.spans.recv_timeout(super::SILENT).unwrap().0;
+        let sender = || collector.spans.recv_timeout(super::WAIT_TIMEOUT).unwrap().0;
         while sender()["service.instance.id"] != name {}
         node.stop();
     }
@@ -227,7 +227,10 @@ fn node_does_not_start_with_invalid_settings_of_exporter() {
             command.env(format!("OTEL_EXPORTER_OTLP_{setting}"), value);
         }
         let output = command.output().unwrap();
-        let said = text(&output.stderr);
-        assert!(output.status.code() == Some(2) && said.contains(expected), "{settings:?}: {said}");
+        let printed = text(&output.stderr);
+        assert!(
+            output.status.code() == Some(2) && printed.contains(expected),
+            "{settings:?}: {printed}"
+        );
     }
 }

@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 use serde_json::{Value, json};
 
 use super::consensus::start;
-use super::election::Telling;
+use super::election::ElectionCommand;
 use super::{Folders, macula, text, told, until_done};
 
 /// Starts a command that waits for a response.
@@ -32,7 +32,7 @@ fn leader_paused_beyond_lease_loses_leadership_and_serves_no_stale_reads() {
     let first: Value = serde_json::from_str(&first).unwrap();
     let revision = first["revision"].to_string();
     let campaign = ["election", "campaign", "job", "--ttl", "1s"];
-    let mut held = Telling::start(&folders, leader, &campaign);
+    let mut held = ElectionCommand::start(&folders, leader, &campaign);
     let token = held.elected();
 
     nodes[at].signal("STOP");
@@ -48,7 +48,7 @@ fn leader_paused_beyond_lease_loses_leadership_and_serves_no_stale_reads() {
         until_done(&folders, other, &["kv", "put", &format!("y/{number}"), "acknowledged"]);
     }
     until_done(&folders, other, &["kv", "put", "x", "2"]);
-    let mut follows = Telling::start(&folders, other, &campaign);
+    let mut follows = ElectionCommand::start(&folders, other, &campaign);
     let next = follows.elected();
     assert!(next > token, "{next} after {token}");
     let status = status.wait_with_output().unwrap();

@@ -38,8 +38,8 @@ fn raft_recover_continues_with_single_voter_after_loss_of_majority() {
     // No confirmation can be given here, so nothing is changed.
     let unasked = run(&folders, "b", &["raft", "recover"]);
     assert_eq!(unasked.status.code(), Some(2), "{}", text(&unasked.stderr));
-    for told in ["WILL BE LOST", "last_index", "--yes", "nothing was changed"] {
-        assert!(text(&unasked.stderr).contains(told), "{told}: {}", text(&unasked.stderr));
+    for expected in ["WILL BE LOST", "last_index", "--yes", "nothing was changed"] {
+        assert!(text(&unasked.stderr).contains(expected), "{expected}: {}", text(&unasked.stderr));
     }
     let same = status();
     assert_eq!(same["group"], before["group"]);

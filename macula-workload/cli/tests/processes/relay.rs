@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::nat::lab::{in_lab, inside, shell};
-use super::{Folders, Polling, Running, answered, macula, text, told};
+use super::{Folders, Polling, Running, assert_echo, macula, text, told};
 
 /// Number of bytes of a process that are searched at a time.
 const PIECE: usize = 1 << 20;
@@ -68,18 +68,18 @@ fn peers_command_shows_relay_of_each_relayed_node() {
     let b = hidden(&folders, "b", b, &relay);
     let c = hidden(&folders, "c", c, &relay);
     // Only the dialled node needs a reservation, so the circuit may be there before that of the other node.
-    let (told, of_relay) = POLLING.until("a circuit and both reservations", || {
-        let (told, of_relay) = (peers(&folders, "c"), peers(&folders, "relay"));
-        let found = told["peers"].as_array().unwrap();
+    let (of_caller, of_relay) = POLLING.until("a circuit and both reservations", || {
+        let (of_caller, of_relay) = (peers(&folders, "c"), peers(&folders, "relay"));
+        let found = of_caller["peers"].as_array().unwrap();
         let via = |node: &str| found.iter().find(|peer| peer["node"] == node).map(|p| &p["via"]);
-        let is_reserved = of_relay["relayed_nodes"] == 2 && told["relays"] != json!([]);
+        let is_reserved = of_relay["relayed_nodes"] == 2 && of_caller["relays"] != json!([]);
         if is_reserved && via(&b.node) == Some(&json!(relay.node)) {
             assert_eq!(via(&relay.node), Some(&Value::Null), "the relay itself is connected");
-            return Ok((told, of_relay));
+            return Ok((of_caller, of_relay));
         }
-        Err(format!("{told} {of_relay}"))
+        Err(format!("{of_caller} {of_relay}"))
     });
-    assert_eq!(told["relays"], json!([relay.node]));
+    assert_eq!(of_caller["relays"], json!([relay.node]));
     assert_eq!(of_relay["relayed_circuits"], 1);
     let tables = macula(&["peers", "--config", &folders.configuration("c")]).output().unwrap();
     assert!(text(&tables.stdout).contains("  RELAY  "), "{}", text(&tables.stdout));
@@ -99,7 +99,7 @@ fn repeated_call_reaches_relayed_node_before_a_dial_times_out() {
         let arguments = ["call", &b.node, "node/ping", "7", "--config", &config, "--set", &seed];
         macula(&arguments).args(["--within", within]).output().unwrap()
     };
-    answered(&call("60s"), &b, &json!(7));
+    assert_echo(&call("60s"), &b, &json!(7));
     // A dial times out after 5 s. One fast call is enough, since the machine may be busy.
     let is_fast = (0..10).any(|_| call("3s").status.success());
     assert!(is_fast, "no call reached the node within 3 s");
@@ -121,10 +121,10 @@ fn relay_memory_contains_no_plaintext_of_calls() {
     let needle = format!("{}-{}", "plain", std::process::id().wrapping_mul(0x9e37_79b9));
     let config = folders.configuration("guest");
     for _ in 0..2 {
-        let question = json!(needle.repeat(1_000));
-        let arguments = ["call", &b.node, "node/ping", &question.to_string(), "--config", &config];
+        let request = json!(needle.repeat(1_000));
+        let arguments = ["call", &b.node, "node/ping", &request.to_string(), "--config", &config];
         let output = macula(&arguments).args(["--set", &seed, "--within", "60s"]).output().unwrap();
-        answered(&output, &b, &question);
+        assert_echo(&output, &b, &request);
     }
     assert!(circuits(&folders, "relay") >= 1, "the relay has carried it");
     let copies = |node: &Running| found(node.process.id(), needle.as_bytes()).unwrap();
@@ -194,7 +194,7 @@ fn nodes_in_separate_networks_call_each_other_through_relay() {
         };
         let alone = call("relay.use=never", "3s");
         assert_eq!(alone.status.code(), Some(1), "nothing gets through: {}", text(&alone.stdout));
-        answered(&call("relay.use=auto", "60s"), &b, &json!(7));
+        assert_echo(&call("relay.use=auto", "60s"), &b, &json!(7));
         assert!(circuits(&folders, "relay") >= 1);
         b.stop();
         relay.stop();

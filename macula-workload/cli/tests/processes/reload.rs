@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Folders, Running, answered, text, told};
+use super::{Folders, Running, assert_echo, text, told};
 
 #[test]
 fn node_reloads_certificate_and_revocations_on_sighup() {
@@ -16,17 +16,17 @@ fn node_reloads_certificate_and_revocations_on_sighup() {
     assert_eq!(rotated["node"], b.node.as_str());
     b.signal("HUP");
     b.says("reloaded identity and access rules");
-    answered(&folders.ping("guest", &b, "1"), &b, &json!(1));
+    assert_echo(&folders.ping("guest", &b, "1"), &b, &json!(1));
 
     // An unreadable file changes nothing.
     let good = std::fs::read(folders.path.join("b/node.pem")).unwrap();
     std::fs::write(folders.path.join("b/node.pem"), "no certificate").unwrap();
     b.signal("HUP");
     b.says("failed to reload identity and access rules");
-    answered(&folders.ping("guest", &b, "3"), &b, &json!(3));
+    assert_echo(&folders.ping("guest", &b, "3"), &b, &json!(3));
     std::fs::write(folders.path.join("b/node.pem"), good).unwrap();
 
-    answered(&folders.ping("guest", &a, "4"), &a, &json!(4));
+    assert_echo(&folders.ping("guest", &a, "4"), &a, &json!(4));
     told(&["identity", "revoke", "--dir", &home, "--node", &guest, "--json"]);
     a.signal("HUP");
     a.says("reloaded identity and access rules");
@@ -40,8 +40,8 @@ fn node_reloads_certificate_and_revocations_on_sighup() {
     }
     std::fs::remove_file(folders.path.join("a/revoked.pem")).unwrap();
     a.signal("HUP");
-    let said = a.says("failed to reload identity and access rules");
-    assert!(said.contains("would be accepted again"), "{said}");
+    let printed = a.says("failed to reload identity and access rules");
+    assert!(printed.contains("would be accepted again"), "{printed}");
     assert_eq!(folders.ping("guest", &a, "6").status.code(), Some(1));
     a.stop();
     b.stop();
@@ -54,21 +54,21 @@ fn node_reloads_pins_on_sighup() {
     folders.init("friend", Some("a"));
     folders.init("other", Some("a"));
     let a = Running::start(&folders, "a", a);
-    answered(&folders.ping("other", &a, "1"), &a, &json!(1));
+    assert_echo(&folders.ping("other", &a, "1"), &a, &json!(1));
 
     let file = folders.path.join("a/macula.toml");
     let good = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, "[tls\n").unwrap();
     a.signal("HUP");
     a.says("failed to reload identity and access rules");
-    answered(&folders.ping("other", &a, "2"), &a, &json!(2));
+    assert_echo(&folders.ping("other", &a, "2"), &a, &json!(2));
 
     let friend = told(&["identity", "show", "--dir", &folders.at("friend"), "--json"]);
     let pins = format!("[tls]\ntrust = \"pin\"\npins = [{}]\n", friend["pin"]);
     std::fs::write(&file, good.replace("[tls]\n", &pins)).unwrap();
     a.signal("HUP");
     a.says("reloaded identity and access rules");
-    answered(&folders.ping("friend", &a, "3"), &a, &json!(3));
+    assert_echo(&folders.ping("friend", &a, "3"), &a, &json!(3));
     let refused = folders.ping("other", &a, "4");
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused.stdout));
     a.stop();

@@ -17,17 +17,17 @@ fn name_server(address: &str) {
         while let Ok((len, from)) = socket.recv_from(&mut query) {
             // The query has a header of 12 bytes, the name with its terminator, and the requested
             // type and class.
-            let question = query.get(12..len).unwrap();
-            if question.get(1..).unwrap().starts_with(b"silent") {
+            let request = query.get(12..len).unwrap();
+            if request.get(1..).unwrap().starts_with(b"silent") {
                 continue;
             }
-            let name_len = question.iter().position(|byte| *byte == 0).unwrap() + 1;
-            let (question, _) = question.split_at(name_len + 4);
-            let asks_for_v4 = question.ends_with(&[0, 1, 0, 1]);
+            let name_len = request.iter().position(|byte| *byte == 0).unwrap() + 1;
+            let (request, _) = request.split_at(name_len + 4);
+            let asks_for_v4 = request.ends_with(&[0, 1, 0, 1]);
             let record = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 4, 127, 0, 0, 1];
             let records = if asks_for_v4 { &record[..] } else { &[] };
             let counts = [0, 1, 0, u8::from(asks_for_v4), 0, 0, 0, 0];
-            let answer = [&query[..2], &[0x81, 0x80], &counts, question, records].concat();
+            let answer = [&query[..2], &[0x81, 0x80], &counts, request, records].concat();
             socket.send_to(&answer, from).unwrap();
         }
     });

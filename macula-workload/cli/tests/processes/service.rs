@@ -10,7 +10,7 @@ use macula_workload::{Node, telemetry};
 use serde_json::json;
 
 use super::endpoint::Endpoint;
-use super::{Folders, Running, SILENT, lines_of, macula};
+use super::{Folders, Running, WAIT_TIMEOUT, lines_of, macula};
 
 /// Variable with the folder of a node. With it, a test is the program of that node.
 const PROGRAM: &str = "MACULA_TEST_PROGRAM";
@@ -40,7 +40,7 @@ impl Systemd {
 
     /// Waits for a notification with `words`, and returns all notifications up to it.
     pub(super) fn until(&self, words: &str) -> String {
-        self.socket.set_read_timeout(Some(SILENT)).unwrap();
+        self.socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let (mut all, mut buffer) = (String::new(), [0; 4_096]);
         for _ in 0..300 {
             let len =

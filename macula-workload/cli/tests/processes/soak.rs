@@ -13,7 +13,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use test_needs::needs;
 
 use super::endpoint::Endpoint;
-use super::{Folders, HANGS, Running, this_test};
+use super::{Folders, HANG_TIMEOUT, Running, this_test};
 
 /// Folders of the voters. The first voter and the first client are measured.
 const VOTERS: [&str; 3] = ["voter1", "voter2", "voter3"];
@@ -136,7 +136,7 @@ fn nodes_stay_flat_under_load_deploys_and_kills() {
     }
     let duration =
         Duration::from_mins(std::env::var("MACULA_SOAK_MINUTES").unwrap().parse().unwrap());
-    let folders = Folders::lasting("soak", duration + HANGS * 2);
+    let folders = Folders::lasting("soak", duration + HANG_TIMEOUT * 2);
     folders.init("realm", None);
     let mut mesh = SoakMesh { running: Vec::new(), folders, faults: 0 };
     VOTERS.iter().chain(&CLIENTS).for_each(|name| mesh.start(name));

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use serde_json::{Value, json};
 
 use super::endpoint::Endpoint;
-use super::http::{self, Answer};
+use super::http::{self, Response};
 use super::{Folders, Running, run, text, until_done};
 
 const CONFIGURATION: &str = r#"
@@ -51,7 +51,7 @@ impl TokenNode {
     }
 
     /// Sends a request below `/api/v1` with the token in a file.
-    fn ask(&self, token: &str, method: &str, path: &str, body: &Value) -> Answer {
+    fn ask(&self, token: &str, method: &str, path: &str, body: &Value) -> Response {
         let token =
             std::fs::read_to_string(self.folders.path.join(format!("a/{token}.token"))).unwrap();
         let header = format!("Bearer {}", token.trim());

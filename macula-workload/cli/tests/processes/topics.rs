@@ -68,10 +68,10 @@ fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
     let folders = Folders::new("promised");
     let [a, b, c] = start(&folders);
     let mut follower = follow(&folders, "b", "news.*");
-    let mut heard = BufReader::new(follower.0.stdout.take().unwrap()).lines();
+    let mut received = BufReader::new(follower.0.stdout.take().unwrap()).lines();
     let promised = ["news.today", "hello", "--at-least-once"];
     while !text(&publish(&folders, "a", &promised).stdout).contains("delivered to 1 subscriber") {}
-    assert_eq!(heard.next().unwrap().unwrap(), "news.today hello");
+    assert_eq!(received.next().unwrap().unwrap(), "news.today hello");
 
     // The first publisher may know the subscriber from its connection, before the directory does.
     let providers = ["dht", "providers", "news", "--space", "sub", "--json"];
@@ -104,8 +104,8 @@ fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
         (publish(&folders, "d", &promised), kept.join().unwrap())
     });
     assert_eq!(unknown.status.code(), Some(1), "{}", text(&unknown.stdout));
-    let why = text(&unknown.stderr);
-    assert!(why.contains("the lookup of subscribers has not finished yet"), "{why}");
+    let reason = text(&unknown.stderr);
+    assert!(reason.contains("the lookup of subscribers has not finished yet"), "{reason}");
     assert_eq!(kept["subscribers"], json!(0));
     assert!(kept["doubt"].is_string(), "{kept}");
     [a, b, c, lonely].into_iter().for_each(Running::stop);
@@ -124,9 +124,9 @@ fn sub_prints_messages_published_on_another_node() {
     assert_eq!(told(&publish), json!({ "subscribers": 0 }));
     // The message is retained, so the order of publisher and subscriber does not matter.
     let follow = ["sub", "room.*", "--retained", "--count", "1", "--config", &at_b, "--json"];
-    let heard = told(&follow);
-    assert_eq!((&heard["topic"], &heard["value"]), (&json!("room.1"), &json!("hello")));
-    assert_eq!((&heard["publisher"], &heard["replayed"]), (&json!(a.node), &json!(true)));
+    let received = told(&follow);
+    assert_eq!((&received["topic"], &received["value"]), (&json!("room.1"), &json!("hello")));
+    assert_eq!((&received["publisher"], &received["replayed"]), (&json!(a.node), &json!(true)));
     let wrong = macula(&["pub", "room..1", "hello", "--config", &at_a]).output().unwrap();
     assert_eq!(wrong.status.code(), Some(2), "{}", text(&wrong.stdout));
     let nameless = ["sub", "room.1", "--group", "", "--config", &at_a];
@@ -135,11 +135,11 @@ fn sub_prints_messages_published_on_another_node() {
     let mut follower = macula(&["sub", "room.*", "--retained", "--config", &at_b]);
     let mut follower =
         KillOnDrop(follower.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-    let mut heard = BufReader::new(follower.0.stdout.take().unwrap()).lines();
-    assert_eq!(heard.next().unwrap().unwrap(), "room.1 hello");
+    let mut received = BufReader::new(follower.0.stdout.take().unwrap()).lines();
+    assert_eq!(received.next().unwrap().unwrap(), "room.1 hello");
     b.stop();
-    let mut said = BufReader::new(follower.0.stderr.take().unwrap()).lines();
-    assert!(said.next().unwrap().unwrap().contains("the node has stopped"));
+    let mut printed = BufReader::new(follower.0.stderr.take().unwrap()).lines();
+    assert!(printed.next().unwrap().unwrap().contains("the node has stopped"));
     drop(follower);
     a.stop();
 }
@@ -175,8 +175,8 @@ fn forbidden_topics_are_reported_to_publisher_and_subscriber() {
     let mut all = ["secret.a", "open.a", "hidden.a"].map(follow);
     let refused = outcome("secret.a");
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused.stdout));
-    let said = text(&refused.stderr);
-    assert!(said.contains("0 of 1 copies were delivered, 1 forbidden"), "{said}");
+    let printed = text(&refused.stderr);
+    assert!(printed.contains("0 of 1 copies were delivered, 1 forbidden"), "{printed}");
     let delivered = outcome("open.a");
     assert_eq!(delivered.status.code(), Some(0), "{}", text(&delivered.stderr));
     assert!(
@@ -187,11 +187,11 @@ fn forbidden_topics_are_reported_to_publisher_and_subscriber() {
     // The publisher counts no subscriber for a forbidden topic, and the subscriber is told why no
     // message comes.
     assert!(text(&publish("hidden.a").stdout).contains("to no subscribers"));
-    let told = all.last_mut().and_then(|child| child.stderr.take()).map(BufReader::new).unwrap();
-    let told = told.lines().next().unwrap().unwrap();
+    let stderr = all.last_mut().and_then(|child| child.stderr.take()).map(BufReader::new).unwrap();
+    let stderr = stderr.lines().next().unwrap().unwrap();
     assert!(
-        told.contains(&a.node) && told.contains("its access rules forbid the subscription"),
-        "{told}"
+        stderr.contains(&a.node) && stderr.contains("its access rules forbid the subscription"),
+        "{stderr}"
     );
     for mut child in all {
         child.kill().unwrap();

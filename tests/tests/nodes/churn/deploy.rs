@@ -15,7 +15,7 @@ use macula_workload::consensus::ClusterRole;
 use macula_workload::dht::{Quorum, RecordCondition};
 use macula_workload::{Config, Node};
 
-use super::realm::{self, Host, Realm, WAIT, until_whole};
+use super::realm::{self, Host, Realm, WAIT, until_converged};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -95,7 +95,7 @@ fn seed_with_id_of_replaced_node_leads_to_mesh() -> Result<()> {
         let node = realm
             .start(Host::listening(1), |config| config.mesh.bootstrap.seeds = vec![seed])
             .await?;
-        until_whole(&[&new, &node]).await
+        until_converged(&[&new, &node]).await
     })
 }
 
@@ -106,7 +106,7 @@ fn configured_peer_with_new_identity_leads_to_mesh() -> Result<()> {
         let peers = [(old, vec![Host::listening(0).address()])].into();
         let node = realm.start(Host::listening(1), |config| config.peers = peers).await?;
         ensure!(node.mesh().connect(old).await.is_err(), "another node was taken for the old one");
-        until_whole(&[&new, &node]).await
+        until_converged(&[&new, &node]).await
     })
 }
 
@@ -122,7 +122,7 @@ fn saved_routing_table_with_former_members_slows_no_lookup() -> Result<()> {
         let node = realm
             .start(Host::listening(1), |config| config.mesh.table_file = DataPath::At(file.clone()))
             .await?;
-        until_whole(&[&new, &node]).await?;
+        until_converged(&[&new, &node]).await?;
         WAIT.try_until(async || *node.mesh().membership().is_known().borrow()).await?;
         let found =
             Wait::new(Duration::from_millis(100)).try_run(providers(&node, "service")).await;
@@ -141,7 +141,7 @@ fn node_behind_relay_is_found_after_lifetime_of_its_first_record() -> Result<()>
             realm.start(Host::listening(0), |config| config.relay.gives.serve = true).await?;
         realm.seeds = vec![Host::listening(0)];
         let hidden = realm.start(Host::dialling(1), unchanged).await?;
-        until_whole(&[&relay, &hidden]).await?;
+        until_converged(&[&relay, &hidden]).await?;
         tokio::time::sleep(HOUR + HOUR / 10).await;
         let got = relay.mesh().dht().get("node", hidden.id().as_bytes(), true).await?;
         ensure!(got.record.is_some(), "the relays of the node are no longer published");

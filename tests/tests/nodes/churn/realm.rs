@@ -25,7 +25,7 @@ pub(crate) const WAIT: Wait =
     Wait { timeout: Duration::from_secs(120), interval_max: Duration::from_millis(500) };
 
 /// Interval at which a node probes one of its members.
-const PROBE_EVERY: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Machine of a node.
 #[derive(Debug, Clone, Copy)]
@@ -87,7 +87,7 @@ fn long_intervals() -> Config {
     (config.transport.keep_alive, config.transport.idle_timeout) = (secs(120), secs(300));
     config.mesh.bootstrap.retry_max = secs(600);
     config.pool.idle_ttl = secs(600);
-    config.membership.probe_interval = PROBE_EVERY;
+    config.membership.probe_interval = PROBE_INTERVAL;
     config.membership.sync_interval = secs(300);
     config.membership.reconnect_interval = secs(300);
     let cluster = &mut config.consensus.group;
@@ -147,19 +147,19 @@ impl Realm {
 }
 
 /// Waits until each node has exactly the others as its members, and can be dialled or has a relay.
-pub(crate) async fn until_whole(nodes: &[&Node]) -> Result<()> {
-    let is_whole = |node: &&Node| {
+pub(crate) async fn until_converged(nodes: &[&Node]) -> Result<()> {
+    let is_connected = |node: &&Node| {
         let (mesh, membership) = (node.mesh(), node.mesh().membership());
         nodes.iter().all(|other| other.id() == node.id() || membership.is_member(other.id()))
             && !(mesh.listening().is_empty() && mesh.relay().places().is_empty())
     };
-    WAIT.try_until(async || nodes.iter().all(is_whole))
+    WAIT.try_until(async || nodes.iter().all(is_connected))
         .await
         .context("the nodes do not find each other")?;
     // Probes have a new order in each turn, so a crashed member may be first in one turn and last in the next.
-    let timeout = PROBE_EVERY * 2 * u32::try_from(nodes.len())?;
+    let timeout = PROBE_INTERVAL * 2 * u32::try_from(nodes.len())?;
     let has_no_other = |node: &&Node| node.mesh().membership().members().len() + 1 == nodes.len();
-    let is_exact = async || nodes.iter().all(|node| is_whole(node) && has_no_other(node));
+    let is_exact = async || nodes.iter().all(|node| is_connected(node) && has_no_other(node));
     Wait { timeout, ..WAIT }
         .try_until(is_exact)
         .await

@@ -7,7 +7,7 @@ use macula_core::supervision::Worker;
 use macula_workload::Node;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
-use super::realm::{self, Host, Realm, until_whole};
+use super::realm::{self, Host, Realm, until_converged};
 
 /// Actor that takes some time for its stop, and then counts it in a bucket that its node has not used.
 struct CountsAtStop(Node, Duration);
@@ -34,7 +34,7 @@ async fn three(realm: &mut Realm) -> Result<[Node; 3]> {
     realm.seeds = vec![Host::listening(0)];
     let stops = realm.start(Host::listening(1), |_config| {}).await?;
     let third = realm.start(Host::listening(2), |_config| {}).await?;
-    until_whole(&[&stays, &stops, &third]).await?;
+    until_converged(&[&stays, &stops, &third]).await?;
     Ok([stays, stops, third])
 }
 

@@ -10,8 +10,8 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::{child_id, id, start};
 
 use crate::otp::puppet::{
-    Begin, Do, Log, RESTARTS, STRATEGIES, all, calm, counts, end_of, key, kid, plain, pool, states,
-    stop, top,
+    Command, Log, RESTARTS, STRATEGIES, StartOutcome, all, counts, end_of, key, permanent, pool,
+    puppet, settle, states, stop, top,
 };
 use ChildState::{Down, Running};
 
@@ -23,7 +23,7 @@ async fn child_adm() {
     let log = Log::default();
     let root = start(top()).await;
     let top = root.handle();
-    let (spec, a) = plain("a", &log);
+    let (spec, a) = permanent("a", &log);
     for result in [
         top.terminate_child(id("a")).await,
         top.delete_child(id("a")).await,
@@ -39,7 +39,7 @@ async fn child_adm() {
     let running = AdminError::Running(child_id("a"));
     assert_eq!(top.restart_child(id("a")).await, Err(running.clone()));
     assert_eq!(top.delete_child(id("a")).await, Err(running));
-    assert_eq!(a.life(), 1, "refusals change nothing");
+    assert_eq!(a.incarnation(), 1, "refusals change nothing");
 
     top.terminate_child(id("a")).await.unwrap();
     assert_eq!(log.ends(), [("a".to_owned(), ExitReason::Shutdown)]);
@@ -49,8 +49,8 @@ async fn child_adm() {
     let again = top.start_child(spec.clone()).await;
     assert_eq!(again, Err(AdminError::AlreadyPresent(child_id("a"))));
     top.restart_child(id("a")).await.unwrap();
-    assert_eq!(a.life(), 2);
-    assert!(a.answers().await);
+    assert_eq!(a.incarnation(), 2);
+    assert!(a.responds().await);
     top.terminate_child(id("a")).await.unwrap();
     top.delete_child(id("a")).await.unwrap();
     assert_eq!(top.delete_child(id("a")).await, Err(AdminError::NotFound("a".to_owned())));
@@ -63,11 +63,11 @@ async fn child_adm_simple() {
     let log = Log::default();
     let root = start(pool()).await;
     let mut keys = Vec::new();
-    let mut kids = Vec::new();
+    let mut children = Vec::new();
     for name in ["a", "b"] {
-        let (spec, kid) = plain(name, &log);
+        let (spec, child) = permanent(name, &log);
         keys.push(key(&root.handle().start_child(spec).await.unwrap()));
-        kids.push(kid);
+        children.push(child);
     }
     let (a, b) = (keys[0].clone(), keys[1].clone());
     assert_eq!(counts(root.handle()).await, [2, 2, 0, 2]);
@@ -79,14 +79,14 @@ async fn child_adm_simple() {
 
     let other = start(pool()).await;
     for name in ["c", "d"] {
-        other.handle().start_child(plain(name, &log).0).await.unwrap();
+        other.handle().start_child(permanent(name, &log).0).await.unwrap();
     }
     let foreign = other.handle().terminate_child(b).await;
     assert!(matches!(foreign, Err(AdminError::NotFound(_))), "{foreign:?}");
-    assert!(kids[1].answers().await);
+    assert!(children[1].responds().await);
     assert_eq!(counts(other.handle()).await, [2, 2, 0, 2], "a key names nobody elsewhere");
-    let nobody = root.handle().terminate_child(id("nobody")).await;
-    assert_eq!(nobody, Err(AdminError::NotFound("nobody".to_owned())));
+    let missing_child = root.handle().terminate_child(id("nobody")).await;
+    assert_eq!(missing_child, Err(AdminError::NotFound("nobody".to_owned())));
     stop(&other).await;
     stop(&root).await;
 }
@@ -95,19 +95,23 @@ async fn child_adm_simple() {
 async fn extra_return() {
     let log = Log::default();
     let root = start(top()).await;
-    let (spec, a) = plain("a", &log);
-    a.script([Begin::RunWith("first"), Begin::RunWith("second"), Begin::RunWith("third")]);
-    let said = |started: StartedChild| match started {
+    let (spec, a) = permanent("a", &log);
+    a.script([
+        StartOutcome::RunWith("first"),
+        StartOutcome::RunWith("second"),
+        StartOutcome::RunWith("third"),
+    ]);
+    let message = |started: StartedChild| match started {
         StartedChild::Running { info, .. } => info,
         StartedChild::Ignored => None,
     };
     let started = root.handle().start_child(spec).await.unwrap();
-    assert_eq!(said(started).as_deref(), Some("first"));
+    assert_eq!(message(started).as_deref(), Some("first"));
     root.handle().terminate_child(id("a")).await.unwrap();
     let restarted = root.handle().restart_child(id("a")).await.unwrap();
-    assert_eq!(said(restarted).as_deref(), Some("second"));
-    a.does(Do::fail()).await;
-    assert_eq!((a.life(), a.answers().await), (3, true));
+    assert_eq!(message(restarted).as_deref(), Some("second"));
+    a.execute(Command::fail()).await;
+    assert_eq!((a.incarnation(), a.responds().await), (3, true));
     stop(&root).await;
 }
 
@@ -120,7 +124,7 @@ async fn child_specs() {
     for restart in RESTARTS {
         for shutdown in bounds {
             let name = format!("{restart:?}-{}", legal_name(shutdown));
-            let (spec, _) = kid(&name, &log, |w| w.restart(restart).shutdown(shutdown));
+            let (spec, _) = puppet(&name, &log, |w| w.restart(restart).shutdown(shutdown));
             legal = legal.child(spec.clone());
             let inner = Supervisor::new(format!("sup-{name}")).unwrap();
             let inner = inner.restart(restart).shutdown(shutdown);
@@ -130,7 +134,7 @@ async fn child_specs() {
     }
     assert_eq!(legal.check(), Ok(()));
     assert_eq!(counts(root.handle()).await, [18, 18, 9, 9]);
-    let (spec, _) = plain("a", &log);
+    let (spec, _) = permanent("a", &log);
     let twice = top().child(spec.clone()).child(spec.clone()).check();
     assert_eq!(twice, Err(AdminError::DuplicateId(child_id("a"))));
     assert_eq!(pool().child(spec).check(), Err(AdminError::Dynamic));
@@ -152,7 +156,7 @@ async fn child_specs_map() {
         for restart in RESTARTS {
             for significant in [false, true] {
                 let log = Log::default();
-                let (spec, _) = kid("a", &log, |w| w.restart(restart).significant(significant));
+                let (spec, _) = puppet("a", &log, |w| w.restart(restart).significant(significant));
                 let expected = if !significant {
                     Ok(())
                 } else if restart == Restart::Permanent {
@@ -165,7 +169,7 @@ async fn child_specs_map() {
                 let listed = top().auto_shutdown(auto).child(spec.clone()).check();
                 assert_eq!(listed, expected, "{auto:?} {restart:?} {significant}");
                 assert_eq!(root.handle().start_child(spec).await.map(drop), expected);
-                assert_eq!(log.ups().len(), usize::from(expected.is_ok()));
+                assert_eq!(log.started().len(), usize::from(expected.is_ok()));
                 if expected.is_ok() {
                     root.handle().terminate_child(id("a")).await.unwrap();
                     drop(root.handle().delete_child(id("a")).await);
@@ -205,16 +209,16 @@ const HOUR: Duration = Duration::from_secs(3600);
 #[tokio::test(start_paused = true)]
 async fn multiple_restarts() {
     let log = Log::default();
-    let (spec, a) = plain("a", &log);
+    let (spec, a) = permanent("a", &log);
     let root = start(top().intensity(1, Duration::from_secs(1)).child(spec)).await;
-    for life in 1..=10 {
-        assert_eq!(a.life(), life);
-        a.does(Do::fail()).await;
+    for incarnation in 1..=10 {
+        assert_eq!(a.incarnation(), incarnation);
+        a.execute(Command::fail()).await;
         tokio::time::sleep(Duration::from_millis(1100)).await;
     }
-    assert_eq!((a.life(), a.answers().await), (11, true));
-    a.does(Do::fail()).await;
-    a.does(Do::fail()).await;
+    assert_eq!((a.incarnation(), a.responds().await), (11, true));
+    a.execute(Command::fail()).await;
+    a.execute(Command::fail()).await;
     assert!(matches!(end_of(&root).await, ExitReason::Meltdown { intensity: 1, .. }));
 }
 
@@ -222,7 +226,7 @@ async fn multiple_restarts() {
 async fn already_started_outside_supervisor() {
     use macula_core::supervision::Worker;
     let log = Log::default();
-    let outside = start(top().child(plain("other", &log).0)).await;
+    let outside = start(top().child(permanent("other", &log).0)).await;
     let root = start(top()).await;
     let clash = "already started: root/other";
     let worker = Worker::<crate::otp::puppet::Puppet>::with("a", move |_| {
@@ -233,7 +237,7 @@ async fn already_started_outside_supervisor() {
         panic!("{error}")
     };
     assert_eq!(message, clash);
-    calm().await;
+    settle().await;
     assert_eq!(counts(root.handle()).await, [0, 0, 0, 0]);
     assert!(matches!(root.handle().which_child(id("a")).await, Err(AdminError::NotFound(_))));
     assert_eq!(states(outside.handle()).await, all([("other", Running)]));

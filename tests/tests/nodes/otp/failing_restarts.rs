@@ -9,34 +9,35 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::{child_id, id, start};
 
 use crate::otp::puppet::{
-    Begin, Do, Kid, Log, all, calm, counts, key, kid, plain, pool, states, stop, top,
+    Command, Log, PuppetHandle, StartOutcome, all, counts, key, permanent, pool, puppet, settle,
+    states, stop, top,
 };
 use ChildState::{Down, Restarting, Running};
 
 /// A child with a wait between its restarts, so that the loop can be looked at.
-fn looping(log: &Log) -> (ChildSpec, Kid) {
+fn looping(log: &Log) -> (ChildSpec, PuppetHandle) {
     let wait = Backoff { jitter: 0.0, ..Backoff::exponential(SECOND, SECOND) };
-    kid("loop", log, |worker| worker.backoff(wait))
+    puppet("loop", log, |worker| worker.backoff(wait))
 }
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A supervisor that may restart as often as the test takes.
-fn patient(supervisor: Supervisor, strategy: Strategy) -> Supervisor {
+fn with_high_intensity(supervisor: Supervisor, strategy: Strategy) -> Supervisor {
     supervisor.strategy(strategy).intensity(10_000, SECOND)
 }
 
 /// Makes the loop begin, and waits until it has failed a few times.
-async fn begin_loop(child: &Kid) {
-    child.always(Begin::Fail);
-    child.does(Do::fail()).await;
+async fn begin_loop(child: &PuppetHandle) {
+    child.always(StartOutcome::Fail);
+    child.execute(Command::fail()).await;
     tokio::time::sleep(SECOND * 3).await;
     assert!(child.attempts() > 3);
     assert_eq!(child.handle.presence(), Availability::Restarting);
 }
 
 /// Checks the responses of a supervisor about the child in the loop.
-async fn answers(supervisor: &SupervisorHandle, spec: ChildSpec) {
+async fn assert_responsive(supervisor: &SupervisorHandle, spec: ChildSpec) {
     let name = child_id("loop");
     let present = supervisor.start_child(spec).await;
     assert_eq!(present, Err(AdminError::AlreadyPresent(name.clone())));
@@ -48,23 +49,23 @@ async fn answers(supervisor: &SupervisorHandle, spec: ChildSpec) {
 #[tokio::test(start_paused = true)]
 async fn hanging_restart_loop() {
     let log = Log::default();
-    let ((spec, child), (other_spec, other)) = (looping(&log), plain("other", &log));
-    let supervisor = patient(top(), Strategy::OneForOne);
+    let ((spec, child), (other_spec, other)) = (looping(&log), permanent("other", &log));
+    let supervisor = with_high_intensity(top(), Strategy::OneForOne);
     let root = start(supervisor.child(spec.clone()).child(other_spec)).await;
     begin_loop(&child).await;
     let expected = all([("loop", Restarting), ("other", Running)]);
     assert_eq!(states(root.handle()).await, expected);
     assert_eq!(counts(root.handle()).await, [2, 1, 0, 2]);
-    answers(root.handle(), spec).await;
+    assert_responsive(root.handle(), spec).await;
     root.handle().terminate_child(id("loop")).await.unwrap();
     let attempts = child.attempts();
     tokio::time::sleep(SECOND * 10).await;
     assert_eq!(child.attempts(), attempts, "the loop is over");
     let expected = all([("loop", Down), ("other", Running)]);
     assert_eq!(states(root.handle()).await, expected);
-    assert_eq!(other.life(), 1);
+    assert_eq!(other.incarnation(), 1);
 
-    child.always(Begin::Run);
+    child.always(StartOutcome::Run);
     root.handle().restart_child(id("loop")).await.unwrap();
     begin_loop(&child).await;
     stop(&root).await;
@@ -74,29 +75,29 @@ async fn hanging_restart_loop() {
 #[tokio::test(start_paused = true)]
 async fn hanging_restart_loop_rest_for_one() {
     let log = Log::default();
-    let ((a_spec, a), (c_spec, c)) = (plain("a", &log), plain("c", &log));
+    let ((a_spec, a), (c_spec, c)) = (permanent("a", &log), permanent("c", &log));
     let (spec, child) = looping(&log);
-    let supervisor = patient(top(), Strategy::RestForOne);
+    let supervisor = with_high_intensity(top(), Strategy::RestForOne);
     let root = start(supervisor.child(a_spec).child(spec.clone()).child(c_spec)).await;
     begin_loop(&child).await;
     let expected = all([("a", Running), ("loop", Restarting), ("c", Down)]);
     assert_eq!(states(root.handle()).await, expected);
     assert_eq!(counts(root.handle()).await, [3, 1, 0, 3]);
-    answers(root.handle(), spec).await;
+    assert_responsive(root.handle(), spec).await;
     root.handle().terminate_child(id("loop")).await.unwrap();
     tokio::time::sleep(SECOND * 10).await;
     let expected = all([("a", Running), ("loop", Down), ("c", Down)]);
     assert_eq!(states(root.handle()).await, expected);
-    assert_eq!((a.life(), c.handle.presence()), (1, Availability::Down));
+    assert_eq!((a.incarnation(), c.handle.presence()), (1, Availability::Down));
 
-    child.always(Begin::Run);
+    child.always(StartOutcome::Run);
     root.handle().restart_child(id("loop")).await.unwrap();
     root.handle().restart_child(id("c")).await.unwrap();
     begin_loop(&child).await;
     // An earlier child that fails during the loop is restarted without waiting for its end.
-    a.does(Do::fail()).await;
-    assert!(a.answers().await);
-    child.always(Begin::Run);
+    a.execute(Command::fail()).await;
+    assert!(a.responds().await);
+    child.always(StartOutcome::Run);
     tokio::time::sleep(SECOND * 2).await;
     let expected = all([("a", Running), ("loop", Running), ("c", Running)]);
     assert_eq!(states(root.handle()).await, expected);
@@ -106,10 +107,10 @@ async fn hanging_restart_loop_rest_for_one() {
 #[tokio::test(start_paused = true)]
 async fn hanging_restart_loop_simple() {
     let log = Log::default();
-    let root = start(patient(pool(), Strategy::OneForOne)).await;
+    let root = start(with_high_intensity(pool(), Strategy::OneForOne)).await;
     let (spec, child) = looping(&log);
     let started = root.handle().start_child(spec.clone()).await.unwrap();
-    let (other_spec, other) = plain("other", &log);
+    let (other_spec, other) = permanent("other", &log);
     root.handle().start_child(other_spec).await.unwrap();
     begin_loop(&child).await;
     let expected = all([("loop", Restarting), ("other", Running)]);
@@ -126,10 +127,10 @@ async fn hanging_restart_loop_simple() {
     assert_eq!(child.attempts(), attempts);
     assert_eq!(states(root.handle()).await, all([("other", Running)]));
 
-    child.always(Begin::Run);
+    child.always(StartOutcome::Run);
     root.handle().start_child(spec).await.unwrap();
     begin_loop(&child).await;
     stop(&root).await;
-    calm().await;
+    settle().await;
     assert!(!other.is_up());
 }

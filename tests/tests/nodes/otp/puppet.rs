@@ -25,7 +25,7 @@ pub(crate) const RESTARTS: [Restart; 3] =
 
 /// Command for a puppet.
 #[derive(Debug)]
-pub(crate) enum Do {
+pub(crate) enum Command {
     /// Return the current incarnation.
     Ping(RpcReplyPort<u64>),
     /// End with this reason, without a request to stop.
@@ -44,7 +44,7 @@ pub(crate) enum Do {
     Unlink,
 }
 
-impl Do {
+impl Command {
     /// An abnormal end.
     pub(crate) fn fail() -> Self {
         Self::End(boom())
@@ -58,7 +58,7 @@ pub(crate) fn boom() -> ExitReason {
 
 /// Result of a puppet's start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Begin {
+pub(crate) enum StartOutcome {
     /// The puppet runs.
     Run,
     /// The puppet runs, and its start returns this text.
@@ -77,24 +77,24 @@ pub(crate) enum Begin {
 
 /// Event in the log.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Line {
+pub(crate) enum LogEntry {
     Up(String),
     End(String, ExitReason),
 }
 
 /// The log that all puppets of a test share.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Log(Arc<Mutex<Vec<Line>>>);
+pub(crate) struct Log(Arc<Mutex<Vec<LogEntry>>>);
 
 impl Log {
     /// Returns the ids of the started puppets, in order.
-    pub(crate) fn ups(&self) -> Vec<String> {
+    pub(crate) fn started(&self) -> Vec<String> {
         let lines = self.0.lock();
         lines
             .iter()
             .filter_map(|line| match line {
-                Line::Up(id) => Some(id.clone()),
-                Line::End(..) => None,
+                LogEntry::Up(id) => Some(id.clone()),
+                LogEntry::End(..) => None,
             })
             .collect()
     }
@@ -105,8 +105,8 @@ impl Log {
         lines
             .iter()
             .filter_map(|line| match line {
-                Line::End(id, reason) => Some((id.clone(), reason.clone())),
-                Line::Up(_) => None,
+                LogEntry::End(id, reason) => Some((id.clone(), reason.clone())),
+                LogEntry::Up(_) => None,
             })
             .collect()
     }
@@ -118,7 +118,7 @@ impl Log {
 
     /// Returns the exit reason of a puppet's last incarnation.
     pub(crate) fn last_end(&self, id: &str) -> Option<ExitReason> {
-        self.ends().into_iter().rev().find(|(who, _)| who == id).map(|(_, reason)| reason)
+        self.ends().into_iter().rev().find(|(child, _)| child == id).map(|(_, reason)| reason)
     }
 
     /// Forgets everything.
@@ -126,7 +126,7 @@ impl Log {
         self.0.lock().clear();
     }
 
-    fn write(&self, line: Line) {
+    fn write(&self, line: LogEntry) {
         self.0.lock().push(line);
     }
 }
@@ -134,27 +134,27 @@ impl Log {
 /// Results of the next starts: first those in `next`, and then always `after`.
 #[derive(Debug)]
 struct Script {
-    next: VecDeque<Begin>,
-    after: Begin,
+    next: VecDeque<StartOutcome>,
+    after: StartOutcome,
     attempts: u64,
 }
 
-/// A puppet's strings.
+/// Handle of a puppet, with the script of its starts.
 #[derive(Debug, Clone)]
-pub(crate) struct Kid {
-    pub(crate) handle: Handle<Do>,
+pub(crate) struct PuppetHandle {
+    pub(crate) handle: Handle<Command>,
     script: Arc<Mutex<Script>>,
 }
 
-impl Kid {
+impl PuppetHandle {
     /// Sets the results of the next starts. Later ones have the same result as before.
-    pub(crate) fn script(&self, begins: impl IntoIterator<Item = Begin>) {
-        self.script.lock().next.extend(begins);
+    pub(crate) fn script(&self, outcomes: impl IntoIterator<Item = StartOutcome>) {
+        self.script.lock().next.extend(outcomes);
     }
 
     /// Sets the result of all later starts.
-    pub(crate) fn always(&self, begin: Begin) {
-        self.script.lock().after = begin;
+    pub(crate) fn always(&self, outcome: StartOutcome) {
+        self.script.lock().after = outcome;
     }
 
     /// Returns the number of attempted starts.
@@ -162,17 +162,17 @@ impl Kid {
         self.script.lock().attempts
     }
 
-    pub(crate) fn tell(&self, what: Do) {
-        self.handle.cast(what).unwrap();
+    pub(crate) fn cast(&self, command: Command) {
+        self.handle.cast(command).unwrap();
     }
 
     /// Sends a command, and waits for all its effects.
-    pub(crate) async fn does(&self, what: Do) {
-        self.tell(what);
-        calm().await;
+    pub(crate) async fn execute(&self, command: Command) {
+        self.cast(command);
+        settle().await;
     }
 
-    pub(crate) fn life(&self) -> u64 {
+    pub(crate) fn incarnation(&self) -> u64 {
         self.handle.incarnation()
     }
 
@@ -181,70 +181,78 @@ impl Kid {
     }
 
     /// Returns true if the puppet responds, in the incarnation that its handle shows.
-    pub(crate) async fn answers(&self) -> bool {
-        self.handle.call(Do::Ping).await == Ok(self.life())
+    pub(crate) async fn responds(&self) -> bool {
+        self.handle.call(Command::Ping).await == Ok(self.incarnation())
     }
 }
 
 /// Returns the incarnations of several puppets.
-pub(crate) fn lives<const N: usize>(kids: [&Kid; N]) -> [u64; N] {
-    kids.map(Kid::life)
+pub(crate) fn incarnations<const N: usize>(children: [&PuppetHandle; N]) -> [u64; N] {
+    children.map(PuppetHandle::incarnation)
 }
 
 pub(crate) struct Puppet;
 
-pub(crate) struct Part {
+pub(crate) struct PuppetState {
     name: String,
-    life: u64,
-    begin: Begin,
+    incarnation: u64,
+    outcome: StartOutcome,
     log: Log,
 }
 
 impl Puppet {
-    /// The arguments of a puppet that runs, for one that is made without strings.
-    pub(crate) fn part(name: &str, log: &Log) -> Part {
-        Part { name: name.to_owned(), life: 1, begin: Begin::Run, log: log.clone() }
+    /// Returns the arguments of a puppet that runs without a script.
+    pub(crate) fn state(name: &str, log: &Log) -> PuppetState {
+        PuppetState {
+            name: name.to_owned(),
+            incarnation: 1,
+            outcome: StartOutcome::Run,
+            log: log.clone(),
+        }
     }
 }
 
 impl Actor for Puppet {
-    type Msg = Do;
-    type State = Part;
-    type Arguments = Part;
+    type Msg = Command;
+    type State = PuppetState;
+    type Arguments = PuppetState;
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<Do>,
-        part: Part,
-    ) -> Result<Part, ActorProcessingErr> {
-        match part.begin {
-            Begin::FailInside => return Err(boom().into()),
-            Begin::IgnoreInside => return Err(Ignore.into()),
-            Begin::PanicInside => panic!("told to panic in pre_start"),
-            Begin::Run | Begin::RunWith(_) | Begin::Ignore | Begin::Fail => {}
+        _myself: ActorRef<Command>,
+        state: PuppetState,
+    ) -> Result<PuppetState, ActorProcessingErr> {
+        match state.outcome {
+            StartOutcome::FailInside => return Err(boom().into()),
+            StartOutcome::IgnoreInside => return Err(Ignore.into()),
+            StartOutcome::PanicInside => panic!("told to panic in pre_start"),
+            StartOutcome::Run
+            | StartOutcome::RunWith(_)
+            | StartOutcome::Ignore
+            | StartOutcome::Fail => {}
         }
-        part.log.write(Line::Up(part.name.clone()));
-        Ok(part)
+        state.log.write(LogEntry::Up(state.name.clone()));
+        Ok(state)
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<Do>,
-        message: Do,
-        part: &mut Part,
+        myself: ActorRef<Command>,
+        message: Command,
+        state: &mut PuppetState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            Do::Ping(port) => drop(port.send(part.life)),
-            Do::End(reason) => return Err(reason.into()),
-            Do::Panic => panic!("told to panic"),
-            Do::Kill => myself.kill(),
-            Do::Hang => pending().await,
-            Do::Busy(time) => tokio::time::sleep(time).await,
-            Do::BusyThen(time, reason) => {
+            Command::Ping(port) => drop(port.send(state.incarnation)),
+            Command::End(reason) => return Err(reason.into()),
+            Command::Panic => panic!("told to panic"),
+            Command::Kill => myself.kill(),
+            Command::Hang => pending().await,
+            Command::Busy(time) => tokio::time::sleep(time).await,
+            Command::BusyThen(time, reason) => {
                 tokio::time::sleep(time).await;
                 return Err(reason.into());
             }
-            Do::Unlink => {
+            Command::Unlink => {
                 let cell = myself.get_cell();
                 if let Some(supervisor) = cell.try_get_supervisor() {
                     cell.unlink(supervisor);
@@ -255,54 +263,61 @@ impl Actor for Puppet {
     }
 }
 
-/// A puppet with an id.
-pub(crate) fn worker(id: &str, log: &Log) -> (Worker<Puppet>, impl FnOnce(Handle<Do>) -> Kid) {
-    let script = Script { next: VecDeque::new(), after: Begin::Run, attempts: 0 };
+/// Returns the worker of a puppet with an id.
+pub(crate) fn worker(
+    id: &str,
+    log: &Log,
+) -> (Worker<Puppet>, impl FnOnce(Handle<Command>) -> PuppetHandle) {
+    let script = Script { next: VecDeque::new(), after: StartOutcome::Run, attempts: 0 };
     let script = Arc::new(Mutex::new(script));
-    let (theirs, name, lines) = (Arc::clone(&script), id.to_owned(), log.clone());
+    let (shared, name, lines) = (Arc::clone(&script), id.to_owned(), log.clone());
     let worker = Worker::with(id, move |context| {
-        let mut script = theirs.lock();
+        let mut script = shared.lock();
         script.attempts += 1;
-        let begin = script.next.pop_front().unwrap_or(script.after);
+        let outcome = script.next.pop_front().unwrap_or(script.after);
         drop(script);
-        let life = context.incarnation;
-        let part = Part { name: name.clone(), life, begin, log: lines.clone() };
-        match begin {
-            Begin::Fail => Err(boom()),
-            Begin::Ignore => Ok(Start::Ignore),
-            Begin::RunWith(info) => Ok(Start::RunWithInfo(Puppet, part, info.to_owned())),
-            _ => Ok(Start::Run(Puppet, part)),
+        let incarnation = context.incarnation;
+        let state = PuppetState { name: name.clone(), incarnation, outcome, log: lines.clone() };
+        match outcome {
+            StartOutcome::Fail => Err(boom()),
+            StartOutcome::Ignore => Ok(Start::Ignore),
+            StartOutcome::RunWith(info) => Ok(Start::RunWithInfo(Puppet, state, info.to_owned())),
+            _ => Ok(Start::Run(Puppet, state)),
         }
     });
     let (name, log) = (id.to_owned(), log.clone());
-    let worker =
-        worker.unwrap().on_exit(move |reason| log.write(Line::End(name.clone(), reason.clone())));
-    (worker, |handle| Kid { handle, script })
+    let worker = worker
+        .unwrap()
+        .on_exit(move |reason| log.write(LogEntry::End(name.clone(), reason.clone())));
+    (worker, |handle| PuppetHandle { handle, script })
 }
 
-/// A puppet with an id and a policy.
-pub(crate) fn kid(
+/// Returns a puppet with an id and a policy.
+pub(crate) fn puppet(
     id: &str,
     log: &Log,
     policy: impl FnOnce(Worker<Puppet>) -> Worker<Puppet>,
-) -> (macula_core::supervision::ChildSpec, Kid) {
-    let (worker, strings) = worker(id, log);
+) -> (macula_core::supervision::ChildSpec, PuppetHandle) {
+    let (worker, make_handle) = worker(id, log);
     let (spec, handle) = policy(worker).split();
-    (spec, strings(handle))
+    (spec, make_handle(handle))
 }
 
-/// A permanent puppet with OTP's defaults.
-pub(crate) fn plain(id: &str, log: &Log) -> (macula_core::supervision::ChildSpec, Kid) {
-    kid(id, log, |worker| worker)
+/// Returns a permanent puppet with OTP's defaults.
+pub(crate) fn permanent(
+    id: &str,
+    log: &Log,
+) -> (macula_core::supervision::ChildSpec, PuppetHandle) {
+    puppet(id, log, |worker| worker)
 }
 
-/// A puppet of a restart type.
-pub(crate) fn of(
+/// Returns a puppet of a restart type.
+pub(crate) fn with_restart(
     restart: Restart,
     id: &str,
     log: &Log,
-) -> (macula_core::supervision::ChildSpec, Kid) {
-    kid(id, log, |worker| worker.restart(restart))
+) -> (macula_core::supervision::ChildSpec, PuppetHandle) {
+    puppet(id, log, |worker| worker.restart(restart))
 }
 
 /// An empty supervisor that survives the few failures of a test.
@@ -317,16 +332,16 @@ pub(crate) fn pool() -> Supervisor {
 
 /// Runs all tasks until they are idle, since only then a paused clock moves. The few milliseconds
 /// are for restarts that use a timer which is due at once.
-pub(crate) async fn calm() {
+pub(crate) async fn settle() {
     tokio::time::sleep(Duration::from_millis(20)).await;
 }
 
-/// The end of a tree, which must come.
+/// Waits for the end of a tree.
 pub(crate) async fn end_of(root: &RunningTree) -> ExitReason {
     tokio::time::timeout(Duration::from_secs(3600), root.wait()).await.unwrap()
 }
 
-/// Stops a tree that is still there, in good order.
+/// Stops a running tree, and checks that it shuts down in order.
 pub(crate) async fn stop(root: &RunningTree) {
     assert_eq!(root.handle().presence(), Availability::Up);
     root.handle().stop();

@@ -6,9 +6,11 @@ use macula_core::supervision::proto::ReportContext;
 use macula_core::supervision::{ChildKind, CrashReport, ExitReason, Restart, Supervisor};
 use macula_tests::nodes::trees::start;
 
-use crate::otp::puppet::{Begin, Do, Log, boom, calm, kid, of, plain, stop, top};
+use crate::otp::puppet::{
+    Command, Log, StartOutcome, boom, permanent, puppet, settle, stop, top, with_restart,
+};
 
-fn told(
+fn reported(
     events: &mut tokio::sync::broadcast::Receiver<macula_core::supervision::Event>,
 ) -> Vec<CrashReport> {
     std::iter::from_fn(|| events.try_recv().ok())
@@ -22,11 +24,11 @@ fn told(
 #[tokio::test(start_paused = true)]
 async fn format_log_1() {
     let log = Log::default();
-    let (spec, a) = of(Restart::Transient, "a", &log);
+    let (spec, a) = with_restart(Restart::Transient, "a", &log);
     let root = start(top().child(Supervisor::new("inner").unwrap().child(spec))).await;
     let mut events = root.events();
-    a.does(Do::fail()).await;
-    let reports = told(&mut events);
+    a.execute(Command::fail()).await;
+    let reports = reported(&mut events);
     assert_eq!(reports.len(), 1);
     let report = &reports[0];
     assert_eq!(report.supervisor.as_str(), "inner");
@@ -43,25 +45,25 @@ async fn format_log_1() {
          boom"
     );
 
-    a.script([Begin::Fail]);
-    a.does(Do::Panic).await;
-    let contexts: Vec<_> = told(&mut events).into_iter().map(|report| report.context).collect();
+    a.script([StartOutcome::Fail]);
+    a.execute(Command::Panic).await;
+    let contexts: Vec<_> = reported(&mut events).into_iter().map(|report| report.context).collect();
     let melted = [ReportContext::ChildTerminated, ReportContext::Meltdown];
     assert_eq!(contexts[..2], melted, "inner allows itself one restart in five seconds");
-    calm().await;
+    settle().await;
     stop(&root).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn format_log_2() {
     let log = Log::default();
-    let ((a_spec, a), (b_spec, b)) = (plain("a", &log), kid("b", &log, |worker| worker));
+    let ((a_spec, a), (b_spec, b)) = (permanent("a", &log), puppet("b", &log, |worker| worker));
     let root = start(top().child(a_spec).child(b_spec)).await;
     let mut events = root.events();
     let long = "x".repeat(REASON_LEN_MAX * 4);
-    a.does(Do::End(ExitReason::from_error(&std::io::Error::other(long.clone())))).await;
-    b.does(Do::End(ExitReason::panic(long, None))).await;
-    let reports = told(&mut events);
+    a.execute(Command::End(ExitReason::from_error(&std::io::Error::other(long.clone())))).await;
+    b.execute(Command::End(ExitReason::panic(long, None))).await;
+    let reports = reported(&mut events);
     assert_eq!(reports.len(), 2);
     for report in reports {
         let text = report.to_string();

@@ -7,7 +7,8 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::{id, start};
 
 use crate::otp::puppet::{
-    Do, Kid, Log, STRATEGIES, boom, calm, end_of, kid, of, plain, pool, stop, top,
+    Command, Log, PuppetHandle, STRATEGIES, boom, end_of, permanent, pool, puppet, settle, stop,
+    top, with_restart,
 };
 use AutoShutdown::{AllSignificant, AnySignificant, Never};
 
@@ -27,10 +28,10 @@ async fn two(
     restart: Restart,
     significant: bool,
     log: &Log,
-) -> (RunningTree, [Kid; 3]) {
+) -> (RunningTree, [PuppetHandle; 3]) {
     let [a, b] = ["a", "b"]
-        .map(|name| kid(name, log, |worker| worker.restart(restart).significant(significant)));
-    let c = plain("c", log);
+        .map(|name| puppet(name, log, |worker| worker.restart(restart).significant(significant)));
+    let c = permanent("c", log);
     let supervisor = top().auto_shutdown(auto);
     let root = start(supervisor.child(a.0).child(b.0).child(c.0)).await;
     (root, [a.1, b.1, c.1])
@@ -46,9 +47,9 @@ async fn nonsignificant(restart: Restart) {
         for reason in last_reasons(restart) {
             let log = Log::default();
             let (root, [a, b, c]) = two(auto, restart, false, &log).await;
-            a.does(Do::End(reason.clone())).await;
-            b.does(Do::End(reason)).await;
-            assert_eq!((a.is_up(), b.is_up(), c.answers().await), (false, false, true));
+            a.execute(Command::End(reason.clone())).await;
+            b.execute(Command::End(reason)).await;
+            assert_eq!((a.is_up(), b.is_up(), c.responds().await), (false, false, true));
             stop(&root).await;
         }
     }
@@ -58,15 +59,15 @@ async fn significant(restart: Restart) {
     for reason in last_reasons(restart) {
         let log = Log::default();
         let (root, [a, _, _]) = two(AnySignificant, restart, true, &log).await;
-        a.tell(Do::End(reason.clone()));
+        a.cast(Command::End(reason.clone()));
         ended_by_itself(&root, &log).await;
         assert_eq!(log.ended(), ["a", "c", "b"]);
 
         let log = Log::default();
         let (root, [a, b, c]) = two(AllSignificant, restart, true, &log).await;
-        a.does(Do::End(reason.clone())).await;
-        assert!(b.answers().await && c.answers().await);
-        b.tell(Do::End(reason));
+        a.execute(Command::End(reason.clone())).await;
+        assert!(b.responds().await && c.responds().await);
+        b.cast(Command::End(reason));
         ended_by_itself(&root, &log).await;
     }
 }
@@ -92,9 +93,9 @@ async fn significant_transient() {
     for auto in [AnySignificant, AllSignificant] {
         let log = Log::default();
         let (root, [a, b, _]) = two(auto, Restart::Transient, true, &log).await;
-        a.does(Do::fail()).await;
-        b.does(Do::Kill).await;
-        assert_eq!((a.life(), b.life()), (2, 2), "a restart is no end");
+        a.execute(Command::fail()).await;
+        b.execute(Command::Kill).await;
+        assert_eq!((a.incarnation(), b.incarnation()), (2, 2), "a restart is no end");
         stop(&root).await;
     }
 }
@@ -108,10 +109,11 @@ async fn significant_simple() {
     }
     let log = Log::default();
     let root = start(pool()).await;
-    let (spec, _) = kid("a", &log, |worker| worker.restart(Restart::Temporary).significant(true));
+    let (spec, _) =
+        puppet("a", &log, |worker| worker.restart(Restart::Temporary).significant(true));
     let error = root.handle().start_child(spec).await.unwrap_err();
     assert_eq!(error, AdminError::Illegal(IllegalPolicy::SignificantWithoutAutoShutdown));
-    assert!(log.ups().is_empty());
+    assert!(log.started().is_empty());
     stop(&root).await;
 }
 
@@ -121,13 +123,13 @@ async fn significant_bystander() {
         for auto in [AnySignificant, AllSignificant] {
             for restart in [Restart::Transient, Restart::Temporary] {
                 let log = Log::default();
-                let (a_spec, a) = plain("a", &log);
+                let (a_spec, a) = permanent("a", &log);
                 let (b_spec, b) =
-                    kid("b", &log, |worker| worker.restart(restart).significant(true));
+                    puppet("b", &log, |worker| worker.restart(restart).significant(true));
                 let supervisor = top().strategy(strategy).auto_shutdown(auto);
                 let root = start(supervisor.child(a_spec).child(b_spec)).await;
-                a.does(Do::fail()).await;
-                assert_eq!((a.life(), a.answers().await), (2, true));
+                a.execute(Command::fail()).await;
+                assert_eq!((a.incarnation(), a.responds().await), (2, true));
                 assert_eq!(log.ended(), ["a", "b"]);
                 assert_eq!(b.is_up(), restart == Restart::Transient);
                 stop(&root).await;
@@ -140,8 +142,8 @@ async fn significant_bystander() {
         for name in ["a", "b"] {
             root.handle().terminate_child(id(name)).await.unwrap();
         }
-        calm().await;
-        assert!(c.answers().await, "a child that somebody stopped has not ended by itself");
+        settle().await;
+        assert!(c.responds().await, "a child that somebody stopped has not ended by itself");
         stop(&root).await;
     }
 }
@@ -151,7 +153,7 @@ async fn significant_escalation() {
     for inner_significant in [true, false] {
         let log = Log::default();
         let (c_spec, c) =
-            kid("c", &log, |worker| worker.restart(Restart::Transient).significant(true));
+            puppet("c", &log, |worker| worker.restart(Restart::Transient).significant(true));
         let inner = Supervisor::new("inner")
             .unwrap()
             .auto_shutdown(AnySignificant)
@@ -159,15 +161,15 @@ async fn significant_escalation() {
             .significant(inner_significant)
             .child(c_spec);
         let (inner, handle) = inner.split();
-        let (d_spec, d) = plain("d", &log);
+        let (d_spec, d) = permanent("d", &log);
         let root = start(top().auto_shutdown(AnySignificant).child(inner).child(d_spec)).await;
-        c.tell(Do::End(ExitReason::Normal));
+        c.cast(Command::End(ExitReason::Normal));
         if inner_significant {
             assert_eq!(end_of(&root).await, ExitReason::Shutdown);
             assert_eq!(log.ended(), ["c", "d"]);
         } else {
             assert_eq!(handle.ended().await, Availability::Down);
-            assert!(d.answers().await);
+            assert!(d.responds().await);
             stop(&root).await;
         }
     }
@@ -181,7 +183,7 @@ async fn upgraded(before: AutoShutdown, after: AutoShutdown, ends_after: Option<
     let specs = |significant| {
         let fresh = Log::default();
         ["a", "b"].map(|name| {
-            kid(name, &fresh, |w| w.restart(Restart::Temporary).significant(significant)).0
+            puppet(name, &fresh, |w| w.restart(Restart::Temporary).significant(significant)).0
         })
     };
     if after == Never {
@@ -192,11 +194,11 @@ async fn upgraded(before: AutoShutdown, after: AutoShutdown, ends_after: Option<
     let [a_spec, b_spec] = specs(after != Never);
     let changed = top().auto_shutdown(after).child(a_spec).child(b_spec);
     root.handle().reconfigure(changed).await.unwrap();
-    assert_eq!((a.life(), b.life(), a.is_up()), (1, 1, true), "everything runs on");
-    a.does(Do::End(ExitReason::Normal)).await;
+    assert_eq!((a.incarnation(), b.incarnation(), a.is_up()), (1, 1, true), "everything runs on");
+    a.execute(Command::End(ExitReason::Normal)).await;
     assert_eq!(c.is_up(), ends_after != Some(1), "{before:?} to {after:?}");
     if ends_after != Some(1) {
-        b.does(Do::End(ExitReason::Normal)).await;
+        b.execute(Command::End(ExitReason::Normal)).await;
         assert_eq!(c.is_up(), ends_after != Some(2), "{before:?} to {after:?}");
     }
     if ends_after.is_some() {
@@ -242,17 +244,17 @@ async fn significant_upgrade_child() {
         for (before, after) in [(false, true), (true, false)] {
             let log = Log::default();
             let make = |significant| {
-                kid("a", &log, |w| w.restart(Restart::Transient).significant(significant))
+                puppet("a", &log, |w| w.restart(Restart::Transient).significant(significant))
             };
             let shape = || top().strategy(strategy).auto_shutdown(AnySignificant);
             let (spec, a) = make(before);
-            let (b_spec, b) = of(Restart::Permanent, "b", &log);
+            let (b_spec, b) = with_restart(Restart::Permanent, "b", &log);
             let root = start(shape().child(spec).child(b_spec)).await;
             let changed = shape().child(make(after).0);
             root.handle().reconfigure(changed).await.unwrap();
             let child = root.handle().which_child(id("a")).await.unwrap();
             assert_eq!((child.policy.significant, child.incarnation), (after, 1));
-            a.does(Do::End(ExitReason::Normal)).await;
+            a.execute(Command::End(ExitReason::Normal)).await;
             assert_eq!(b.is_up(), !after);
             if after {
                 assert_eq!(end_of(&root).await, ExitReason::Shutdown);

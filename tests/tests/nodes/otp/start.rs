@@ -9,8 +9,8 @@ use macula_tests::nodes::trees::{child_id, id, start};
 use std::time::Duration;
 
 use crate::otp::puppet::{
-    Begin, Log, Puppet, all, boom, calm, counts, key, kid, of, plain, pool, states, stop, top,
-    worker,
+    Log, Puppet, StartOutcome, all, boom, counts, key, permanent, pool, puppet, settle, states,
+    stop, top, with_restart, worker,
 };
 use ChildState::{Down, Running};
 
@@ -27,10 +27,10 @@ async fn sup_start_normal() {
 #[tokio::test(start_paused = true)]
 async fn sup_start_ignore_init() {
     let log = Log::default();
-    let (spec, _) = plain("a", &log);
+    let (spec, _) = permanent("a", &log);
     let ignored = top().child(spec.clone()).init(|_| Ok(Init::Ignore));
     assert_eq!(ignored.start(TreeOptions::default()).await.unwrap_err(), StartError::Ignored);
-    assert!(log.ups().is_empty());
+    assert!(log.started().is_empty());
 
     let inner = Supervisor::new("inner")
         .unwrap()
@@ -47,17 +47,17 @@ async fn sup_start_ignore_init() {
 
 #[tokio::test(start_paused = true)]
 async fn sup_start_ignore_child() {
-    for how in [Begin::Ignore, Begin::IgnoreInside] {
+    for how in [StartOutcome::Ignore, StartOutcome::IgnoreInside] {
         let log = Log::default();
-        let ((a_spec, a), (b_spec, b)) = (plain("a", &log), plain("b", &log));
+        let ((a_spec, a), (b_spec, b)) = (permanent("a", &log), permanent("b", &log));
         a.script([how]);
         let root = start(top().child(a_spec).child(b_spec)).await;
         assert_eq!(states(root.handle()).await, all([("a", Down), ("b", Running)]));
         assert_eq!(counts(root.handle()).await, [2, 1, 0, 2]);
         assert_eq!(a.handle.ready().await, None);
-        assert!(b.answers().await);
+        assert!(b.responds().await);
         root.handle().restart_child(id("a")).await.unwrap();
-        assert!(a.answers().await);
+        assert!(a.responds().await);
         stop(&root).await;
     }
 }
@@ -65,8 +65,9 @@ async fn sup_start_ignore_child() {
 #[tokio::test(start_paused = true)]
 async fn sup_start_ignore_temporary_child() {
     let log = Log::default();
-    let ((a_spec, a), (b_spec, _)) = (of(Restart::Temporary, "a", &log), plain("b", &log));
-    a.always(Begin::Ignore);
+    let ((a_spec, a), (b_spec, _)) =
+        (with_restart(Restart::Temporary, "a", &log), permanent("b", &log));
+    a.always(StartOutcome::Ignore);
     let root = start(top().child(a_spec).child(b_spec)).await;
     assert_eq!(states(root.handle()).await, all([("b", Running)]));
     assert_eq!(counts(root.handle()).await, [1, 1, 0, 1]);
@@ -78,11 +79,11 @@ async fn sup_start_ignore_temporary_child() {
 async fn sup_start_ignore_temporary_child_start_child() {
     let log = Log::default();
     let root = start(top()).await;
-    let (spec, a) = of(Restart::Temporary, "a", &log);
-    a.always(Begin::Ignore);
+    let (spec, a) = with_restart(Restart::Temporary, "a", &log);
+    a.always(StartOutcome::Ignore);
     assert_eq!(root.handle().start_child(spec).await, Ok(StartedChild::Ignored));
     assert_eq!(counts(root.handle()).await, [0, 0, 0, 0]);
-    let (spec, _) = of(Restart::Temporary, "a", &log);
+    let (spec, _) = with_restart(Restart::Temporary, "a", &log);
     root.handle().start_child(spec).await.unwrap();
     stop(&root).await;
 }
@@ -90,8 +91,8 @@ async fn sup_start_ignore_temporary_child_start_child() {
 async fn ignored_in_a_pool(restart: Restart) {
     let log = Log::default();
     let root = start(pool()).await;
-    let (spec, a) = of(restart, "a", &log);
-    a.script([Begin::Ignore]);
+    let (spec, a) = with_restart(restart, "a", &log);
+    a.script([StartOutcome::Ignore]);
     assert_eq!(root.handle().start_child(spec.clone()).await, Ok(StartedChild::Ignored));
     assert_eq!(counts(root.handle()).await, [0, 0, 0, 0]);
     assert_eq!(a.handle.presence(), Availability::Gone);
@@ -114,33 +115,33 @@ async fn sup_start_ignore_permanent_child_start_child_simple() {
 #[tokio::test(start_paused = true)]
 async fn sup_start_error_return() {
     let log = Log::default();
-    let (spec, _) = plain("a", &log);
+    let (spec, _) = permanent("a", &log);
     let refused = top().child(spec.clone()).init(|_| Err(boom()));
     let error = refused.start(TreeOptions::default()).await.unwrap_err();
     assert_eq!(error, StartError::Failed(boom()));
     let senseless = top().intensity(1, Duration::ZERO).child(spec);
     let error = senseless.start(TreeOptions::default()).await.unwrap_err();
     assert!(matches!(error, StartError::Illegal { .. }), "{error}");
-    assert!(log.ups().is_empty());
+    assert!(log.started().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn sup_start_fail() {
     let log = Log::default();
-    let (spec, _) = plain("a", &log);
+    let (spec, _) = permanent("a", &log);
     let broken = top().child(spec).init(|_| panic!("told to"));
     let error = broken.start(TreeOptions::default()).await.unwrap_err();
     let StartError::Failed(reason) = error else { panic!("{error}") };
     assert_eq!(reason.kind(), "panic");
-    assert!(log.ups().is_empty());
+    assert!(log.started().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn sup_start_child_returns_error() {
     let root = start(top()).await;
-    for how in [Begin::Fail, Begin::FailInside, Begin::PanicInside] {
+    for how in [StartOutcome::Fail, StartOutcome::FailInside, StartOutcome::PanicInside] {
         let log = Log::default();
-        let (spec, a) = plain("a", &log);
+        let (spec, a) = permanent("a", &log);
         a.always(how);
         let error = root.handle().start_child(spec).await.unwrap_err();
         assert!(matches!(error, AdminError::StartFailed(_)), "{error}");
@@ -153,17 +154,17 @@ async fn sup_start_child_returns_error() {
 #[tokio::test(start_paused = true)]
 async fn sup_start_restart_child_returns_error() {
     let log = Log::default();
-    let (spec, a) = plain("a", &log);
+    let (spec, a) = permanent("a", &log);
     let root = start(top().child(spec)).await;
     root.handle().terminate_child(id("a")).await.unwrap();
-    a.script([Begin::Fail]);
+    a.script([StartOutcome::Fail]);
     let error = root.handle().restart_child(id("a")).await.unwrap_err();
     assert_eq!(error, AdminError::StartFailed(boom()));
     assert_eq!(states(root.handle()).await, all([("a", Down)]));
-    calm().await;
+    settle().await;
     assert_eq!(a.attempts(), 2, "an admin's failed start is not tried again");
     root.handle().restart_child(id("a")).await.unwrap();
-    assert!(a.answers().await);
+    assert!(a.responds().await);
     stop(&root).await;
 }
 
@@ -171,8 +172,8 @@ async fn sup_start_restart_child_returns_error() {
 async fn sup_start_child_returns_error_simple() {
     let log = Log::default();
     let root = start(pool()).await;
-    let (spec, a) = plain("a", &log);
-    a.script([Begin::Fail, Begin::FailInside]);
+    let (spec, a) = permanent("a", &log);
+    a.script([StartOutcome::Fail, StartOutcome::FailInside]);
     for _ in 0..2 {
         let error = root.handle().start_child(spec.clone()).await.unwrap_err();
         assert_eq!(error, AdminError::StartFailed(boom()));
@@ -184,7 +185,7 @@ async fn sup_start_child_returns_error_simple() {
 #[tokio::test(start_paused = true)]
 async fn sup_start_map() {
     let log = Log::default();
-    let (spec, _) = plain("a", &log);
+    let (spec, _) = permanent("a", &log);
     let root = start(top().child(spec)).await;
     let child = root.handle().which_child(id("a")).await.unwrap();
     assert_eq!(child.policy.restart, Restart::Permanent);
@@ -205,9 +206,9 @@ async fn sup_start_map() {
 async fn sup_start_map_simple() {
     let log = Log::default();
     let root = start(pool()).await;
-    let (spec, _) = kid("a", &log, |worker| worker.shutdown(Shutdown::Brutal));
+    let (spec, _) = puppet("a", &log, |worker| worker.shutdown(Shutdown::Brutal));
     let a = key(&root.handle().start_child(spec).await.unwrap());
-    let (spec, _) = of(Restart::Transient, "b", &log);
+    let (spec, _) = with_restart(Restart::Transient, "b", &log);
     let b = key(&root.handle().start_child(spec).await.unwrap());
     let (a, b) = (root.handle().which_child(a).await, root.handle().which_child(b).await);
     assert_eq!(a.unwrap().policy.shutdown, Shutdown::Brutal);
@@ -221,11 +222,11 @@ async fn sup_start_map_faulty_specs() {
     assert_eq!(bad(""), Err(InvalidId::Empty));
     assert!(matches!(bad("a/b"), Err(InvalidId::Character(_, '/'))));
     let log = Log::default();
-    let nameless = Worker::temporary(Puppet, Puppet::part("nameless", &log));
+    let nameless = Worker::temporary(Puppet, Puppet::state("nameless", &log));
     let refused = top().child(nameless).start(TreeOptions::default()).await.unwrap_err();
     let missing = StartError::Illegal { supervisor: "root".into(), source: AdminError::MissingId };
     assert_eq!(refused, missing);
-    let twice = top().child(plain("a", &log).0).child(worker("a", &log).0);
+    let twice = top().child(permanent("a", &log).0).child(worker("a", &log).0);
     assert_eq!(twice.check(), Err(AdminError::DuplicateId(child_id("a"))));
-    assert!(log.ups().is_empty());
+    assert!(log.started().is_empty());
 }

@@ -7,7 +7,8 @@ use macula_core::supervision::{Availability, ExitReason, Restart, Shutdown, Supe
 use macula_tests::nodes::trees::{start, timed};
 
 use crate::otp::puppet::{
-    Do, Log, RESTARTS, boom, calm, end_of, kid, of, plain, pool, reports, stop, top,
+    Command, Log, RESTARTS, boom, end_of, permanent, pool, puppet, reports, settle, stop, top,
+    with_restart,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -19,12 +20,12 @@ fn shutdowns<const N: usize>(ids: [&str; N]) -> Vec<(String, ExitReason)> {
 #[tokio::test(start_paused = true)]
 async fn sup_stop_infinity() {
     let log = Log::default();
-    let (a_spec, a) = kid("a", &log, |worker| worker.shutdown(Shutdown::Infinity));
-    let (b_spec, b) = kid("b", &log, |worker| worker.shutdown(Shutdown::Infinity));
+    let (a_spec, a) = puppet("a", &log, |worker| worker.shutdown(Shutdown::Infinity));
+    let (b_spec, b) = puppet("b", &log, |worker| worker.shutdown(Shutdown::Infinity));
     let inner = Supervisor::new("inner").unwrap().child(b_spec);
     let root = start(top().child(a_spec).child(inner)).await;
-    a.does(Do::Busy(HOUR / 4)).await;
-    b.does(Do::Busy(HOUR / 2)).await;
+    a.execute(Command::Busy(HOUR / 4)).await;
+    b.execute(Command::Busy(HOUR / 2)).await;
     let ((), took) = timed(stop(&root)).await;
     assert!(took > HOUR / 3, "{took:?}");
     assert_eq!(log.ends(), shutdowns(["b", "a"]));
@@ -34,12 +35,12 @@ async fn sup_stop_infinity() {
 async fn sup_stop_timeout() {
     let log = Log::default();
     let short = Duration::from_secs(1);
-    let (a_spec, _) = plain("a", &log);
-    let (b_spec, b) = kid("b", &log, |worker| worker.shutdown(Shutdown::Timeout(short)));
-    let (c_spec, _) = plain("c", &log);
+    let (a_spec, _) = permanent("a", &log);
+    let (b_spec, b) = puppet("b", &log, |worker| worker.shutdown(Shutdown::Timeout(short)));
+    let (c_spec, _) = permanent("c", &log);
     let root = start(top().child(a_spec).child(b_spec).child(c_spec)).await;
     let mut events = root.events();
-    b.does(Do::Hang).await;
+    b.execute(Command::Hang).await;
     let ((), took) = timed(stop(&root)).await;
     assert!((short..short * 2).contains(&took), "{took:?}");
     let mut expected = shutdowns(["c", "b", "a"]);
@@ -53,15 +54,15 @@ async fn sup_stop_timeout() {
 async fn sup_stop_timeout_dynamic() {
     let log = Log::default();
     let root = start(pool()).await;
-    let mut kids = Vec::new();
+    let mut children = Vec::new();
     for (name, seconds) in [("a", 1), ("b", 2), ("c", 5)] {
         let bound = Shutdown::Timeout(Duration::from_secs(seconds));
-        let (spec, kid) = kid(name, &log, |worker| worker.shutdown(bound));
+        let (spec, child) = puppet(name, &log, |worker| worker.shutdown(bound));
         root.handle().start_child(spec).await.unwrap();
-        kids.push(kid);
+        children.push(child);
     }
-    for kid in &kids[..2] {
-        kid.does(Do::Hang).await;
+    for child in &children[..2] {
+        child.execute(Command::Hang).await;
     }
     let ((), took) = timed(stop(&root)).await;
     assert!((Duration::from_secs(2)..Duration::from_secs(3)).contains(&took), "{took:?}");
@@ -74,8 +75,8 @@ async fn sup_stop_timeout_dynamic() {
 #[tokio::test(start_paused = true)]
 async fn sup_stop_brutal_kill() {
     let log = Log::default();
-    let (a_spec, _) = plain("a", &log);
-    let (b_spec, _) = kid("b", &log, |worker| worker.shutdown(Shutdown::Brutal));
+    let (a_spec, _) = permanent("a", &log);
+    let (b_spec, _) = puppet("b", &log, |worker| worker.shutdown(Shutdown::Brutal));
     let root = start(top().child(a_spec).child(b_spec)).await;
     let mut events = root.events();
     stop(&root).await;
@@ -91,9 +92,9 @@ async fn sup_stop_brutal_kill_dynamic() {
     let root = start(pool()).await;
     for number in 0..10 {
         let brutal = Shutdown::Brutal;
-        let (spec, kid) = kid(&format!("k{number}"), &log, |worker| worker.shutdown(brutal));
+        let (spec, child) = puppet(&format!("k{number}"), &log, |worker| worker.shutdown(brutal));
         root.handle().start_child(spec).await.unwrap();
-        kid.does(Do::Hang).await;
+        child.execute(Command::Hang).await;
     }
     let ((), took) = timed(stop(&root)).await;
     assert!(took < Duration::from_secs(1), "{took:?}");
@@ -107,24 +108,24 @@ async fn sup_stop_race() {
     let log = Log::default();
     let reasons =
         [ExitReason::Normal, ExitReason::Shutdown, ExitReason::shutdown_with("own"), boom()];
-    let (mut supervisor, mut kids) = (top(), Vec::new());
-    let (spec, idle) = plain("idle", &log);
+    let (mut supervisor, mut children) = (top(), Vec::new());
+    let (spec, idle) = permanent("idle", &log);
     supervisor = supervisor.child(spec);
     for restart in RESTARTS {
         for reason in &reasons {
-            let (spec, kid) = of(restart, &format!("k{}", kids.len()), &log);
+            let (spec, child) = with_restart(restart, &format!("k{}", children.len()), &log);
             supervisor = supervisor.child(spec);
-            kids.push((kid, reason.clone()));
+            children.push((child, reason.clone()));
         }
     }
     let root = start(supervisor).await;
-    for (place, (kid, reason)) in kids.iter().rev().enumerate() {
+    for (place, (child, reason)) in children.iter().rev().enumerate() {
         let time = Duration::from_millis(100 * (place as u64 + 1));
-        kid.tell(Do::BusyThen(time, reason.clone()));
+        child.cast(Command::BusyThen(time, reason.clone()));
     }
-    calm().await;
+    settle().await;
     stop(&root).await;
-    let mut expected: Vec<_> = kids
+    let mut expected: Vec<_> = children
         .iter()
         .enumerate()
         .rev()
@@ -132,7 +133,7 @@ async fn sup_stop_race() {
         .collect();
     expected.push(("idle".to_owned(), ExitReason::Shutdown));
     assert_eq!(log.ends(), expected);
-    assert_eq!(log.ups().len(), 13, "nobody is restarted by a supervisor that stops");
+    assert_eq!(log.started().len(), 13, "nobody is restarted by a supervisor that stops");
     assert_ne!(idle.handle.presence(), Availability::Up);
 }
 
@@ -142,17 +143,17 @@ async fn sup_stop_non_shutdown_exit_dynamic() {
         for reason in [boom(), ExitReason::Normal] {
             let log = Log::default();
             let root = start(pool()).await;
-            let (spec, kid) = of(restart, "a", &log);
+            let (spec, child) = with_restart(restart, "a", &log);
             root.handle().start_child(spec).await.unwrap();
-            kid.does(Do::BusyThen(Duration::from_secs(1), reason.clone())).await;
+            child.execute(Command::BusyThen(Duration::from_secs(1), reason.clone())).await;
             let mut events = root.events();
             root.handle().stop();
             assert_eq!(end_of(&root).await, ExitReason::Shutdown);
             assert_eq!(log.ends(), [("a".to_owned(), reason.clone())]);
             let bad = reason.is_abnormal() || restart == Restart::Permanent;
-            let told = reports(&mut events);
-            assert_eq!(told.len(), usize::from(bad), "{restart:?} {reason}: {told:?}");
-            assert!(told.iter().all(|report| report.0 == ReportContext::ShutdownError));
+            let reported = reports(&mut events);
+            assert_eq!(reported.len(), usize::from(bad), "{restart:?} {reason}: {reported:?}");
+            assert!(reported.iter().all(|report| report.0 == ReportContext::ShutdownError));
         }
     }
 }

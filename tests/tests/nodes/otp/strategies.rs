@@ -4,12 +4,15 @@ use macula_core::supervision::{ChildState, ExitReason, RunningTree, Strategy};
 use macula_tests::nodes::trees::start;
 use std::time::Duration;
 
-use crate::otp::puppet::{Begin, Do, Kid, Log, all, calm, end_of, lives, plain, states, stop, top};
+use crate::otp::puppet::{
+    Command, Log, PuppetHandle, StartOutcome, all, end_of, incarnations, permanent, settle, states,
+    stop, top,
+};
 use ChildState::Running;
 
 /// Three children `a`, `b` and `c`, and two restarts in a long time.
-async fn three(strategy: Strategy, log: &Log) -> (RunningTree, [Kid; 3]) {
-    let [a, b, c] = ["a", "b", "c"].map(|name| plain(name, log));
+async fn three(strategy: Strategy, log: &Log) -> (RunningTree, [PuppetHandle; 3]) {
+    let [a, b, c] = ["a", "b", "c"].map(|name| permanent(name, log));
     let supervisor = top().strategy(strategy).intensity(2, Duration::from_secs(3600));
     let root = start(supervisor.child(a.0).child(b.0).child(c.0)).await;
     log.clear();
@@ -18,20 +21,20 @@ async fn three(strategy: Strategy, log: &Log) -> (RunningTree, [Kid; 3]) {
 
 /// Checks the incarnations after a failure of `b`. The third failure ends the supervisor.
 async fn fails_thrice(strategy: Strategy, first: [u64; 3], ended: &[&str], up: &[&str]) {
-    for how in [Do::fail as fn() -> Do, || Do::Panic, || Do::Kill] {
+    for how in [Command::fail as fn() -> Command, || Command::Panic, || Command::Kill] {
         let log = Log::default();
         let (root, [a, b, c]) = three(strategy, &log).await;
-        b.does(how()).await;
-        assert_eq!(lives([&a, &b, &c]), first);
+        b.execute(how()).await;
+        assert_eq!(incarnations([&a, &b, &c]), first);
         assert_eq!(log.ended(), ended);
-        assert_eq!(log.ups(), up);
+        assert_eq!(log.started(), up);
         let expected = all([("a", Running), ("b", Running), ("c", Running)]);
         assert_eq!(states(root.handle()).await, expected);
-        assert!(a.answers().await && b.answers().await && c.answers().await);
-        b.does(how()).await;
-        b.does(how()).await;
+        assert!(a.responds().await && b.responds().await && c.responds().await);
+        b.execute(how()).await;
+        b.execute(how()).await;
         assert!(matches!(end_of(&root).await, ExitReason::Meltdown { intensity: 2, .. }));
-        assert!(![&a, &b, &c].into_iter().any(Kid::is_up));
+        assert!(![&a, &b, &c].into_iter().any(PuppetHandle::is_up));
         assert_eq!(log.last_end("a"), Some(ExitReason::Shutdown));
         assert_eq!(log.last_end("c"), Some(ExitReason::Shutdown));
     }
@@ -42,12 +45,12 @@ async fn fails_thrice(strategy: Strategy, first: [u64; 3], ended: &[&str], up: &
 async fn escalates(strategy: Strategy) {
     let log = Log::default();
     let (root, [a, b, c]) = three(strategy, &log).await;
-    b.always(Begin::Fail);
-    b.tell(Do::fail());
+    b.always(StartOutcome::Fail);
+    b.cast(Command::fail());
     let reason = end_of(&root).await;
     assert!(reason.is_shutdown(), "{reason}");
     assert_eq!(b.attempts(), 3, "the first start and the two restarts that are allowed");
-    assert!(![&a, &b, &c].into_iter().any(Kid::is_up));
+    assert!(![&a, &b, &c].into_iter().any(PuppetHandle::is_up));
     for sibling in ["a", "c"] {
         assert_eq!(log.last_end(sibling), Some(ExitReason::Shutdown));
     }
@@ -78,12 +81,12 @@ async fn one_for_all_escalation() {
 async fn one_for_all_other_child_fails_restart() {
     let log = Log::default();
     let (root, [a, b, c]) = three(Strategy::OneForAll, &log).await;
-    b.script([Begin::Fail]);
-    c.does(Do::fail()).await;
+    b.script([StartOutcome::Fail]);
+    c.execute(Command::fail()).await;
     assert_eq!(log.ended(), ["c", "b", "a", "a"], "what was started again goes down again");
-    assert_eq!(log.ups(), ["a", "a", "b", "c"]);
-    assert_eq!(lives([&a, &b, &c]), [3, 3, 2]);
-    assert!(a.answers().await && b.answers().await && c.answers().await);
+    assert_eq!(log.started(), ["a", "a", "b", "c"]);
+    assert_eq!(incarnations([&a, &b, &c]), [3, 3, 2]);
+    assert!(a.responds().await && b.responds().await && c.responds().await);
     stop(&root).await;
 }
 
@@ -101,12 +104,12 @@ async fn rest_for_one_escalation() {
 async fn rest_for_one_other_child_fails_restart() {
     let log = Log::default();
     let (root, [a, b, c]) = three(Strategy::RestForOne, &log).await;
-    b.script([Begin::Fail]);
-    a.does(Do::fail()).await;
+    b.script([StartOutcome::Fail]);
+    a.execute(Command::fail()).await;
     assert_eq!(log.ended(), ["a", "c", "b"], "the restarted `a` is left alone");
-    assert_eq!(log.ups(), ["a", "b", "c"]);
-    assert_eq!(lives([&a, &b, &c]), [2, 3, 2]);
-    calm().await;
-    assert!(a.answers().await && b.answers().await && c.answers().await);
+    assert_eq!(log.started(), ["a", "b", "c"]);
+    assert_eq!(incarnations([&a, &b, &c]), [2, 3, 2]);
+    settle().await;
+    assert!(a.responds().await && b.responds().await && c.responds().await);
     stop(&root).await;
 }

@@ -9,7 +9,8 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::{id, start};
 
 use crate::otp::puppet::{
-    Do, Log, Puppet, STRATEGIES, all, boom, calm, counts, lives, of, plain, states, stop, top,
+    Command, Log, Puppet, STRATEGIES, all, boom, counts, incarnations, permanent, settle, states,
+    stop, top, with_restart,
 };
 
 #[tokio::test(start_paused = true)]
@@ -21,11 +22,11 @@ async fn do_not_save_start_parameters_for_temporary_children() {
             let (kept, lines) = (Arc::clone(&token), log.clone());
             let worker = Worker::with("a", move |_| {
                 let _parameter = &kept;
-                Ok(Start::Run(Puppet, Puppet::part("a", &lines)))
+                Ok(Start::Run(Puppet, Puppet::state("a", &lines)))
             });
             root.handle().start_child(worker.unwrap().restart(restart)).await.unwrap();
-            calm().await;
-            assert_eq!(log.ups(), ["a"]);
+            settle().await;
+            assert_eq!(log.started(), ["a"]);
             let owners = if restart == Restart::Temporary { 1 } else { 2 };
             assert_eq!(Arc::strong_count(&token), owners, "{restart:?} {strategy:?}");
             stop(&root).await;
@@ -36,13 +37,17 @@ async fn do_not_save_start_parameters_for_temporary_children() {
 #[tokio::test(start_paused = true)]
 async fn do_not_save_child_specs_for_temporary_children() {
     for strategy in STRATEGIES {
-        for how in [Do::fail as fn() -> Do, || Do::Kill, || Do::End(ExitReason::Normal)] {
+        for how in [
+            Command::fail as fn() -> Command,
+            || Command::Kill,
+            || Command::End(ExitReason::Normal),
+        ] {
             let log = Log::default();
             let root = start(top().strategy(strategy)).await;
             for _ in 0..3 {
-                let (spec, a) = of(Restart::Temporary, "a", &log);
+                let (spec, a) = with_restart(Restart::Temporary, "a", &log);
                 root.handle().start_child(spec).await.unwrap();
-                a.does(how()).await;
+                a.execute(how()).await;
                 assert_eq!(counts(root.handle()).await, [0, 0, 0, 0]);
                 let gone = root.handle().restart_child(id("a")).await;
                 assert_eq!(gone, Err(AdminError::NotFound("a".to_owned())));
@@ -52,7 +57,7 @@ async fn do_not_save_child_specs_for_temporary_children() {
             let (spec, handle) = inner.split();
             root.handle().start_child(spec.clone()).await.unwrap();
             handle.cell().unwrap().kill();
-            calm().await;
+            settle().await;
             assert_eq!(counts(root.handle()).await, [0, 0, 0, 0]);
             root.handle().start_child(spec).await.unwrap();
             root.handle().terminate_child(id("inner")).await.unwrap();
@@ -66,13 +71,13 @@ async fn do_not_save_child_specs_for_temporary_children() {
 async fn temporary_bystander() {
     for (strategy, c_ends) in [(Strategy::OneForAll, true), (Strategy::RestForOne, false)] {
         let log = Log::default();
-        let (a_spec, a) = of(Restart::Temporary, "a", &log);
-        let (b_spec, b) = plain("b", &log);
-        let (c_spec, c) = of(Restart::Temporary, "c", &log);
-        let (d_spec, d) = plain("d", &log);
+        let (a_spec, a) = with_restart(Restart::Temporary, "a", &log);
+        let (b_spec, b) = permanent("b", &log);
+        let (c_spec, c) = with_restart(Restart::Temporary, "c", &log);
+        let (d_spec, d) = permanent("d", &log);
         let supervisor = top().strategy(strategy);
         let root = start(supervisor.child(a_spec).child(b_spec).child(c_spec).child(d_spec)).await;
-        b.does(Do::fail()).await;
+        b.execute(Command::fail()).await;
         let runs = ChildState::Running;
         let expected = if c_ends {
             all([("b", runs), ("d", runs)])
@@ -80,7 +85,7 @@ async fn temporary_bystander() {
             all([("a", runs), ("b", runs), ("d", runs)])
         };
         assert_eq!(states(root.handle()).await, expected, "{strategy:?}");
-        assert_eq!(lives([&b, &d]), [2, 2]);
+        assert_eq!(incarnations([&b, &d]), [2, 2]);
         assert_eq!((a.attempts(), c.attempts()), (1, 1));
         assert_eq!(c.handle.presence(), Availability::Gone);
         stop(&root).await;
@@ -95,15 +100,15 @@ async fn churn(count: u64) -> Duration {
     let before = std::time::Instant::now();
     let mut handles = Vec::new();
     for _ in 0..count {
-        let (spec, handle) = Worker::temporary(Puppet, Puppet::part("once", &log)).split();
+        let (spec, handle) = Worker::temporary(Puppet, Puppet::state("once", &log)).split();
         root.handle().start_child(spec).await.unwrap();
         handles.push(handle);
     }
     assert_eq!(counts(root.handle()).await[1], handles.len());
     for handle in &handles {
-        handle.cast(Do::End(boom())).unwrap();
+        handle.cast(Command::End(boom())).unwrap();
     }
-    calm().await;
+    settle().await;
     assert_eq!(counts(root.handle()).await, [0, 0, 0, 0]);
     let took = before.elapsed();
     stop(&root).await;

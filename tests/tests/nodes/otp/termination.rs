@@ -8,7 +8,8 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::start;
 
 use crate::otp::puppet::{
-    Begin, Do, Log, all, boom, counts, of, plain, reports, states, stop, top,
+    Command, Log, StartOutcome, all, boom, counts, permanent, reports, states, stop, top,
+    with_restart,
 };
 
 /// State of a child after its end.
@@ -19,12 +20,12 @@ enum Then {
     Gone,
 }
 
-async fn after(restart: Restart, how: impl Fn() -> Do, then: Then, reported: bool) {
+async fn after(restart: Restart, how: impl Fn() -> Command, then: Then, reported: bool) {
     let log = Log::default();
-    let ((a_spec, a), (b_spec, b)) = (of(restart, "a", &log), plain("b", &log));
+    let ((a_spec, a), (b_spec, b)) = (with_restart(restart, "a", &log), permanent("b", &log));
     let root = start(top().child(a_spec).child(b_spec)).await;
     let mut events = root.events();
-    a.does(how()).await;
+    a.execute(how()).await;
     let (down, up) = (("a", ChildState::Down), ("a", ChildState::Running));
     let b_runs = ("b", ChildState::Running);
     let (expected, four) = match then {
@@ -34,27 +35,30 @@ async fn after(restart: Restart, how: impl Fn() -> Do, then: Then, reported: boo
     };
     assert_eq!(states(root.handle()).await, expected, "{restart:?} {:?}", how());
     assert_eq!(counts(root.handle()).await, four);
-    let lives = if then == Then::Restarted { 2 } else { 1 };
-    assert_eq!((a.attempts(), b.life(), a.is_up()), (lives, 1, then == Then::Restarted));
-    let told = reports(&mut events);
-    assert_eq!(told.len(), usize::from(reported), "{told:?}");
-    assert!(told.iter().all(|(context, ..)| *context == ReportContext::ChildTerminated));
+    let incarnations = if then == Then::Restarted { 2 } else { 1 };
+    assert_eq!(
+        (a.attempts(), b.incarnation(), a.is_up()),
+        (incarnations, 1, then == Then::Restarted)
+    );
+    let found = reports(&mut events);
+    assert_eq!(found.len(), usize::from(reported), "{found:?}");
+    assert!(found.iter().all(|(context, ..)| *context == ReportContext::ChildTerminated));
     stop(&root).await;
 }
 
 async fn after_normal(restart: Restart, then: Then) {
-    after(restart, || Do::End(ExitReason::Normal), then, restart == Restart::Permanent).await;
+    after(restart, || Command::End(ExitReason::Normal), then, restart == Restart::Permanent).await;
 }
 
 async fn after_shutdown(restart: Restart, then: Then) {
     for reason in [ExitReason::Shutdown, ExitReason::shutdown_with("enough")] {
-        let how = || Do::End(reason.clone());
+        let how = || Command::End(reason.clone());
         after(restart, how, then, restart == Restart::Permanent).await;
     }
 }
 
 async fn after_abnormal(restart: Restart, then: Then) {
-    for how in [Do::fail as fn() -> Do, || Do::Panic, || Do::Kill] {
+    for how in [Command::fail as fn() -> Command, || Command::Panic, || Command::Kill] {
         after(restart, how, then, true).await;
     }
 }
@@ -64,12 +68,12 @@ async fn external_start_no_progress_log() {
     let log = Log::default();
     let root = start(top()).await;
     let mut events = root.events();
-    root.handle().start_child(plain("a", &log).0).await.unwrap();
-    let told: Vec<_> = std::iter::from_fn(|| events.try_recv().ok()).collect();
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert_eq!(told[0].what, TreeEventKind::Life(LifecycleChange::Started));
+    root.handle().start_child(permanent("a", &log).0).await.unwrap();
+    let reported: Vec<_> = std::iter::from_fn(|| events.try_recv().ok()).collect();
+    assert_eq!(reported.len(), 1, "{reported:?}");
+    assert_eq!(reported[0].what, TreeEventKind::Life(LifecycleChange::Started));
     drop(events);
-    root.handle().start_child(plain("b", &log).0).await.unwrap();
+    root.handle().start_child(permanent("b", &log).0).await.unwrap();
     let mut late = root.events();
     assert_eq!(reports(&mut late), [], "a start is no news to those who come later");
     stop(&root).await;
@@ -108,8 +112,8 @@ async fn temporary_shutdown() {
 #[tokio::test(start_paused = true)]
 async fn faulty_application_shutdown() {
     let log = Log::default();
-    let ((fine, _), (broken, b)) = (plain("fine", &log), plain("broken", &log));
-    b.always(Begin::Fail);
+    let ((fine, _), (broken, b)) = (permanent("fine", &log), permanent("broken", &log));
+    b.always(StartOutcome::Fail);
     let inner = Supervisor::new("inner").unwrap().child(fine).child(broken);
     let error = top().child(inner).start(TreeOptions::default()).await.unwrap_err();
     let StartError::Failed(ExitReason::StartFailed { child, reason }) = &error else {

@@ -10,15 +10,17 @@ use macula_core::supervision::{
 };
 use macula_tests::nodes::trees::{id, ms, start, timed};
 
-use crate::supervision::probe::{Ask, Log, Step, alone, await_event, calm, reborn, top, worker};
+use crate::supervision::probe::{
+    Log, ProbeMessage, Step, await_event, restart_with, settle, start_alone, top, worker,
+};
 
 const PLAIN: Backoff =
     Backoff { initial: ms(100), max: ms(1000), jitter: 0.0, reset_after: Duration::from_secs(10) };
 
-async fn waiting() -> (RunningTree, Handle<Ask>) {
-    let (root, handle) = alone(worker("a", &Log::default()).backoff(PLAIN)).await;
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
-    calm().await;
+async fn waiting() -> (RunningTree, Handle<ProbeMessage>) {
+    let (root, handle) = start_alone(worker("a", &Log::default()).backoff(PLAIN)).await;
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    settle().await;
     let info = root.handle().which_child(id("a")).await.unwrap();
     assert_eq!(info.state, ChildState::Restarting);
     (root, handle)
@@ -26,21 +28,21 @@ async fn waiting() -> (RunningTree, Handle<Ask>) {
 
 #[tokio::test(start_paused = true)]
 async fn backoff_doubles_up_to_maximum() {
-    let (_root, handle) = alone(worker("a", &Log::default()).backoff(PLAIN)).await;
+    let (_root, handle) = start_alone(worker("a", &Log::default()).backoff(PLAIN)).await;
     for expected in [100, 200, 400, 800, 1000, 1000] {
-        let (_, took) = timed(reborn(&handle, Ask::Do(Step::Panic))).await;
+        let (_, took) = timed(restart_with(&handle, ProbeMessage::Do(Step::Panic))).await;
         assert_eq!(took.as_millis(), expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn backoff_resets_after_healthy_uptime() {
-    let (_root, handle) = alone(worker("a", &Log::default()).backoff(PLAIN)).await;
+    let (_root, handle) = start_alone(worker("a", &Log::default()).backoff(PLAIN)).await;
     for _ in 0..3 {
-        reborn(&handle, Ask::Do(Step::Panic)).await;
+        restart_with(&handle, ProbeMessage::Do(Step::Panic)).await;
     }
     tokio::time::sleep(Duration::from_secs(11)).await;
-    let (_, took) = timed(reborn(&handle, Ask::Do(Step::Panic))).await;
+    let (_, took) = timed(restart_with(&handle, ProbeMessage::Do(Step::Panic))).await;
     assert_eq!(took, ms(100));
 }
 
@@ -56,7 +58,7 @@ async fn backoff_jitter_stays_in_range_and_follows_seed() {
         let mut events = root.events();
         let mut waits = Vec::new();
         for _ in 0..20 {
-            handle.cast(Ask::Do(Step::Panic)).unwrap();
+            handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
             let wait = await_event(&mut events, |event| match event.what {
                 TreeEventKind::Life(LifecycleChange::Restarting { delay_ms }) => Some(delay_ms),
                 _ => None,
@@ -124,11 +126,11 @@ async fn group_waits_for_backoff_of_failed_child() {
     let (first, handle) = worker("a", &log).backoff(PLAIN).split();
     let (second, other) = worker("b", &log).split();
     let root = start(top().strategy(Strategy::OneForAll).child(first).child(second)).await;
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
-    let (life, took) = timed(other.wait_restarted(1)).await;
-    assert_eq!((life, took), (Some(2), ms(100)));
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
-    calm().await;
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    let (incarnation, took) = timed(other.wait_restarted(1)).await;
+    assert_eq!((incarnation, took), (Some(2), ms(100)));
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    settle().await;
     let (reason, took) = timed(root.stop()).await;
     assert_eq!((reason, took), (ExitReason::Shutdown, Duration::ZERO));
 }
@@ -144,7 +146,7 @@ async fn supervisor_with_backoff_does_not_affect_siblings() {
     let outer = Supervisor::new("outer").unwrap().intensity(0, Duration::from_secs(60));
     let root = start(outer.child(inner).child(sibling)).await;
     for expected in [100, 200, 400, 800, 1000, 1000] {
-        let (_, took) = timed(reborn(&handle, Ask::Do(Step::Panic))).await;
+        let (_, took) = timed(restart_with(&handle, ProbeMessage::Do(Step::Panic))).await;
         assert_eq!(took.as_millis(), expected);
     }
     assert_eq!((root.handle().incarnation(), other.incarnation()), (1, 1));
@@ -158,15 +160,15 @@ async fn child_backoff_continues_while_supervisor_restarts() {
     let (inner, supervisor) = Supervisor::new("inner").unwrap().child(first).child(second).split();
     let _root = start(top().child(inner)).await;
     for _ in 0..3 {
-        reborn(&failing, Ask::Do(Step::Panic)).await;
+        restart_with(&failing, ProbeMessage::Do(Step::Panic)).await;
     }
-    failing.cast(Ask::Do(Step::Panic)).unwrap();
-    calm().await;
+    failing.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    settle().await;
     supervisor.cell().unwrap().kill();
-    let (life, took) = timed(other.wait_restarted(1)).await;
-    assert_eq!((life, took), (Some(2), Duration::ZERO));
-    let (life, took) = timed(failing.wait_restarted(4)).await;
-    assert_eq!((life, took), (Some(5), ms(799)));
-    let (_, took) = timed(reborn(&failing, Ask::Do(Step::Panic))).await;
+    let (incarnation, took) = timed(other.wait_restarted(1)).await;
+    assert_eq!((incarnation, took), (Some(2), Duration::ZERO));
+    let (incarnation, took) = timed(failing.wait_restarted(4)).await;
+    assert_eq!((incarnation, took), (Some(5), ms(799)));
+    let (_, took) = timed(restart_with(&failing, ProbeMessage::Do(Step::Panic))).await;
     assert_eq!(took, ms(1000));
 }

@@ -7,41 +7,41 @@ use macula_core::supervision::{Availability, ExitReason, Strategy, Supervisor};
 use macula_tests::nodes::trees::{id, ms, start};
 
 use crate::supervision::probe::{
-    Ask, Log, Script, Step, alone, calm, reborn, scripted, top, worker,
+    Log, ProbeMessage, Script, Step, restart_with, scripted, settle, start_alone, top, worker,
 };
 
 /// The hook ran once, after the state was dropped and before the next start.
-async fn replaced(end: Ask, kind: &str) {
+async fn replaced(end: ProbeMessage, kind: &str) {
     let log = Log::default();
-    let (_root, handle) = alone(worker("a", &log).liveness(ms(50))).await;
-    reborn(&handle, end).await;
+    let (_root, handle) = start_alone(worker("a", &log).liveness(ms(50))).await;
+    restart_with(&handle, end).await;
     assert_eq!(log.take(), ["open a 1", "close a 1", &format!("exit a {kind}"), "open a 2"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn state_is_released_before_restart_after_normal_stop() {
-    replaced(Ask::Stop(None), "normal").await;
+    replaced(ProbeMessage::Stop(None), "normal").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn state_is_released_before_restart_after_panic() {
-    replaced(Ask::Do(Step::Panic), "panic").await;
+    replaced(ProbeMessage::Do(Step::Panic), "panic").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn state_is_released_before_restart_after_error() {
-    replaced(Ask::Do(Step::Fail), "error").await;
+    replaced(ProbeMessage::Do(Step::Fail), "error").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn state_is_released_before_restart_after_hang() {
-    replaced(Ask::Do(Step::Hang), "killed").await;
+    replaced(ProbeMessage::Do(Step::Hang), "killed").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn state_is_released_before_restart_after_kill() {
     let log = Log::default();
-    let (_root, handle) = alone(worker("a", &log)).await;
+    let (_root, handle) = start_alone(worker("a", &log)).await;
     handle.actor_ref().unwrap().kill();
     handle.wait_restarted(1).await.unwrap();
     assert_eq!(log.take(), ["open a 1", "close a 1", "exit a killed", "open a 2"]);
@@ -59,10 +59,10 @@ async fn children_are_released_in_reverse_order_after_tree_stop() {
 #[tokio::test(start_paused = true)]
 async fn state_is_released_before_restart_after_failed_start() {
     let log = Log::default();
-    let pre_start = |life| if life == 2 { Step::Fail } else { Step::Go };
+    let pre_start = |incarnation| if incarnation == 2 { Step::Fail } else { Step::Go };
     let (_root, handle) =
-        alone(scripted("a", &log, Script { pre_start, ..Script::default() })).await;
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
+        start_alone(scripted("a", &log, Script { pre_start, ..Script::default() })).await;
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
     assert_eq!(handle.wait_restarted(1).await, Some(3));
     let second = ["open a 2", "close a 2", "exit a error", "open a 3"];
     assert_eq!(log.take().get(3..).unwrap(), second);
@@ -74,7 +74,7 @@ async fn exit_hook_panic_does_not_affect_supervision() {
     let bad = worker("a", &log).on_exit(|_| panic!("in a hook"));
     let (spec, handle) = bad.split();
     let root = start(top().child(spec).child(worker("b", &log))).await;
-    assert_eq!(reborn(&handle, Ask::Do(Step::Panic)).await, 2);
+    assert_eq!(restart_with(&handle, ProbeMessage::Do(Step::Panic)).await, 2);
     assert_eq!(root.stop().await, ExitReason::Shutdown);
     assert_eq!(log.count("exit b shutdown"), 1);
 }
@@ -89,7 +89,7 @@ fn all_closed_before_any_open(lines: &[String]) {
 
 #[tokio::test(start_paused = true)]
 async fn group_restarts_after_all_members_have_ended() {
-    let slow = Script { post_stop: |_| Step::Nap(ms(300)), ..Script::default() };
+    let slow = Script { post_stop: |_| Step::Sleep(ms(300)), ..Script::default() };
     for strategy in [Strategy::OneForAll, Strategy::RestForOne] {
         for kill in [true, false] {
             let log = Log::default();
@@ -101,7 +101,7 @@ async fn group_restarts_after_all_members_have_ended() {
             if kill {
                 handle.actor_ref().unwrap().kill();
             } else {
-                handle.cast(Ask::Do(Step::Panic)).unwrap();
+                handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
             }
             other.wait_restarted(1).await.unwrap();
             let lines = log.take();
@@ -113,7 +113,7 @@ async fn group_restarts_after_all_members_have_ended() {
 }
 
 /// Three levels; the leaf is killed with the rest, and its socket is the last to go.
-fn deep(log: &Log) -> (Supervisor, macula_core::supervision::Handle<Ask>) {
+fn deep(log: &Log) -> (Supervisor, macula_core::supervision::Handle<ProbeMessage>) {
     let (leaf, handle) = worker("leaf", log).split();
     let low = Supervisor::new("low").unwrap().child(leaf).child(worker("leaf2", log));
     let hook = log.clone();
@@ -134,7 +134,7 @@ async fn killed_supervisor_restarts_after_its_subtree_has_ended() {
     log.take();
     supervisor.cell().unwrap().kill();
     assert_eq!(leaf.wait_restarted(1).await, Some(2));
-    calm().await;
+    settle().await;
     let lines = log.take();
     all_closed_before_any_open(&lines);
     let end = lines.iter().position(|line| line == "exit inner killed").unwrap();
@@ -182,7 +182,7 @@ async fn supervisor_killed_during_start_cleans_up_before_retry() {
     let (spec, supervisor) = list.split();
     let root = start(top().child(spec)).await;
     supervisor.cell().unwrap().kill();
-    calm().await;
+    settle().await;
     assert_eq!(log.count("open z 2"), 1);
     log.take();
     supervisor.cell().unwrap().kill();
@@ -194,7 +194,7 @@ async fn supervisor_killed_during_start_cleans_up_before_retry() {
 #[tokio::test(start_paused = true)]
 async fn supervisor_stopped_by_its_cell_stops_children_in_reverse_order() {
     let log = Log::default();
-    let slow = Script { post_stop: |_| Step::Nap(ms(100)), ..Script::default() };
+    let slow = Script { post_stop: |_| Step::Sleep(ms(100)), ..Script::default() };
     let list =
         Supervisor::new("inner").unwrap().restart(macula_core::supervision::Restart::Transient);
     let list = list.child(worker("a", &log)).child(scripted("b", &log, slow));

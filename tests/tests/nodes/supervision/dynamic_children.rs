@@ -3,7 +3,7 @@
 use macula_core::supervision::{Restart, RunningTree, StartedChild, Supervisor, SupervisorHandle};
 use macula_tests::nodes::trees::{id, start};
 
-use crate::supervision::probe::{Ask, Log, calm, top, worker};
+use crate::supervision::probe::{Log, ProbeMessage, settle, top, worker};
 
 async fn under(supervisor: Supervisor) -> (RunningTree, SupervisorHandle) {
     let (spec, handle) = supervisor.split();
@@ -13,7 +13,7 @@ async fn under(supervisor: Supervisor) -> (RunningTree, SupervisorHandle) {
 async fn restart(supervisor: &SupervisorHandle) {
     let before = supervisor.incarnation();
     supervisor.cell().unwrap().kill();
-    calm().await;
+    settle().await;
     assert_eq!(supervisor.incarnation(), before + 1);
 }
 
@@ -72,9 +72,9 @@ async fn removed_children_are_not_restored() {
     pool.start_child(worker("told", &log)).await.unwrap();
     pool.start_child(worker("temporary", &log).restart(Restart::Temporary)).await.unwrap();
     pool.start_child(worker("stays", &log)).await.unwrap();
-    handle.cast(Ask::Stop(None)).unwrap();
+    handle.cast(ProbeMessage::Stop(None)).unwrap();
     pool.terminate_child(id("told")).await.unwrap();
-    calm().await;
+    settle().await;
     restart(&pool).await;
     assert_eq!(names(&pool).await, ["stays"]);
 }
@@ -86,7 +86,7 @@ async fn child_is_restored_when_start_caller_did_not_wait() {
         under(Supervisor::dynamic("pool", 9).unwrap().restart_dynamic_children()).await;
     let start = pool.start_child(worker("a", &Log::default()));
     assert!(tokio::time::timeout(std::time::Duration::ZERO, start).await.is_err());
-    calm().await;
+    settle().await;
     restart(&pool).await;
     assert_eq!(names(&pool).await, ["a"]);
 }

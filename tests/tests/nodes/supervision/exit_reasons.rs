@@ -10,15 +10,16 @@ use macula_tests::nodes::trees::{id, ms, start};
 use parking_lot::Mutex;
 
 use crate::supervision::probe::{
-    Ask, Log, Probe, Script, Step, alone, await_event, next_end, reborn, scripted, top, worker,
+    Log, Probe, ProbeMessage, Script, Step, await_event, next_end, restart_with, scripted,
+    start_alone, top, worker,
 };
 
 /// Returns the exit reason that the supervisor of a permanent worker reports in all three places.
 /// They have to agree.
-async fn reason_of(end: Ask) -> ExitReason {
-    let (root, handle) = alone(worker("a", &Log::default())).await;
+async fn reason_of(end: ProbeMessage) -> ExitReason {
+    let (root, handle) = start_alone(worker("a", &Log::default())).await;
     let mut events = root.events();
-    reborn(&handle, end).await;
+    restart_with(&handle, end).await;
     let reason = next_end(&mut events).await;
     let report: CrashReport = await_event(&mut events, |event| match &event.what {
         TreeEventKind::Report(report) => Some(report.clone()),
@@ -34,46 +35,46 @@ async fn reason_of(end: Ask) -> ExitReason {
 
 #[tokio::test(start_paused = true)]
 async fn exit_reason_is_normal_after_plain_stop() {
-    assert_eq!(reason_of(Ask::Stop(None)).await, ExitReason::Normal);
-    assert_eq!(reason_of(Ask::End(ExitReason::Normal)).await, ExitReason::Normal);
+    assert_eq!(reason_of(ProbeMessage::Stop(None)).await, ExitReason::Normal);
+    assert_eq!(reason_of(ProbeMessage::End(ExitReason::Normal)).await, ExitReason::Normal);
 }
 
 #[tokio::test(start_paused = true)]
 async fn exit_reason_is_shutdown_after_requested_shutdown() {
-    assert_eq!(reason_of(Ask::Stop(Some("shutdown"))).await, ExitReason::Shutdown);
-    assert_eq!(reason_of(Ask::End(ExitReason::Shutdown)).await, ExitReason::Shutdown);
+    assert_eq!(reason_of(ProbeMessage::Stop(Some("shutdown"))).await, ExitReason::Shutdown);
+    assert_eq!(reason_of(ProbeMessage::End(ExitReason::Shutdown)).await, ExitReason::Shutdown);
 }
 
 #[tokio::test(start_paused = true)]
 async fn exit_reason_keeps_shutdown_info() {
     let lunch = ExitReason::shutdown_with("lunch");
-    assert_eq!(reason_of(Ask::Stop(Some("shutdown: lunch"))).await, lunch);
-    assert_eq!(reason_of(Ask::End(lunch.clone())).await, lunch);
+    assert_eq!(reason_of(ProbeMessage::Stop(Some("shutdown: lunch"))).await, lunch);
+    assert_eq!(reason_of(ProbeMessage::End(lunch.clone())).await, lunch);
 }
 
 #[tokio::test(start_paused = true)]
 async fn exit_reason_is_error_for_other_stop_text() {
-    let reason = reason_of(Ask::Stop(Some("boom"))).await;
+    let reason = reason_of(ProbeMessage::Stop(Some("boom"))).await;
     assert_eq!(reason.to_string(), "error: boom");
 }
 
 #[tokio::test(start_paused = true)]
 async fn exit_reason_of_panic_has_message_and_location() {
-    let reason = reason_of(Ask::Do(Step::Panic)).await;
+    let reason = reason_of(ProbeMessage::Do(Step::Panic)).await;
     let ExitReason::Panic { message, location } = reason else { panic!("{reason}") };
-    assert_eq!(message, "a step of a life");
+    assert_eq!(message, "a scripted step");
     assert!(location.unwrap().contains("probe.rs:"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn exit_reason_of_error_has_all_causes() {
-    let reason = reason_of(Ask::Do(Step::Fail)).await;
+    let reason = reason_of(ProbeMessage::Do(Step::Fail)).await;
     assert_eq!(reason.to_string(), "error: could not save: the disk is full");
 }
 
 #[tokio::test(start_paused = true)]
 async fn exit_reason_is_killed_after_kill() {
-    let (root, handle) = alone(worker("a", &Log::default())).await;
+    let (root, handle) = start_alone(worker("a", &Log::default())).await;
     let mut events = root.events();
     handle.actor_ref().unwrap().kill();
     assert_eq!(next_end(&mut events).await, ExitReason::Killed);
@@ -82,9 +83,9 @@ async fn exit_reason_is_killed_after_kill() {
 #[tokio::test(start_paused = true)]
 async fn exit_reason_is_killed_after_kill_during_stop() {
     let script = Script { post_stop: |_| Step::Hang, ..Script::default() };
-    let (root, handle) = alone(scripted("a", &Log::default(), script)).await;
+    let (root, handle) = start_alone(scripted("a", &Log::default(), script)).await;
     let (mut events, cell) = (root.events(), handle.actor_ref().unwrap());
-    handle.cast(Ask::Stop(Some("shutdown"))).unwrap();
+    handle.cast(ProbeMessage::Stop(Some("shutdown"))).unwrap();
     tokio::time::sleep(ms(10)).await;
     cell.kill();
     assert_eq!(next_end(&mut events).await, ExitReason::Killed);
@@ -93,14 +94,14 @@ async fn exit_reason_is_killed_after_kill_during_stop() {
 #[tokio::test(start_paused = true)]
 async fn transient_child_restarts_only_after_abnormal_exit() {
     for (end, back) in [
-        (Ask::Stop(None), false),
-        (Ask::Stop(Some("shutdown: lunch")), false),
-        (Ask::End(ExitReason::Shutdown), false),
-        (Ask::Do(Step::Fail), true),
-        (Ask::Do(Step::Panic), true),
+        (ProbeMessage::Stop(None), false),
+        (ProbeMessage::Stop(Some("shutdown: lunch")), false),
+        (ProbeMessage::End(ExitReason::Shutdown), false),
+        (ProbeMessage::Do(Step::Fail), true),
+        (ProbeMessage::Do(Step::Panic), true),
     ] {
         let transient = worker("a", &Log::default()).restart(Restart::Transient);
-        let (_root, handle) = alone(transient).await;
+        let (_root, handle) = start_alone(transient).await;
         handle.cast(end).unwrap();
         assert_eq!(handle.wait_restarted(1).await.is_some(), back);
     }
@@ -132,7 +133,7 @@ async fn start_fails_when_actor_panics_in_pre_start() {
     let script = Script { pre_start: |_| Step::Panic, ..Script::default() };
     let failed = top().child(scripted("a", &Log::default(), script));
     let error = failed.start(TreeOptions::default()).await.unwrap_err();
-    assert!(error.to_string().contains("panic: a step of a life at "), "{error}");
+    assert!(error.to_string().contains("panic: a scripted step at "), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,8 +153,8 @@ async fn exit_reason_is_meltdown_above_restart_intensity() {
     let inner = Supervisor::new("inner").unwrap().intensity(1, Duration::from_secs(5)).child(spec);
     let root = start(top().child(inner)).await;
     let mut events = root.events();
-    reborn(&handle, Ask::Do(Step::Panic)).await;
-    reborn(&handle, Ask::Do(Step::Panic)).await;
+    restart_with(&handle, ProbeMessage::Do(Step::Panic)).await;
+    restart_with(&handle, ProbeMessage::Do(Step::Panic)).await;
     let reason = await_event(&mut events, |event| match &event.what {
         TreeEventKind::Report(report) if report.context == ReportContext::Meltdown => {
             Some(report.reason.clone())
@@ -178,7 +179,7 @@ fn exit_reason_is_cancelled_when_runtime_ends() {
         let keep = |reason: &ExitReason| ENDS.lock().push(reason.clone());
         let (stopping, handle) = scripted("b", &log, script).on_exit(keep).split();
         let root = start(top().child(worker("a", &log).on_exit(keep)).child(stopping)).await;
-        handle.cast(Ask::Stop(None)).unwrap();
+        handle.cast(ProbeMessage::Stop(None)).unwrap();
         tokio::task::yield_now().await;
         tokio::task::yield_now().await;
         root

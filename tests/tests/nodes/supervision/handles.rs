@@ -10,33 +10,33 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::{id, ms, path, start, timed};
 
 use crate::supervision::probe::{
-    Ask, Log, Step, alone, await_event, calm, reborn, seen, top, worker,
+    Log, ProbeMessage, Step, await_event, restart_with, seen, settle, start_alone, top, worker,
 };
 
 /// Starts a worker that is down for 100 ms after its first crash.
-async fn absent(absence: WhileRestarting) -> (RunningTree, Handle<Ask>) {
+async fn absent(absence: WhileRestarting) -> (RunningTree, Handle<ProbeMessage>) {
     let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(ms(100), ms(1000)) };
     let mailbox = Mailbox { absence, ..Mailbox::default() };
     let (root, handle) =
-        alone(worker("a", &Log::default()).backoff(backoff).mailbox(mailbox)).await;
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
+        start_alone(worker("a", &Log::default()).backoff(backoff).mailbox(mailbox)).await;
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
     (root, handle)
 }
 
-async fn away(absence: WhileRestarting) -> (RunningTree, Handle<Ask>) {
+async fn away(absence: WhileRestarting) -> (RunningTree, Handle<ProbeMessage>) {
     let (root, handle) = absent(absence).await;
-    calm().await;
+    settle().await;
     assert_eq!(handle.presence(), Availability::Restarting);
     (root, handle)
 }
 
 #[tokio::test(start_paused = true)]
 async fn handle_works_after_actor_restart() {
-    let (_root, handle) = alone(worker("a", &Log::default())).await;
-    handle.cast(Ask::Note(1)).unwrap();
+    let (_root, handle) = start_alone(worker("a", &Log::default())).await;
+    handle.cast(ProbeMessage::Note(1)).unwrap();
     assert_eq!(seen(&handle).await, [1]);
-    assert_eq!(reborn(&handle, Ask::Do(Step::Panic)).await, 2);
-    handle.cast(Ask::Note(2)).unwrap();
+    assert_eq!(restart_with(&handle, ProbeMessage::Do(Step::Panic)).await, 2);
+    handle.cast(ProbeMessage::Note(2)).unwrap();
     assert_eq!(seen(&handle).await, [2]);
     assert_eq!(handle.path(), Some(path("a")));
 }
@@ -49,7 +49,7 @@ async fn handle_works_after_supervisor_restart() {
     assert!(seen(&handle).await.is_empty());
     supervisor.cell().unwrap().kill();
     assert_eq!(handle.wait_restarted(1).await, Some(2));
-    handle.cast(Ask::Note(2)).unwrap();
+    handle.cast(ProbeMessage::Note(2)).unwrap();
     assert_eq!(seen(&handle).await, [2]);
     assert_eq!((supervisor.incarnation(), handle.path()), (2, Some(path("inner/a"))));
 }
@@ -57,19 +57,19 @@ async fn handle_works_after_supervisor_restart() {
 #[tokio::test(start_paused = true)]
 async fn fail_fast_returns_message_immediately() {
     let (_root, handle) = away(WhileRestarting::FailFast).await;
-    let (result, took) = timed(handle.send(Ask::Note(7))).await;
-    let Err(SendError::Unavailable { message: Ask::Note(7), presence }) = result else {
+    let (result, took) = timed(handle.send(ProbeMessage::Note(7))).await;
+    let Err(SendError::Unavailable { message: ProbeMessage::Note(7), presence }) = result else {
         panic!("{result:?}")
     };
     assert_eq!((presence, took), (Availability::Restarting, Duration::ZERO));
-    assert_eq!(handle.call(Ask::Seen).await, Err(ActorCallError::Unavailable(presence)));
+    assert_eq!(handle.call(ProbeMessage::Seen).await, Err(ActorCallError::Unavailable(presence)));
     assert_eq!(handle.stats().unavailable, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn wait_delivers_message_after_restart() {
     let (_root, handle) = away(WhileRestarting::Wait(ms(500))).await;
-    let (result, took) = timed(handle.send(Ask::Note(7))).await;
+    let (result, took) = timed(handle.send(ProbeMessage::Note(7))).await;
     result.unwrap();
     assert_eq!(took, ms(99));
     assert_eq!(seen(&handle).await, [7]);
@@ -78,8 +78,8 @@ async fn wait_delivers_message_after_restart() {
 #[tokio::test(start_paused = true)]
 async fn wait_returns_message_after_timeout() {
     let (_root, handle) = away(WhileRestarting::Wait(ms(50))).await;
-    let (result, took) = timed(handle.send(Ask::Note(7))).await;
-    assert!(matches!(result, Err(SendError::Unavailable { message: Ask::Note(7), .. })));
+    let (result, took) = timed(handle.send(ProbeMessage::Note(7))).await;
+    assert!(matches!(result, Err(SendError::Unavailable { message: ProbeMessage::Note(7), .. })));
     assert_eq!(took, ms(50));
 }
 
@@ -89,16 +89,16 @@ async fn wait_timeout_spans_several_restarts() {
     let log = Log::default();
     let mailbox = Mailbox { absence: WhileRestarting::Wait(ms(250)), ..Mailbox::default() };
     let script = crate::supervision::probe::Script {
-        post_start: |life| if life == 1 { Step::Go } else { Step::Panic },
+        post_start: |incarnation| if incarnation == 1 { Step::Go } else { Step::Panic },
         ..Default::default()
     };
     let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(ms(100), ms(100)) };
     let flapping =
         crate::supervision::probe::scripted("a", &log, script).backoff(backoff).mailbox(mailbox);
-    let (_root, handle) = alone(flapping).await;
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
-    calm().await;
-    let (result, took) = timed(handle.send(Ask::Note(7))).await;
+    let (_root, handle) = start_alone(flapping).await;
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    settle().await;
+    let (result, took) = timed(handle.send(ProbeMessage::Note(7))).await;
     assert!(result.is_ok() || took <= ms(250), "{took:?}");
 }
 
@@ -106,7 +106,7 @@ async fn wait_timeout_spans_several_restarts() {
 async fn wait_ends_when_child_is_removed() {
     let (root, handle) = away(WhileRestarting::Wait(Duration::from_secs(60))).await;
     let sender = handle.clone();
-    let sending = tokio::spawn(async move { sender.send(Ask::Note(7)).await });
+    let sending = tokio::spawn(async move { sender.send(ProbeMessage::Note(7)).await });
     tokio::task::yield_now().await;
     root.handle().terminate_child(id("a")).await.unwrap();
     let (result, took) = timed(sending).await;
@@ -121,10 +121,10 @@ async fn wait_ends_when_child_is_removed() {
 async fn stash_keeps_messages_in_order_up_to_capacity() {
     let (_root, handle) = away(WhileRestarting::Stash(3)).await;
     for note in 1..=3 {
-        handle.cast(Ask::Note(note)).unwrap();
+        handle.cast(ProbeMessage::Note(note)).unwrap();
     }
-    let refused = handle.cast(Ask::Note(4));
-    assert!(matches!(refused, Err(SendError::Full { message: Ask::Note(4), .. })));
+    let refused = handle.cast(ProbeMessage::Note(4));
+    assert!(matches!(refused, Err(SendError::Full { message: ProbeMessage::Note(4), .. })));
     handle.ready().await.unwrap();
     assert_eq!(seen(&handle).await, [1, 2, 3]);
     assert_eq!((handle.stats().refused, handle.stats().dead_letters), (1, 0));
@@ -135,9 +135,9 @@ async fn stash_keeps_messages_queued_at_crash() {
     let (root, handle) = absent(WhileRestarting::Stash(3)).await;
     let mut events = root.events();
     for note in 1..=4 {
-        handle.cast(Ask::Note(note)).unwrap();
+        handle.cast(ProbeMessage::Note(note)).unwrap();
     }
-    calm().await;
+    settle().await;
     assert_eq!(handle.presence(), Availability::Restarting);
     assert_eq!((handle.stats().waiting, handle.stats().dead_letters), (3, 1));
     handle.ready().await.unwrap();
@@ -154,7 +154,7 @@ async fn queued_messages_become_dead_letters_after_crash() {
     let (root, handle) = absent(WhileRestarting::FailFast).await;
     let mut events = root.events();
     for note in 1..=5 {
-        handle.cast(Ask::Note(note)).unwrap();
+        handle.cast(ProbeMessage::Note(note)).unwrap();
     }
     let dead = await_event(&mut events, |event| match event.what {
         TreeEventKind::DeadLetters { count, reason } => Some((event.path.clone(), count, reason)),
@@ -166,8 +166,8 @@ async fn queued_messages_become_dead_letters_after_crash() {
 
 #[tokio::test(start_paused = true)]
 async fn call_times_out_after_five_seconds_by_default() {
-    let (_root, handle) = alone(worker("a", &Log::default())).await;
-    let hang = |port| Ask::Hold(Step::Hang, port);
+    let (_root, handle) = start_alone(worker("a", &Log::default())).await;
+    let hang = |port| ProbeMessage::Hold(Step::Hang, port);
     let (result, took) = timed(handle.call(hang)).await;
     let five = Duration::from_secs(5);
     assert_eq!((result, took), (Err(ActorCallError::Timeout(five)), five));
@@ -177,24 +177,24 @@ async fn call_times_out_after_five_seconds_by_default() {
 
 #[tokio::test(start_paused = true)]
 async fn call_fails_immediately_when_actor_ends() {
-    let (_root, handle) = alone(worker("a", &Log::default())).await;
-    let (result, took) = timed(handle.call(|port| Ask::Hold(Step::Panic, port))).await;
+    let (_root, handle) = start_alone(worker("a", &Log::default())).await;
+    let (result, took) = timed(handle.call(|port| ProbeMessage::Hold(Step::Panic, port))).await;
     assert_eq!((result, took), (Err(ActorCallError::NoReply), Duration::ZERO));
     handle.ready().await.unwrap();
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
-    let (result, took) = timed(handle.call(Ask::Seen)).await;
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    let (result, took) = timed(handle.call(ProbeMessage::Seen)).await;
     assert_eq!((result, took), (Err(ActorCallError::NoReply), Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
 async fn handle_of_removed_child_reports_gone() {
-    let (root, handle) = alone(worker("a", &Log::default())).await;
+    let (root, handle) = start_alone(worker("a", &Log::default())).await;
     root.handle().terminate_child(id("a")).await.unwrap();
     assert_eq!((handle.presence(), handle.ready().await), (Availability::Down, None));
     root.handle().delete_child(id("a")).await.unwrap();
     assert_eq!(handle.presence(), Availability::Gone);
     let presence = Availability::Gone;
-    assert_eq!(handle.call(Ask::Seen).await, Err(ActorCallError::Unavailable(presence)));
+    assert_eq!(handle.call(ProbeMessage::Seen).await, Err(ActorCallError::Unavailable(presence)));
 }
 
 /// A child that its restarted supervisor has forgotten is gone, and not restarting.

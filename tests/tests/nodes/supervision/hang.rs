@@ -10,7 +10,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
 
 use crate::supervision::probe::{
-    Ask, Log, Script, Step, alone, await_event, next_end, scripted, top, worker,
+    Log, ProbeMessage, Script, Step, await_event, next_end, scripted, start_alone, top, worker,
 };
 
 const BOUND: Duration = ms(100);
@@ -18,11 +18,11 @@ const HUNG: ExitReason = ExitReason::Hung { bound: BOUND };
 
 #[tokio::test(start_paused = true)]
 async fn hanging_handler_is_replaced_within_liveness_timeout() {
-    let (root, handle) = alone(worker("a", &Log::default()).liveness(BOUND)).await;
+    let (root, handle) = start_alone(worker("a", &Log::default()).liveness(BOUND)).await;
     let mut events = root.events();
-    handle.cast(Ask::Do(Step::Hang)).unwrap();
-    let (life, took) = timed(handle.wait_restarted(1)).await;
-    assert_eq!(life, Some(2));
+    handle.cast(ProbeMessage::Do(Step::Hang)).unwrap();
+    let (incarnation, took) = timed(handle.wait_restarted(1)).await;
+    assert_eq!(incarnation, Some(2));
     assert!((ms(100)..=ms(130)).contains(&took), "{took:?}");
     assert_eq!(next_end(&mut events).await, HUNG);
     let info = root.handle().which_child(id("a")).await.unwrap();
@@ -31,11 +31,11 @@ async fn hanging_handler_is_replaced_within_liveness_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn actor_hanging_after_start_is_replaced() {
-    let post_start = |life| if life == 1 { Step::Hang } else { Step::Go };
+    let post_start = |incarnation| if incarnation == 1 { Step::Hang } else { Step::Go };
     let script = Script { post_start, ..Script::default() };
-    let (root, handle) = alone(scripted("a", &Log::default(), script).liveness(BOUND)).await;
-    let (life, took) = timed(handle.wait_restarted(1)).await;
-    assert_eq!(life, Some(2));
+    let (root, handle) = start_alone(scripted("a", &Log::default(), script).liveness(BOUND)).await;
+    let (incarnation, took) = timed(handle.wait_restarted(1)).await;
+    assert_eq!(incarnation, Some(2));
     assert!(took <= ms(130), "{took:?}");
     let info = root.handle().which_child(id("a")).await.unwrap();
     assert_eq!(info.last_exit.as_deref(), Some(&HUNG));
@@ -44,25 +44,25 @@ async fn actor_hanging_after_start_is_replaced() {
 /// The worker has left its mailbox, and has no shutdown timeout, because it stops on its own.
 #[tokio::test(start_paused = true)]
 async fn actor_hanging_in_its_own_stop_is_replaced() {
-    let post_stop = |life| if life == 1 { Step::Hang } else { Step::Go };
+    let post_stop = |incarnation| if incarnation == 1 { Step::Hang } else { Step::Go };
     let script = Script { post_stop, ..Script::default() };
-    let (_root, handle) = alone(scripted("a", &Log::default(), script).liveness(BOUND)).await;
-    handle.cast(Ask::Stop(None)).unwrap();
-    let (life, took) = timed(handle.wait_restarted(1)).await;
-    assert_eq!(life, Some(2));
+    let (_root, handle) = start_alone(scripted("a", &Log::default(), script).liveness(BOUND)).await;
+    handle.cast(ProbeMessage::Stop(None)).unwrap();
+    let (incarnation, took) = timed(handle.wait_restarted(1)).await;
+    assert_eq!(incarnation, Some(2));
     assert!(took <= ms(130), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn actor_hanging_in_restart_is_replaced() {
-    let pre_start = |life| if life == 2 { Step::Hang } else { Step::Go };
+    let pre_start = |incarnation| if incarnation == 2 { Step::Hang } else { Step::Go };
     let script = Script { pre_start, ..Script::default() };
     let log = Log::default();
-    let (root, handle) = alone(scripted("a", &log, script).liveness(BOUND)).await;
+    let (root, handle) = start_alone(scripted("a", &log, script).liveness(BOUND)).await;
     let mut events = root.events();
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
-    let (life, took) = timed(handle.wait_restarted(1)).await;
-    assert_eq!((life, took), (Some(3), BOUND));
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    let (incarnation, took) = timed(handle.wait_restarted(1)).await;
+    assert_eq!((incarnation, took), (Some(3), BOUND));
     let reason = await_event(&mut events, |event| match &event.what {
         TreeEventKind::Life(LifecycleChange::StartFailed { reason }) => Some(reason.clone()),
         _ => None,
@@ -82,20 +82,20 @@ async fn first_start_fails_when_it_hangs() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_child_is_never_killed() {
-    let (_root, handle) = alone(worker("a", &Log::default()).liveness(BOUND)).await;
+    let (_root, handle) = start_alone(worker("a", &Log::default()).liveness(BOUND)).await;
     tokio::time::sleep(Duration::from_secs(3600)).await;
     assert_eq!(handle.incarnation(), 1);
-    handle.call(Ask::Seen).await.unwrap();
+    handle.call(ProbeMessage::Seen).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn child_with_many_short_messages_is_not_killed() {
-    let (_root, handle) = alone(worker("a", &Log::default()).liveness(BOUND)).await;
+    let (_root, handle) = start_alone(worker("a", &Log::default()).liveness(BOUND)).await;
     for _ in 0..200 {
-        handle.cast(Ask::Do(Step::Nap(ms(90)))).unwrap();
+        handle.cast(ProbeMessage::Do(Step::Sleep(ms(90)))).unwrap();
     }
     tokio::time::sleep(Duration::from_secs(20)).await;
-    handle.call(Ask::Seen).await.unwrap();
+    handle.call(ProbeMessage::Seen).await.unwrap();
     assert_eq!(handle.incarnation(), 1);
 }
 
@@ -103,8 +103,8 @@ async fn child_with_many_short_messages_is_not_killed() {
 async fn stop_of_hanging_child_keeps_shutdown_timeout() {
     let log = Log::default();
     let hanging = worker("a", &log).liveness(BOUND);
-    let (root, handle) = alone(hanging).await;
-    handle.cast(Ask::Do(Step::Hang)).unwrap();
+    let (root, handle) = start_alone(hanging).await;
+    handle.cast(ProbeMessage::Do(Step::Hang)).unwrap();
     tokio::time::sleep(ms(50)).await;
     let (reason, took) = timed(root.stop()).await;
     assert_eq!((reason, took), (ExitReason::Shutdown, Duration::from_secs(5)));
@@ -113,8 +113,8 @@ async fn stop_of_hanging_child_keeps_shutdown_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn child_without_liveness_timeout_may_hang() {
-    let (_root, handle) = alone(worker("a", &Log::default())).await;
-    handle.cast(Ask::Do(Step::Hang)).unwrap();
+    let (_root, handle) = start_alone(worker("a", &Log::default())).await;
+    handle.cast(ProbeMessage::Do(Step::Hang)).unwrap();
     tokio::time::sleep(Duration::from_secs(3600)).await;
     assert_eq!(handle.incarnation(), 1);
 }
@@ -130,9 +130,9 @@ impl Actor for Blocker {
     async fn pre_start(
         &self,
         _myself: ActorRef<()>,
-        lives: Self::Arguments,
+        starts: Self::Arguments,
     ) -> Result<(), ActorProcessingErr> {
-        lives.try_send("begins").unwrap();
+        starts.try_send("begins").unwrap();
         Ok(())
     }
 
@@ -151,13 +151,13 @@ impl Actor for Blocker {
 /// In real time: code that never yields cannot be killed, so that nothing may replace it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unkillable_child_is_replaced_only_after_it_ends() {
-    let (lives, mut begun) = mpsc::channel(8);
+    let (starts, mut begun) = mpsc::channel(8);
     let (release, wall) = sync_channel(1);
     let wall = parking_lot::Mutex::new(Some(wall));
     let blocker = Worker::with("a", move |_| {
-        // Later incarnations do not block.
+        // Later starts do not block.
         let wall = wall.lock().take().unwrap_or_else(|| sync_channel(1).1);
-        Ok(Start::Run(Blocker(std::sync::Mutex::new(wall)), lives.clone()))
+        Ok(Start::Run(Blocker(std::sync::Mutex::new(wall)), starts.clone()))
     });
     let (spec, handle) = blocker.unwrap().liveness(ms(20)).split();
     let root = start(top().child(spec)).await;

@@ -8,7 +8,7 @@ use macula_core::supervision::{Availability, Backoff, Restart, TreeEventKind};
 use macula_tests::nodes::trees::ms;
 use macula_workload::Node;
 
-use crate::supervision::probe::{Ask, Log, Script, Step, await_event, scripted, worker};
+use crate::supervision::probe::{Log, ProbeMessage, Script, Step, await_event, scripted, worker};
 
 /// Ends as soon as it has started.
 const FAILING: Script =
@@ -18,7 +18,7 @@ const FAILING: Script =
 const MANY: u64 = 200;
 
 /// Longer than any wait of these tests on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn node_survives_failing_worker_with_backoff() {
@@ -27,7 +27,7 @@ async fn node_survives_failing_worker_with_backoff() {
     let neighbour = node.spawn(worker("neighbour", &log)).await.unwrap();
     let backoff = Backoff::exponential(ms(1), ms(2));
     let failing = node.spawn(scripted("failing", &log, FAILING).backoff(backoff)).await.unwrap();
-    tokio::time::timeout(PATIENCE, failing.wait_exit(MANY)).await.unwrap();
+    tokio::time::timeout(TIMEOUT, failing.wait_exit(MANY)).await.unwrap();
     assert!(failing.incarnation() >= MANY, "the worker is restarted no more");
     assert_eq!((neighbour.presence(), neighbour.incarnation()), (Availability::Up, 1));
     assert_eq!(node.workload().incarnation(), 1);
@@ -47,7 +47,7 @@ async fn node_delays_worker_without_backoff_that_fails_immediately() {
             TreeEventKind::Life(LifecycleChange::Restarting { delay_ms }) => Some(delay_ms),
             _ => None,
         });
-        delays.push(tokio::time::timeout(PATIENCE, delay).await.unwrap());
+        delays.push(tokio::time::timeout(TIMEOUT, delay).await.unwrap());
     }
     assert_eq!(delays[..5], [0; 5]);
     assert!(delays[5] >= 800 && delays[6] >= 1600, "{delays:?}");
@@ -63,7 +63,7 @@ async fn worker_id_is_free_when_exit_is_reported() {
         for _ in 0..300 {
             let job = worker("job", &Log::default()).restart(restart);
             let job = node.spawn(job).await.unwrap();
-            job.cast(Ask::Stop(None)).unwrap();
+            job.cast(ProbeMessage::Stop(None)).unwrap();
             job.wait_exit(1).await;
         }
     }

@@ -9,11 +9,13 @@ use macula_core::supervision::{
 };
 use macula_tests::nodes::trees::{id, ms, path, timed};
 
-use crate::supervision::probe::{Ask, Log, Step, await_event, calm, reborn, top, worker};
+use crate::supervision::probe::{
+    Log, ProbeMessage, Step, await_event, restart_with, settle, top, worker,
+};
 
-async fn with(at: &str, said: Override, supervisor: Supervisor) -> RunningTree {
+async fn with(at: &str, setting: Override, supervisor: Supervisor) -> RunningTree {
     let mut overrides = Overrides::default();
-    overrides.set(path(at), said);
+    overrides.set(path(at), setting);
     start(overrides, supervisor).await
 }
 
@@ -25,9 +27,9 @@ async fn start(overrides: Overrides, supervisor: Supervisor) -> RunningTree {
 #[tokio::test(start_paused = true)]
 async fn override_sets_restart_type_of_static_child() {
     let (spec, handle) = worker("a", &Log::default()).split();
-    let said = Override { restart: Some(Restart::Transient), ..Override::default() };
-    let root = with("a", said, top().child(spec)).await;
-    handle.cast(Ask::Stop(None)).unwrap();
+    let setting = Override { restart: Some(Restart::Transient), ..Override::default() };
+    let root = with("a", setting, top().child(spec)).await;
+    handle.cast(ProbeMessage::Stop(None)).unwrap();
     assert_eq!(handle.wait_restarted(1).await, None);
     assert_eq!(root.snapshot().await.find(&path("a")).unwrap().restart, Restart::Transient);
 }
@@ -37,11 +39,11 @@ async fn override_sets_restart_type_and_backoff_of_dynamic_child() {
     let (pool, supervisor) = Supervisor::dynamic("pool", 9).unwrap().split();
     let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(ms(700), ms(700)) };
     let restart = Some(Restart::Permanent);
-    let said = Override { restart, backoff: Some(backoff), ..Override::default() };
-    let _root = with("pool/a", said, top().child(pool)).await;
+    let setting = Override { restart, backoff: Some(backoff), ..Override::default() };
+    let _root = with("pool/a", setting, top().child(pool)).await;
     let (spec, handle) = worker("a", &Log::default()).restart(Restart::Temporary).split();
     supervisor.start_child(spec).await.unwrap();
-    let (_, took) = timed(reborn(&handle, Ask::Stop(None))).await;
+    let (_, took) = timed(restart_with(&handle, ProbeMessage::Stop(None))).await;
     assert_eq!(took, ms(700));
 }
 
@@ -56,7 +58,7 @@ async fn override_of_backoff_value_keeps_other_values_of_dynamic_child() {
     let (spec, handle) = worker("a", &Log::default()).backoff(coded).split();
     supervisor.start_child(spec).await.unwrap();
     for expected in [200, 300] {
-        let (_, took) = timed(reborn(&handle, Ask::Do(Step::Panic))).await;
+        let (_, took) = timed(restart_with(&handle, ProbeMessage::Do(Step::Panic))).await;
         assert_eq!(took, ms(expected));
     }
 }
@@ -80,22 +82,22 @@ fn override_has_the_fields_of_the_release() {
 
 #[tokio::test(start_paused = true)]
 async fn override_sets_and_removes_liveness_timeout() {
-    for (coded, said, life) in [(None, Some(ms(50)), 2), (Some(ms(50)), None, 1)] {
+    for (coded, setting, incarnation) in [(None, Some(ms(50)), 2), (Some(ms(50)), None, 1)] {
         let worker = worker("a", &Log::default());
         let worker = match coded {
             Some(bound) => worker.liveness(bound),
             None => worker,
         };
         let (spec, handle) = worker.split();
-        let said = Override { liveness: Some(said), ..Override::default() };
-        let _root = with("a", said, top().child(spec)).await;
-        handle.cast(Ask::Do(Step::Hang)).unwrap();
+        let setting = Override { liveness: Some(setting), ..Override::default() };
+        let _root = with("a", setting, top().child(spec)).await;
+        handle.cast(ProbeMessage::Do(Step::Hang)).unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(handle.incarnation(), life);
+        assert_eq!(handle.incarnation(), incarnation);
     }
 }
 
-fn pair() -> (Supervisor, SupervisorHandle, macula_core::supervision::Handle<Ask>) {
+fn pair() -> (Supervisor, SupervisorHandle, macula_core::supervision::Handle<ProbeMessage>) {
     let (spec, handle) = worker("a", &Log::default()).split();
     let (inner, supervisor) = Supervisor::new("inner")
         .unwrap()
@@ -108,11 +110,11 @@ fn pair() -> (Supervisor, SupervisorHandle, macula_core::supervision::Handle<Ask
 #[tokio::test(start_paused = true)]
 async fn override_sets_intensity_of_nested_supervisor() {
     let (top, supervisor, handle) = pair();
-    let said = Override { intensity: Some(0), ..Override::default() };
-    let root = with("inner", said, top).await;
+    let setting = Override { intensity: Some(0), ..Override::default() };
+    let root = with("inner", setting, top).await;
     let mut events = root.events();
     assert_eq!(supervisor.flags().intensity, 0);
-    handle.cast(Ask::Do(Step::Panic)).unwrap();
+    handle.cast(ProbeMessage::Do(Step::Panic)).unwrap();
     await_event(&mut events, |event| {
         matches!(&event.what, TreeEventKind::Report(report) if report.context == ReportContext::Meltdown)
             .then_some(())
@@ -123,8 +125,8 @@ async fn override_sets_intensity_of_nested_supervisor() {
 #[tokio::test(start_paused = true)]
 async fn override_survives_restart_and_reconfiguration() {
     let (top, supervisor, handle) = pair();
-    let said = Override { intensity: Some(7), ..Override::default() };
-    let root = with("inner", said, top).await;
+    let setting = Override { intensity: Some(7), ..Override::default() };
+    let root = with("inner", setting, top).await;
     supervisor.cell().unwrap().kill();
     handle.wait_restarted(1).await.unwrap();
     assert_eq!(supervisor.flags().intensity, 7);
@@ -132,13 +134,13 @@ async fn override_survives_restart_and_reconfiguration() {
     supervisor.reconfigure(other).await.unwrap();
     let flags = supervisor.flags();
     assert_eq!((flags.intensity, flags.period), (7, Duration::from_secs(9)));
-    calm().await;
+    settle().await;
     assert!(root.handle().which_child(id("inner")).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn override_applies_to_root() {
-    let said = Override { intensity: Some(5), ..Override::default() };
-    let root = with("", said, top()).await;
+    let setting = Override { intensity: Some(5), ..Override::default() };
+    let root = with("", setting, top()).await;
     assert_eq!(root.handle().flags().intensity, 5);
 }

@@ -9,7 +9,9 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::{ms, start, timed};
 use tokio::sync::oneshot;
 
-use crate::supervision::probe::{Ask, Log, Probe, Step, calm, reborn, seen, top, worker};
+use crate::supervision::probe::{
+    Log, Probe, ProbeMessage, Step, restart_with, seen, settle, top, worker,
+};
 
 async fn partitions(count: usize) -> (RunningTree, Partitions<Probe>) {
     let log = Log::default();
@@ -27,7 +29,7 @@ fn routes(parts: &Partitions<Probe>) -> Vec<String> {
 async fn partition_keeps_its_keys_after_restart() {
     let (_root, parts) = partitions(4).await;
     let before = routes(&parts);
-    reborn(&parts.route("some key"), Ask::Do(Step::Panic)).await;
+    restart_with(&parts.route("some key"), ProbeMessage::Do(Step::Panic)).await;
     assert_eq!(routes(&parts), before);
     for number in 0..4 {
         assert!(before.contains(&number.to_string()), "no key for {number}");
@@ -37,9 +39,10 @@ async fn partition_keeps_its_keys_after_restart() {
 #[tokio::test(start_paused = true)]
 async fn partitions_fail_independently() {
     let (_root, parts) = partitions(3).await;
-    reborn(&parts.get(1).unwrap(), Ask::Do(Step::Panic)).await;
-    let lives: Vec<u64> = (0..3).map(|part| parts.get(part).unwrap().incarnation()).collect();
-    assert_eq!(lives, [1, 2, 1]);
+    restart_with(&parts.get(1).unwrap(), ProbeMessage::Do(Step::Panic)).await;
+    let incarnations: Vec<u64> =
+        (0..3).map(|part| parts.get(part).unwrap().incarnation()).collect();
+    assert_eq!(incarnations, [1, 2, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,13 +54,13 @@ async fn partition_with_backoff_does_not_affect_others() {
     let _root = start(top().child(spec)).await;
     let failing = parts.get(0).unwrap();
     for _ in 0..50 {
-        reborn(&failing, Ask::Do(Step::Panic)).await;
+        restart_with(&failing, ProbeMessage::Do(Step::Panic)).await;
     }
     assert_eq!(parts.get(1).unwrap().incarnation(), 1);
     // The delay goes on after a restart of their supervisor.
     parts.supervisor().cell().unwrap().kill();
     failing.wait_restarted(51).await.unwrap();
-    let (_, took) = timed(reborn(&failing, Ask::Do(Step::Panic))).await;
+    let (_, took) = timed(restart_with(&failing, ProbeMessage::Do(Step::Panic))).await;
     assert_eq!(took, ms(40));
 }
 
@@ -79,15 +82,15 @@ async fn partition_resize_moves_few_keys() {
 #[tokio::test(start_paused = true)]
 async fn partition_count_survives_supervisor_restart() {
     let (_root, parts) = partitions(3).await;
-    for (count, life) in [(6, 1), (2, 2)] {
+    for (count, incarnation) in [(6, 1), (2, 2)] {
         parts.resize(count).await.unwrap();
         let last = parts.get(count - 1).unwrap();
         let before = last.incarnation();
         parts.supervisor().cell().unwrap().kill();
         last.wait_restarted(before).await.unwrap();
-        calm().await;
+        settle().await;
         let counts = parts.supervisor().count_children().await.unwrap();
-        assert_eq!((counts.active, parts.supervisor().incarnation()), (count, life + 1));
+        assert_eq!((counts.active, parts.supervisor().incarnation()), (count, incarnation + 1));
         assert!(seen(&last).await.is_empty());
     }
 }
@@ -97,7 +100,7 @@ async fn partition_resize_completes_after_cancelled_resize() {
     let (_root, parts) = partitions(1).await;
     let given_up = tokio::time::timeout(Duration::ZERO, parts.resize(4));
     assert!(given_up.await.is_err());
-    calm().await;
+    settle().await;
     parts.resize(4).await.unwrap();
     assert_eq!((parts.len(), parts.supervisor().count_children().await.unwrap().active), (4, 4));
 }
@@ -114,7 +117,7 @@ async fn task_returns_result_or_exit_reason() {
     let failed = tasks.spawn(async { panic!("no result") }).await.unwrap();
     let reason: ExitReason = failed.join().await.map(|(): ()| ()).unwrap_err();
     assert!(reason.to_string().starts_with("panic: no result at "), "{reason}");
-    calm().await;
+    settle().await;
     assert_eq!(tasks.supervisor().count_children().await.unwrap().specs, 0);
 }
 

@@ -1,4 +1,4 @@
-//! The actor that all tests supervise, and what they have in common.
+//! Probe: an actor whose callbacks follow a script, and a log of its resources and exits.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub(crate) enum Step {
     Hang,
     Panic,
     Fail,
-    Nap(Duration),
+    Sleep(Duration),
 }
 
 impl Step {
@@ -47,9 +47,9 @@ impl Step {
         match self {
             Self::Go => {}
             Self::Hang => std::future::pending().await,
-            Self::Panic => panic!("a step of a life"),
+            Self::Panic => panic!("a scripted step"),
             Self::Fail => return Err(Outer(Inner).into()),
-            Self::Nap(time) => tokio::time::sleep(time).await,
+            Self::Sleep(time) => tokio::time::sleep(time).await,
         }
         Ok(())
     }
@@ -78,11 +78,11 @@ impl Default for Script {
 }
 
 /// Message to an actor.
-pub(crate) enum Ask {
+pub(crate) enum ProbeMessage {
     Note(u32),
     Seen(RpcReplyPort<Vec<u32>>),
     Do(Step),
-    /// Does it while it holds a reply port.
+    /// Takes a step while it holds a reply port.
     Hold(Step, RpcReplyPort<()>),
     /// Ends with a reason of its own.
     End(ExitReason),
@@ -92,7 +92,7 @@ pub(crate) enum Ask {
     Cast(std::ops::Range<u32>),
 }
 
-impl Debug for Ask {
+impl Debug for ProbeMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Ask")
     }
@@ -112,53 +112,53 @@ impl Drop for Socket {
 
 pub(crate) struct Probe(Script);
 
-pub(crate) struct Life {
+pub(crate) struct ProbeState {
     number: u64,
     seen: Vec<u32>,
     _socket: Socket,
 }
 
 impl Actor for Probe {
-    type Msg = Ask;
-    type State = Life;
+    type Msg = ProbeMessage;
+    type State = ProbeState;
     type Arguments = (String, u64, Log);
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<Ask>,
+        _myself: ActorRef<ProbeMessage>,
         (id, number, log): Self::Arguments,
-    ) -> Result<Life, ActorProcessingErr> {
+    ) -> Result<ProbeState, ActorProcessingErr> {
         let name = format!("{id} {number}");
         log.add(format!("open {name}"));
         let socket = Socket { name, log };
         (self.0.pre_start)(number).take().await?;
-        Ok(Life { number, seen: Vec::new(), _socket: socket })
+        Ok(ProbeState { number, seen: Vec::new(), _socket: socket })
     }
 
     async fn post_start(
         &self,
-        _myself: ActorRef<Ask>,
-        life: &mut Life,
+        _myself: ActorRef<ProbeMessage>,
+        state: &mut ProbeState,
     ) -> Result<(), ActorProcessingErr> {
-        (self.0.post_start)(life.number).take().await
+        (self.0.post_start)(state.number).take().await
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<Ask>,
-        ask: Ask,
-        life: &mut Life,
+        myself: ActorRef<ProbeMessage>,
+        message: ProbeMessage,
+        state: &mut ProbeState,
     ) -> Result<(), ActorProcessingErr> {
-        match ask {
-            Ask::Note(note) => life.seen.push(note),
-            Ask::Seen(port) => drop(port.send(life.seen.clone())),
-            Ask::Do(step) => step.take().await?,
-            Ask::Hold(step, _port) => step.take().await?,
-            Ask::End(reason) => return Err(reason.into()),
-            Ask::Stop(text) => myself.stop(text.map(ToOwned::to_owned)),
-            Ask::Cast(notes) => {
+        match message {
+            ProbeMessage::Note(note) => state.seen.push(note),
+            ProbeMessage::Seen(port) => drop(port.send(state.seen.clone())),
+            ProbeMessage::Do(step) => step.take().await?,
+            ProbeMessage::Hold(step, _port) => step.take().await?,
+            ProbeMessage::End(reason) => return Err(reason.into()),
+            ProbeMessage::Stop(text) => myself.stop(text.map(ToOwned::to_owned)),
+            ProbeMessage::Cast(notes) => {
                 for note in notes {
-                    myself.cast(Ask::Note(note))?;
+                    myself.cast(ProbeMessage::Note(note))?;
                 }
             }
         }
@@ -167,10 +167,10 @@ impl Actor for Probe {
 
     async fn post_stop(
         &self,
-        _myself: ActorRef<Ask>,
-        life: &mut Life,
+        _myself: ActorRef<ProbeMessage>,
+        state: &mut ProbeState,
     ) -> Result<(), ActorProcessingErr> {
-        (self.0.post_stop)(life.number).take().await
+        (self.0.post_stop)(state.number).take().await
     }
 }
 
@@ -189,34 +189,34 @@ pub(crate) fn worker(id: &str, log: &Log) -> Worker<Probe> {
     scripted(id, log, Script::default())
 }
 
-/// A supervisor that forgives much.
+/// Returns a supervisor with a high restart intensity.
 pub(crate) fn top() -> Supervisor {
     Supervisor::new("top").unwrap().intensity(1000, Duration::from_secs(1))
 }
 
 /// Starts one worker under a supervisor.
-pub(crate) async fn alone(worker: Worker<Probe>) -> (RunningTree, Handle<Ask>) {
+pub(crate) async fn start_alone(worker: Worker<Probe>) -> (RunningTree, Handle<ProbeMessage>) {
     let (spec, handle) = worker.split();
     (start(top().child(spec)).await, handle)
 }
 
 /// Ends the actor with a message, and waits for its next incarnation.
-pub(crate) async fn reborn(handle: &Handle<Ask>, end: Ask) -> u64 {
+pub(crate) async fn restart_with(handle: &Handle<ProbeMessage>, end: ProbeMessage) -> u64 {
     let before = handle.incarnation();
     handle.cast(end).unwrap();
     handle.wait_restarted(before).await.unwrap()
 }
 
-pub(crate) async fn seen(handle: &Handle<Ask>) -> Vec<u32> {
-    handle.call(Ask::Seen).await.unwrap()
+pub(crate) async fn seen(handle: &Handle<ProbeMessage>) -> Vec<u32> {
+    handle.call(ProbeMessage::Seen).await.unwrap()
 }
 
-/// Lets everything happen that needs no time.
-pub(crate) async fn calm() {
+/// Runs all tasks until they are idle.
+pub(crate) async fn settle() {
     tokio::time::sleep(ms(1)).await;
 }
 
-/// The first event that answers.
+/// Waits for the first event for which `pick` returns a value.
 pub(crate) async fn await_event<T>(
     events: &mut broadcast::Receiver<Event>,
     mut pick: impl FnMut(&Event) -> Option<T>,

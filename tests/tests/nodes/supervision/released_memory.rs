@@ -7,15 +7,15 @@ use macula_tests::nodes::trees::start;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
-use crate::supervision::probe::{calm, top};
+use crate::supervision::probe::{settle, top};
 
 /// Alive for as long as something that belongs to an actor is.
 type Token = Arc<()>;
 
 /// Actor with a token in its state, in itself and in its messages, new for each incarnation.
-struct Keeper(#[expect(dead_code, reason = "kept")] Token);
+struct TokenHolder(#[expect(dead_code, reason = "kept")] Token);
 
-impl Actor for Keeper {
+impl Actor for TokenHolder {
     type Msg = Option<Token>;
     type State = Token;
     type Arguments = Token;
@@ -44,12 +44,12 @@ impl Actor for Keeper {
 
 type Tokens = Arc<Mutex<Vec<Weak<()>>>>;
 
-fn keeper(tokens: &Tokens) -> Worker<Keeper> {
+fn holder(tokens: &Tokens) -> Worker<TokenHolder> {
     let tokens = Arc::clone(tokens);
     let made = Worker::with("keeper", move |_| {
         let token = Token::default();
         tokens.lock().push(Arc::downgrade(&token));
-        Ok(Start::Run(Keeper(Arc::clone(&token)), token))
+        Ok(Start::Run(TokenHolder(Arc::clone(&token)), token))
     });
     made.unwrap()
 }
@@ -63,25 +63,25 @@ fn alive(tokens: &Tokens) -> usize {
 #[tokio::test(start_paused = true)]
 async fn ended_incarnation_is_released() {
     let tokens = Tokens::default();
-    let (spec, handle) = keeper(&tokens).split();
+    let (spec, handle) = holder(&tokens).split();
     let root = start(top().child(spec)).await;
-    for life in 1..=5 {
+    for incarnation in 1..=5 {
         let actor = handle.actor_ref().unwrap();
         let token = Token::default();
         tokens.lock().push(Arc::downgrade(&token));
         actor.cast(Some(token)).unwrap();
-        if life % 2 == 0 {
+        if incarnation % 2 == 0 {
             actor.kill();
         } else {
             actor.stop(None);
         }
         drop(actor);
-        handle.wait_restarted(life).await.unwrap();
-        calm().await;
-        assert_eq!(alive(&tokens), 1, "life {life}");
+        handle.wait_restarted(incarnation).await.unwrap();
+        settle().await;
+        assert_eq!(alive(&tokens), 1, "incarnation {incarnation}");
     }
     root.stop().await;
-    calm().await;
+    settle().await;
     assert_eq!(alive(&tokens), 0);
     drop(handle);
 }
@@ -91,7 +91,7 @@ async fn ended_incarnation_is_released() {
 async fn stopped_tree_is_released() {
     let token = Token::default();
     let kept = Arc::clone(&token);
-    let (worker, handle) = keeper(&Tokens::default()).split();
+    let (worker, handle) = holder(&Tokens::default()).split();
     let (inner, supervisor) = Supervisor::new("inner")
         .unwrap()
         .child(worker)
@@ -104,7 +104,7 @@ async fn stopped_tree_is_released() {
     let events = root.events();
     root.stop().await;
     drop(root);
-    calm().await;
+    settle().await;
     assert!(events.is_closed(), "something holds the tree");
     drop((handle, supervisor, events));
     assert_eq!(Arc::strong_count(&token), 1, "something holds the supervisor's spec");
@@ -118,11 +118,11 @@ async fn busy_tree() -> (RunningTree, SupervisorHandle) {
     let tokens = Tokens::default();
     let (pool, supervisor) = Supervisor::dynamic("pool", 100).unwrap().split();
     let root =
-        start(top().child(keeper(&tokens).liveness(std::time::Duration::from_secs(1))).child(pool))
+        start(top().child(holder(&tokens).liveness(std::time::Duration::from_secs(1))).child(pool))
             .await;
     for _ in 0..50 {
         supervisor
-            .start_child(Worker::unnamed(|| (Keeper(Token::default()), Token::default())))
+            .start_child(Worker::unnamed(|| (TokenHolder(Token::default()), Token::default())))
             .await
             .unwrap();
     }
@@ -135,7 +135,7 @@ async fn stopped_tree_leaves_no_task() {
     let (root, _supervisor) = busy_tree().await;
     assert!(running() > before + 50);
     root.stop().await;
-    calm().await;
+    settle().await;
     assert_eq!(running(), before);
 }
 
@@ -145,7 +145,7 @@ async fn killed_tree_leaves_no_task() {
     let (root, _supervisor) = busy_tree().await;
     root.kill();
     root.wait().await;
-    calm().await;
+    settle().await;
     assert_eq!(running(), before);
 }
 
@@ -155,7 +155,7 @@ async fn stopped_tree_without_waiter_leaves_no_task() {
     let (root, _supervisor) = busy_tree().await;
     root.handle().stop();
     drop(root);
-    calm().await;
+    settle().await;
     assert_eq!(running(), before);
 }
 

@@ -10,28 +10,28 @@ use crate::supervision::probe::top;
 
 const CHILDREN: usize = 100_000;
 
-struct Grain(Arc<AtomicUsize>);
+struct DropCounter(Arc<AtomicUsize>);
 
-impl Drop for Grain {
+impl Drop for DropCounter {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-struct Sand;
+struct CountedActor;
 
-impl Actor for Sand {
+impl Actor for CountedActor {
     type Msg = ();
-    type State = Grain;
+    type State = DropCounter;
     type Arguments = Arc<AtomicUsize>;
 
     async fn pre_start(
         &self,
         _myself: ActorRef<()>,
         count: Self::Arguments,
-    ) -> Result<Grain, ActorProcessingErr> {
+    ) -> Result<DropCounter, ActorProcessingErr> {
         count.fetch_add(1, Ordering::SeqCst);
-        Ok(Grain(count))
+        Ok(DropCounter(count))
     }
 }
 
@@ -43,7 +43,7 @@ async fn supervisor_starts_and_stops_hundred_thousand_children() {
     let root = start(top().child(pool)).await;
     for _ in 0..CHILDREN {
         let (count, ends) = (Arc::clone(&count), Arc::clone(&ends));
-        let worker = Worker::unnamed(move || (Sand, Arc::clone(&count)));
+        let worker = Worker::unnamed(move || (CountedActor, Arc::clone(&count)));
         let worker = worker.on_exit(move |reason| {
             assert_eq!(*reason, ExitReason::Shutdown);
             ends.fetch_add(1, Ordering::SeqCst);
@@ -64,17 +64,17 @@ async fn children_end_when_supervisor_is_killed_during_their_start() {
 
     impl Actor for Slow {
         type Msg = ();
-        type State = Grain;
+        type State = DropCounter;
         type Arguments = Arc<AtomicUsize>;
 
         async fn pre_start(
             &self,
             _myself: ActorRef<()>,
             count: Self::Arguments,
-        ) -> Result<Grain, ActorProcessingErr> {
+        ) -> Result<DropCounter, ActorProcessingErr> {
             tokio::task::yield_now().await;
             count.fetch_add(1, Ordering::SeqCst);
-            Ok(Grain(count))
+            Ok(DropCounter(count))
         }
     }
 

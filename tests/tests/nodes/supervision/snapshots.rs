@@ -9,7 +9,9 @@ use macula_core::supervision::{
 use macula_tests::nodes::trees::{ms, path, start};
 use tokio::sync::broadcast::error::TryRecvError;
 
-use crate::supervision::probe::{Ask, Log, Step, alone, calm, reborn, top, worker};
+use crate::supervision::probe::{
+    Log, ProbeMessage, Step, restart_with, settle, start_alone, top, worker,
+};
 
 #[tokio::test(start_paused = true)]
 async fn snapshot_shows_all_children() {
@@ -24,8 +26,8 @@ async fn snapshot_shows_all_children() {
     tokio::time::sleep(ms(200)).await;
     let healthy = root.snapshot().await;
     assert!(healthy.is_healthy());
-    handle.cast(Ask::Do(Step::Fail)).unwrap();
-    calm().await;
+    handle.cast(ProbeMessage::Do(Step::Fail)).unwrap();
+    settle().await;
 
     let picture = root.snapshot().await;
     assert!(!picture.is_healthy());
@@ -52,20 +54,20 @@ async fn snapshot_shows_all_children() {
 
 #[tokio::test(start_paused = true)]
 async fn events_cover_whole_incarnation() {
-    let (root, handle) = alone(worker("a", &Log::default())).await;
+    let (root, handle) = start_alone(worker("a", &Log::default())).await;
     let mut events = root.events();
-    reborn(&handle, Ask::End(ExitReason::shutdown_with("lunch"))).await;
+    restart_with(&handle, ProbeMessage::End(ExitReason::shutdown_with("lunch"))).await;
     root.stop().await;
-    let mut lives = Vec::new();
+    let mut incarnations = Vec::new();
     while let Ok(event) = events.try_recv() {
         if let TreeEventKind::Life(change) = event.what {
             assert_eq!(event.path, path("a"));
-            lives.push((event.incarnation, change));
+            incarnations.push((event.incarnation, change));
         }
     }
     let lunch = ExitReason::shutdown_with("lunch");
     assert_eq!(
-        lives,
+        incarnations,
         [
             (1, LifecycleChange::Exited { reason: lunch }),
             (1, LifecycleChange::Restarting { delay_ms: 0 }),
@@ -77,12 +79,12 @@ async fn events_cover_whole_incarnation() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_event_receiver_learns_number_of_lost_events() {
-    let (root, handle) = alone(worker("a", &Log::default())).await;
+    let (root, handle) = start_alone(worker("a", &Log::default())).await;
     let mut slow = root.events();
     let mut quick = root.events();
     let mut heard = 0;
     for _ in 0..2000 {
-        reborn(&handle, Ask::Do(Step::Fail)).await;
+        restart_with(&handle, ProbeMessage::Do(Step::Fail)).await;
         while quick.try_recv().is_ok() {
             heard += 1;
         }
@@ -101,7 +103,7 @@ async fn slow_event_receiver_learns_number_of_lost_events() {
 
 #[tokio::test(start_paused = true)]
 async fn stopped_tree_still_answers_requests() {
-    let (root, handle) = alone(worker("a", &Log::default())).await;
+    let (root, handle) = start_alone(worker("a", &Log::default())).await;
     root.stop().await;
     let picture = root.snapshot().await;
     assert_eq!((picture.state, picture.children.len()), (ChildState::Down, 0));

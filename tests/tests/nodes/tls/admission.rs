@@ -99,7 +99,7 @@ async fn endpoint_refuses_all_connections_at_handshake_limit_zero() {
     assert!(one.arrivals.try_recv().is_err());
 }
 
-/// Dials all at once, and gives those connections that both sides have.
+/// Dials all at once, and returns the connections that both sides have.
 async fn crowd(one: &mut Good, to: &[SocketAddr], size: usize) -> usize {
     let (two, _) = good(2, AdmissionLimits::default()).await;
     let mut dials = JoinSet::new();

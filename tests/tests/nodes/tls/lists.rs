@@ -11,7 +11,7 @@ use macula_infra::transport::tls::{
 };
 use rcgen::{BasicConstraints, Issuer, KeyPair};
 
-use crate::tls::nodes::{realm, showing};
+use crate::tls::nodes::{key_and_chain, realm};
 use crate::tls::pki::{self, BAD, NOW, SERIAL};
 
 #[test]
@@ -30,7 +30,7 @@ fn credentials_refuse_unusable_revocation_list() {
         ("cut off", good[..good.len() - 1].to_vec(), false),
     ];
     let authority = pki::authority();
-    let own = showing(1, &authority, NOW, 60);
+    let own = key_and_chain(1, &authority, NOW, 60);
     let trust = |lists| realm(&[&authority], lists);
     let credentials =
         Credentials::new(&own, trust(vec![good.clone()]), Enforcement::Enforce, || NOW).unwrap();
@@ -46,7 +46,7 @@ fn credentials_refuse_unusable_revocation_list() {
 #[test]
 fn credentials_refuse_removal_of_revocations() {
     let authority = pki::authority();
-    let own = showing(1, &authority, NOW, 60);
+    let own = key_and_chain(1, &authority, NOW, 60);
     let valid = Validity::from_now(NOW, Duration::from_secs(60));
     let list = |number| {
         let revoked = [Revocation { serial: vec![7], at: NOW }];
@@ -101,7 +101,7 @@ fn trusts(authorities: &[&Vec<u8>], revocation_lists: Vec<Vec<u8>>) -> Trust {
     Trust::Realm(RealmAuthorities { authorities: authorities.collect(), revocation_lists })
 }
 
-fn judged(trust: &Trust, chain: &[Vec<u8>]) -> Result<(), &'static str> {
+fn verdict(trust: &Trust, chain: &[Vec<u8>]) -> Result<(), &'static str> {
     verify_peer(trust, Side::Acceptor, None, chain, NOW).map(drop).map_err(|refusal| refusal.kind())
 }
 
@@ -109,31 +109,31 @@ fn judged(trust: &Trust, chain: &[Vec<u8>]) -> Result<(), &'static str> {
 fn revocation_applies_to_whole_chain() {
     let Tiers { root, root_der, issuing, chain } = tiers();
     let realm = |lists| trusts(&[&root_der], lists);
-    assert_eq!(judged(&realm(Vec::new()), &chain), Ok(()));
+    assert_eq!(verdict(&realm(Vec::new()), &chain), Ok(()));
     let other = pki::revocation(&root, 1, &[SERIAL]);
-    assert_eq!(judged(&realm(vec![other]), &chain), Ok(()), "a serial number of another issuer");
+    assert_eq!(verdict(&realm(vec![other]), &chain), Ok(()), "a serial number of another issuer");
     let of_issuing = pki::revocation(&root, 1, &[ISSUING]);
-    assert_eq!(judged(&realm(vec![of_issuing.clone()]), &chain), Err("revoked"));
+    assert_eq!(verdict(&realm(vec![of_issuing.clone()]), &chain), Err("revoked"));
     let of_node = pki::revocation(&issuing, 1, &[SERIAL]);
-    assert_eq!(judged(&realm(vec![of_node.clone()]), &chain), Err("revoked"));
+    assert_eq!(verdict(&realm(vec![of_node.clone()]), &chain), Err("revoked"));
     let mut damaged = of_node;
     *damaged.last_mut().unwrap() ^= 1;
-    assert_eq!(judged(&realm(vec![damaged]), &chain), Err("revocation_list"));
+    assert_eq!(verdict(&realm(vec![damaged]), &chain), Err("revocation_list"));
     // Another key of the same name has revoked something else.
     let renewed = pki::issuer(&pki::named_authority("issuing", 97), 97);
     let of_renewed = pki::revocation(&renewed, 1, &[SERIAL]);
-    assert_eq!(judged(&realm(vec![of_renewed]), &chain), Ok(()));
+    assert_eq!(verdict(&realm(vec![of_renewed]), &chain), Ok(()));
     // People put a whole bundle into realm.pem.
     let bundle = |lists| trusts(&[&root_der, &chain[1]], lists);
-    assert_eq!(judged(&bundle(Vec::new()), &chain[..1]), Ok(()));
-    assert_eq!(judged(&bundle(vec![of_issuing.clone()]), &chain[..1]), Err("revoked"));
-    assert_eq!(judged(&bundle(vec![of_issuing]), &chain), Err("revoked"));
+    assert_eq!(verdict(&bundle(Vec::new()), &chain[..1]), Ok(()));
+    assert_eq!(verdict(&bundle(vec![of_issuing.clone()]), &chain[..1]), Err("revoked"));
+    assert_eq!(verdict(&bundle(vec![of_issuing]), &chain), Err("revoked"));
 }
 
 #[test]
 fn credentials_keep_list_of_issuing_authority() {
     let Tiers { root_der, issuing, .. } = tiers();
-    let own = showing(1, &pki::authority(), NOW, 60);
+    let own = key_and_chain(1, &pki::authority(), NOW, 60);
     let trust = |lists| trusts(&[&root_der], lists);
     let list = |number| pki::revocation(&issuing, number, &[SERIAL]);
     let credentials =

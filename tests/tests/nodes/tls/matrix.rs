@@ -15,7 +15,7 @@ use crate::tls::peer::{self, Acceptor, Bad, Outcome};
 use crate::tls::pki::{self, BAD, NOW};
 
 /// The longest that anything may take: far more than it does.
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Placeholder for the kind of refusal: the peer itself ends the handshake, and no refusal is
 /// counted.
@@ -98,8 +98,8 @@ impl Good {
         let key = pki::key(seed);
         let valid = Validity::from_now(NOW, Duration::from_secs(3_600));
         let chain = vec![pki::authority().issue(key.node_id(), valid, &[]).unwrap()];
-        let showing = KeyAndChain { key, chain };
-        let credentials = Credentials::new(&showing, trust, enforcement, || NOW).unwrap();
+        let key_and_chain = KeyAndChain { key, chain };
+        let credentials = Credentials::new(&key_and_chain, trust, enforcement, || NOW).unwrap();
         let sockets = Arc::new(Sockets::bind(&config).unwrap());
         let me = LocalNode {
             credentials: credentials.clone(),
@@ -198,10 +198,10 @@ async fn accepted(case: &Case, role: &Role, enforcement: Enforcement) -> Wrong {
             ensure(refusal.kind() == kind || late, || format!("refused as {refusal:?}"))?;
             // A false claim comes in the answer to the hello; nothing but the hello was sent.
             let late = role.bad.claims != pki::node(BAD);
-            ensure(late || acceptor.heard() == 0, || "the bad peer heard something".to_owned())
+            ensure(late || acceptor.received() == 0, || "the bad peer heard something".to_owned())
         }
         (Err(DialError::TimedOut { .. } | DialError::RefusedByPeer { .. }), _) if by_peer => {
-            ensure(acceptor.heard() == 0, || "the bad peer heard something".to_owned())
+            ensure(acceptor.received() == 0, || "the bad peer heard something".to_owned())
         }
         (Ok(_connection), _) if !refused => Ok(()),
         (made, _) => Err(format!("{made:?}; {counts:?}")),
@@ -222,7 +222,7 @@ pub(crate) async fn run(cases: &[Case], enforcement: Enforcement) -> Vec<String>
                     accepted(case, role, enforcement).await
                 }
             };
-            let played = tokio::time::timeout(WITHIN, play).await;
+            let played = tokio::time::timeout(TIMEOUT, play).await;
             let played = played.unwrap_or_else(|_late| Err("it hangs".to_owned()));
             let kind = role.kind.unwrap_or("let in");
             println!("{:<44} {direction:<24} {kind:<18} {enforcement:?}", case.name);

@@ -33,7 +33,7 @@ impl Node {
         Self { seed, root, infra }
     }
 
-    pub(crate) async fn ask(&self, other: &Self, number: u64) -> Result<u64, CallError> {
+    pub(crate) async fn call(&self, other: &Self, number: u64) -> Result<u64, CallError> {
         self.infra.mesh.remote(other.infra.mesh.node()).handle("echo").call(&number).await
     }
 
@@ -41,7 +41,7 @@ impl Node {
     /// back before its pool knows of the connection. One of the two connections is then closed as `Done`.
     pub(crate) async fn connect(&self, other: &Self) {
         self.infra.mesh.add_address(other.infra.mesh.node(), other.infra.mesh.listening());
-        assert_eq!(self.ask(other, 1).await, Ok(1));
+        assert_eq!(self.call(other, 1).await, Ok(1));
         let is_settled = |node: &Self| {
             let stats = node.infra.mesh.pool_stats();
             (stats.dialling, stats.live) == (0, 1)
@@ -56,10 +56,11 @@ impl Node {
         self.infra.mesh.credentials()
     }
 
-    /// The node shows a certificate of an authority, and believes something.
+    /// Replaces the node's certificate with one of an authority, and its trust.
     pub(crate) fn replace(&self, by: &Authority, trust: Trust) {
-        let (showing, enforcement) = (showing(self.seed, by, NOW, 3_600), Enforcement::Enforce);
-        self.credentials().replace(&showing, trust, enforcement).unwrap();
+        let (key_and_chain, enforcement) =
+            (key_and_chain(self.seed, by, NOW, 3_600), Enforcement::Enforce);
+        self.credentials().replace(&key_and_chain, trust, enforcement).unwrap();
     }
 
     pub(crate) fn link_ids(&self) -> BTreeSet<macula_infra::pool::proto::ConnId> {
@@ -67,7 +68,7 @@ impl Node {
     }
 }
 
-pub(crate) fn showing(seed: u8, by: &Authority, now: Duration, seconds: u64) -> KeyAndChain {
+pub(crate) fn key_and_chain(seed: u8, by: &Authority, now: Duration, seconds: u64) -> KeyAndChain {
     let key = pki::key(seed);
     let valid = Validity::from_now(now, Duration::from_secs(seconds));
     let chain = vec![by.issue(key.node_id(), valid, &[]).unwrap()];

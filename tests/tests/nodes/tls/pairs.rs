@@ -65,8 +65,8 @@ async fn refused_newcomer_receives_reason() {
         let (mut two, address) =
             good(2, ids(&[], Some("the right join token")), Enforcement::Enforce).await;
         let dialled = one.endpoint.dial(address, Some(pki::node(2))).await;
-        let told = matches!(&dialled, Err(DialError::RefusedByPeer { why: told, .. }) if told.contains(why));
-        assert!(told, "{dialled:?}");
+        let reported = matches!(&dialled, Err(DialError::RefusedByPeer { why: reason, .. }) if reason.contains(why));
+        assert!(reported, "{dialled:?}");
         assert_eq!(two.refused(kind), 1);
         assert!(two.arrivals.try_recv().is_err());
         // Reported only, it is let in.

@@ -56,13 +56,13 @@ struct Hello {
     token: Option<String>,
 }
 
-/// Shows a certificate, whatever it is, and believes every other.
+/// Presents any certificate, and accepts every certificate of a peer.
 #[derive(Debug)]
-struct Credulous {
+struct TrustingVerifier {
     shown: Option<Arc<CertifiedKey>>,
 }
 
-impl Credulous {
+impl TrustingVerifier {
     fn new(bad: &Bad) -> Arc<Self> {
         let shown = bad.chain.as_ref().map(|chain| {
             let chain = chain.iter().cloned().map(CertificateDer::from).collect();
@@ -76,7 +76,7 @@ impl Credulous {
     }
 }
 
-impl ResolvesClientCert for Credulous {
+impl ResolvesClientCert for TrustingVerifier {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.shown.clone()
     }
@@ -86,13 +86,13 @@ impl ResolvesClientCert for Credulous {
     }
 }
 
-impl ResolvesServerCert for Credulous {
+impl ResolvesServerCert for TrustingVerifier {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.shown.clone()
     }
 }
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for TrustingVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -127,7 +127,7 @@ impl ServerCertVerifier for Credulous {
     }
 }
 
-impl ClientCertVerifier for Credulous {
+impl ClientCertVerifier for TrustingVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -166,25 +166,25 @@ impl ClientCertVerifier for Credulous {
 
 fn client_config(bad: &Bad) -> ClientConfig {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let credulous = Credulous::new(bad);
+    let verifier = TrustingVerifier::new(bad);
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::<Credulous>::clone(&credulous))
-        .with_client_cert_resolver(credulous);
+        .with_custom_certificate_verifier(Arc::<TrustingVerifier>::clone(&verifier))
+        .with_client_cert_resolver(verifier);
     config.alpn_protocols.clone_from(&bad.alpn);
     config
 }
 
 fn server_config(bad: &Bad) -> ServerConfig {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let credulous = Credulous::new(bad);
+    let verifier = TrustingVerifier::new(bad);
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .unwrap()
-        .with_client_cert_verifier(Arc::<Credulous>::clone(&credulous))
-        .with_cert_resolver(credulous);
+        .with_client_cert_verifier(Arc::<TrustingVerifier>::clone(&verifier))
+        .with_cert_resolver(verifier);
     config.alpn_protocols.clone_from(&bad.alpn);
     config
 }
@@ -264,7 +264,7 @@ async fn frame(stream: &mut ReceiveStream) -> Result<Frame, String> {
 #[derive(Debug)]
 pub(crate) struct Acceptor {
     pub(crate) address: SocketAddr,
-    heard: Arc<AtomicUsize>,
+    received: Arc<AtomicUsize>,
     _task: JoinSet<()>,
 }
 
@@ -275,34 +275,34 @@ impl Acceptor {
         let server = Server::builder().with_tls(tls).unwrap().with_io(any).unwrap();
         let mut server = server.start().unwrap();
         let address = server.local_addr().unwrap();
-        let heard = Arc::new(AtomicUsize::new(0));
-        let (bad, counter, mut task) = (bad.clone(), Arc::clone(&heard), JoinSet::new());
+        let received = Arc::new(AtomicUsize::new(0));
+        let (bad, counter, mut task) = (bad.clone(), Arc::clone(&received), JoinSet::new());
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Some(connection) = server.accept().await {
                 connections.spawn(welcome(bad.clone(), connection, Arc::clone(&counter)));
             }
         });
-        Self { address, heard, _task: task }
+        Self { address, received, _task: task }
     }
 
     /// Returns the number of bytes received on streams.
-    pub(crate) fn heard(&self) -> usize {
-        self.heard.load(Ordering::SeqCst)
+    pub(crate) fn received(&self) -> usize {
+        self.received.load(Ordering::SeqCst)
     }
 }
 
 /// Accepts any connection and reads its streams.
-async fn welcome(bad: Bad, connection: Connection, heard: Arc<AtomicUsize>) {
+async fn welcome(bad: Bad, connection: Connection, received: Arc<AtomicUsize>) {
     let (mut handle, mut streams) = connection.split();
     let Ok(mut out) = handle.open_send_stream().await else { return };
     out.send(hello(&bad, kind::WELCOME)).await.ok();
     let mut readers = JoinSet::new();
     while let Ok(Some(mut stream)) = streams.accept_receive_stream().await {
-        let heard = Arc::clone(&heard);
+        let received = Arc::clone(&received);
         readers.spawn(async move {
             while let Ok(Some(chunk)) = stream.receive().await {
-                heard.fetch_add(chunk.len(), Ordering::SeqCst);
+                received.fetch_add(chunk.len(), Ordering::SeqCst);
             }
         });
     }

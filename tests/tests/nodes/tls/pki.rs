@@ -115,7 +115,7 @@ pub(crate) fn ca(common_name: &str, constraint: BasicConstraints) -> Certificate
     params
 }
 
-/// Issues, and gives the DER.
+/// Issues the certificate, and returns its DER.
 pub(crate) fn signed(
     params: &CertificateParams,
     public: &impl PublicKeyData,

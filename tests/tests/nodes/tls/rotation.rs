@@ -11,12 +11,12 @@ use macula_infra::transport::tls::{Credentials, Enforcement, Trust};
 use macula_tests::nodes::Wait;
 use tokio::task::JoinSet;
 
-use crate::tls::nodes::{Node, realm, showing};
+use crate::tls::nodes::{Node, key_and_chain, realm};
 use crate::tls::pki::{self, NOW};
 
 fn pins(seeds: &[u8]) -> Trust {
     let pin = |seed: &u8| {
-        let shown: Vec<Certificate> = showing(*seed, &pki::authority(), NOW, 60).chain;
+        let shown: Vec<Certificate> = key_and_chain(*seed, &pki::authority(), NOW, 60).chain;
         shown.first().unwrap().spki_sha256().unwrap()
     };
     Trust::Pin { pins: seeds.iter().map(pin).collect(), realm: None }
@@ -98,8 +98,9 @@ async fn credentials_rotate_under_load_without_failed_calls() {
     let (old, new) = (pki::authority(), pki::named_authority("home", 98));
     let trust = |by: &[&Authority]| realm(by, Vec::new());
     let start = async |seed: u8| {
-        let showing = showing(seed, &old, NOW, 3_600);
-        let credentials = Credentials::new(&showing, trust(&[&old]), Enforcement::Enforce, || NOW);
+        let key_and_chain = key_and_chain(seed, &old, NOW, 3_600);
+        let credentials =
+            Credentials::new(&key_and_chain, trust(&[&old]), Enforcement::Enforce, || NOW);
         Node::start(seed, credentials.unwrap(), LIFETIME).await
     };
     let (one, two) = (start(1).await, start(2).await);
@@ -110,13 +111,13 @@ async fn credentials_rotate_under_load_without_failed_calls() {
     // Connections have a lifetime. After all were replaced, no node needs the old authority.
     let load = Load::start(&one, &two);
     let links = (one.link_ids(), two.link_ids());
-    let anew = |node: &Node, old: &BTreeSet<_>| {
+    let is_replaced = |node: &Node, old: &BTreeSet<_>| {
         let now = node.link_ids();
         !now.is_empty() && now.is_disjoint(old)
     };
     Wait::LONG
         .until("the connections are replaced", async || {
-            anew(&one, &links.0) && anew(&two, &links.1)
+            is_replaced(&one, &links.0) && is_replaced(&two, &links.1)
         })
         .await;
     load.stop().await;

@@ -32,7 +32,7 @@ struct Old;
 #[derive(Debug)]
 struct Hello {
     dials: bool,
-    said: bool,
+    is_sent: bool,
 }
 
 impl CryptoSuite for Hello {
@@ -77,9 +77,9 @@ impl Session for Hello {
         &mut self,
         context: &mut C,
     ) -> Poll<Result<(), s2n_quic_core::transport::Error>> {
-        let heard = context.receive_initial(None).is_some();
-        if !self.said && (self.dials || heard) && context.can_send_initial() {
-            self.said = true;
+        let received = context.receive_initial(None).is_some();
+        if !self.is_sent && (self.dials || received) && context.can_send_initial() {
+            self.is_sent = true;
             context.send_initial(self.bytes());
         }
         Poll::Pending
@@ -90,11 +90,11 @@ impl Endpoint for Old {
     type Session = Hello;
 
     fn new_server_session<P: EncoderValue>(&mut self, _: &P, _: ConnectionInfo) -> Hello {
-        Hello { dials: false, said: false }
+        Hello { dials: false, is_sent: false }
     }
 
     fn new_client_session<P: EncoderValue>(&mut self, _: &P, _: ServerName) -> Hello {
-        Hello { dials: true, said: false }
+        Hello { dials: true, is_sent: false }
     }
 
     fn max_tag_length(&self) -> usize {

@@ -92,14 +92,14 @@ proptest! {
         let (mut chain, trust) = SEEDS.get(which.index(SEEDS.len())).cloned().unwrap();
         changes.into_iter().for_each(|change| apply(&mut chain, change));
         let side = if dials { Side::Dialler } else { Side::Acceptor };
-        let judged = verify_peer(&trust, side, Some(pki::node(BAD)), &chain, now);
+        let verdict = verify_peer(&trust, side, Some(pki::node(BAD)), &chain, now);
         // A dialler never takes one node for another.
-        prop_assert!(judged.is_err() || judged.is_ok_and(|judged| judged.node == pki::node(BAD)));
+        prop_assert!(verdict.is_err() || verdict.is_ok_and(|verdict| verdict.node == pki::node(BAD)));
     }
 
     #[test]
     fn verify_peer_refuses_arbitrary_bytes_without_panic(chain in vec(vec(any::<u8>(), 0..300), 0..6)) {
-        let judged = verify_peer(&pki::trust(), Side::Acceptor, None, &chain, NOW);
-        prop_assert!(judged.is_err());
+        let verdict = verify_peer(&pki::trust(), Side::Acceptor, None, &chain, NOW);
+        prop_assert!(verdict.is_err());
     }
 }

@@ -31,7 +31,7 @@ fn events_follow_prints_selected_events_and_continues_after_restart() {
 }
 
 #[test]
-fn kv_watch_waits_for_quorum_and_says_so_once() {
+fn kv_watch_waits_for_quorum_and_reports_it_once() {
     let events = stream([json!({}), json!({ "revision": 5, "key": "a", "deleted": true })]);
     let node = ScriptedNode::new([no_quorum(), no_quorum(), events]);
     let (out, err) = node.run("kv watch a --count 1", 0);

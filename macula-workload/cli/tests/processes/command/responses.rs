@@ -54,7 +54,7 @@ fn commands_name_next_step_when_result_is_partial() {
 #[test]
 fn commands_send_no_request_when_usage_is_wrong() {
     let node = ScriptedNode::new([]);
-    for (line, why) in [
+    for (line, reason) in [
         ("dht put a 1 --ttl 999ms", "at least one second"),
         ("dht put a 1 --ttl 1\u{202e}s", r"'1\u{202e}s'"),
         ("pub -t a one two", "unexpected second message \"two\""),
@@ -63,7 +63,7 @@ fn commands_send_no_request_when_usage_is_wrong() {
         ("backup save - --json", "must be a file or a pipe"),
     ] {
         let (_, err) = node.run(line, 2);
-        assert!(err.contains(why), "{line}: {err}");
+        assert!(err.contains(reason), "{line}: {err}");
     }
     assert_eq!(node.requested("command"), json!([]));
 }
@@ -90,7 +90,7 @@ fn lease_list_joins_pages() {
 }
 
 #[test]
-fn lease_list_asks_without_pages_only_at_earlier_release() {
+fn lease_list_requests_without_pages_only_at_earlier_release() {
     let unknown = wrong("invalid request: unknown field `max`");
     let node = ScriptedNode::new([unknown, ok(json!({ "leases": [{ "lease": 1 }] })), no_quorum()]);
     let (out, err) = node.run("kv lease list", 0);

@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use serde_json::{Value, json};
 
-use super::super::{HANGS, LINES_MAX, end_if_it_hangs, macula, text};
+use super::super::{HANG_TIMEOUT, LINES_MAX, macula, start_watchdog, text};
 
 /// Message with which a command fails after the last prepared response.
 pub(super) const END: &str = "end of the script";
@@ -50,7 +50,7 @@ impl ScriptedNode {
                 );
             }
         });
-        Self { socket, requests, _over: end_if_it_hangs(&name, HANGS) }
+        Self { socket, requests, _over: start_watchdog(&name, HANG_TIMEOUT) }
     }
 
     /// Returns a command for this node. Spaces separate the arguments.
@@ -97,8 +97,8 @@ pub(super) fn stream(items: impl IntoIterator<Item = Value>) -> Vec<Value> {
     items.into_iter().map(|item| json!({ "ok": item })).collect()
 }
 
-pub(super) fn wrong(why: &str) -> Vec<Value> {
-    vec![json!({ "wrong": why })]
+pub(super) fn wrong(reason: &str) -> Vec<Value> {
+    vec![json!({ "wrong": reason })]
 }
 
 pub(super) fn no_quorum() -> Vec<Value> {

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use super::super::election::Telling;
+use super::super::election::ElectionCommand;
 use super::super::endpoint::Endpoint;
-use super::super::{Folders, Running, SILENT, until_done};
+use super::super::{Folders, Running, WAIT_TIMEOUT, until_done};
 use super::fed;
 
 /// Client of server-sent events, which remembers the last id as a browser does.
@@ -20,7 +20,7 @@ impl EventSource {
     /// Connects, and reads the first event.
     fn open(endpoint: &Endpoint, path: &str, last_id: Option<String>) -> Self {
         let mut stream = TcpStream::connect(&endpoint.address).unwrap();
-        stream.set_read_timeout(Some(SILENT)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let header = last_id.as_ref().map(|id| format!("last-event-id: {id}\r\n"));
         let (host, header) = (&endpoint.address, header.unwrap_or_default());
         write!(stream, "GET /api/v1/{path} HTTP/1.1\r\nhost: {host}\r\n{header}\r\n").unwrap();
@@ -89,8 +89,11 @@ fn http_watch_continues_after_last_event_id_or_reports_gap() {
 
     let mut source = open(id.clone());
     let after = id.unwrap();
-    let mut command =
-        Telling::start(&folders, "a", &["kv", "watch", "a", "--after", &after, "--progress"]);
+    let mut command = ElectionCommand::start(
+        &folders,
+        "a",
+        &["kv", "watch", "a", "--after", &after, "--progress"],
+    );
     let other = put(&endpoint, "other");
     assert_eq!(source.next(), ("progress".to_owned(), json!({ "after": other })));
     assert_eq!(source.close(), Some(other.to_string()));
@@ -119,14 +122,14 @@ fn http_streams_continue_or_report_gap_after_restart_of_node() {
     until_done(&folders, "a", &["log-level", "info"]);
     let mut resumed = EventSource::open(&endpoint, events.0, events.1.clone());
     while resumed.message()["command"] != "log_level" {}
-    let token = Telling::start(&folders, "a", &["election", "campaign", "job"]).elected();
+    let token = ElectionCommand::start(&folders, "a", &["election", "campaign", "job"]).elected();
     node.stop();
     let node = Running::start(&folders, "a", id);
     let endpoint = Endpoint::of(&folders, "a");
 
     let after = leaders.clone().unwrap();
     let mut command =
-        Telling::start(&folders, "a", &["election", "observe", "job", "--after", &after]);
+        ElectionCommand::start(&folders, "a", &["election", "observe", "job", "--after", &after]);
     let mut leaders = EventSource::open(&endpoint, "elections/job", leaders);
     for missed in [leaders.message(), command.next()] {
         assert_eq!((&missed["leader"]["token"], &missed["gap"]), (&json!(token), &json!(false)));

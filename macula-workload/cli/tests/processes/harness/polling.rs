@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 
-use super::SILENT;
+use super::WAIT_TIMEOUT;
 
 /// Time limit of a wait for a state, and the pause between two observations. The limits suit the slowest machine.
 #[derive(Debug, Clone, Copy)]
@@ -16,7 +16,7 @@ pub(crate) struct Polling {
 
 impl Polling {
     /// Polling for most states.
-    pub(crate) const DEFAULT: Self = Self::new(SILENT);
+    pub(crate) const DEFAULT: Self = Self::new(WAIT_TIMEOUT);
 
     /// Polling with a command, whose run is pause enough.
     pub(crate) const COMMAND: Self = Self::new(Duration::from_mins(2)).interval_ms(0);

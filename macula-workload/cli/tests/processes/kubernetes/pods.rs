@@ -17,7 +17,7 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use crate::child::KillOnDrop;
-use crate::http::{Answer, ask};
+use crate::http::{Response, ask};
 use crate::{Folders, text};
 
 pub(super) const MANIFEST: &str = include_str!("../../../../../examples/services/kubernetes.yaml");
@@ -220,7 +220,7 @@ impl Pods {
         std::fs::remove_dir_all(self.root(pod).join("data")).unwrap();
     }
 
-    fn get(&self, pod: usize, port: &Value, path: &Value) -> Option<Answer> {
+    fn get(&self, pod: usize, port: &Value, path: &Value) -> Option<Response> {
         let address = *self.addresses.lock().get(&pod)?;
         let ports = items(&self.template["spec"]["containers"][0]["ports"]);
         let named = ports.iter().find(|named| named["name"] == *port);

@@ -183,7 +183,7 @@ impl LabNode {
     }
 
     /// Returns a field of what `macula peers` shows of another node.
-    pub(super) fn sees(&self, other: &Self, field: &str) -> Value {
+    pub(super) fn peer_field(&self, other: &Self, field: &str) -> Value {
         let peers = self.ask(&["peers"])["peers"].as_array().cloned().unwrap_or_default();
         peers
             .iter()
@@ -195,7 +195,7 @@ impl LabNode {
     /// Waits until calls of another node work on a kind of path.
     #[track_caller]
     pub(super) fn until_path(&self, other: &Self, path: &str) {
-        let observe = || self.calls(other).then(|| self.sees(other, "path"));
+        let observe = || self.calls(other).then(|| self.peer_field(other, "path"));
         Polling::SLOW.until(path, || match observe() {
             Some(seen) if seen == path => Ok(()),
             Some(seen) => Err(format!("the path is {seen}")),

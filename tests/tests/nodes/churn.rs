@@ -31,10 +31,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_tests::nodes::Wait;
 use macula_workload::kv::command::Compare;
 use macula_workload::{Config, Node};
 
-use realm::{Host, Realm, within};
+use realm::{Host, Realm};
 use samples::Samples;
 
 /// Number of nodes that come and go at a time.
@@ -162,7 +163,7 @@ fn churn(size: Size, also: fn(&Node) -> Result<()>) -> Result<Vec<String>> {
 
 /// Waits for the new node, and does the work of a round. The first node stays, and owns every second round.
 async fn play(nodes: &[&Node], round: usize, each: usize) -> Result<()> {
-    realm::until_whole(nodes).await?;
+    realm::until_converged(nodes).await?;
     let stays = nodes.first().context("no node runs")?;
     let other = nodes.get(1 + round / 2 % TRANSIENT).context("too few nodes run")?;
     let (owner, user) = if round.is_multiple_of(2) { (other, stays) } else { (stays, other) };
@@ -222,8 +223,11 @@ async fn work(owner: &Node, user: &Node, round: usize, each: usize) -> Result<()
         let names: Vec<String> =
             numbers.map(|number| format!("session.{round}.{number}")).collect();
         let user = is_last.then_some(user);
-        within(FIRST_USE_MAX, subscribe(owner, user, &names)).await.context("subscriptions")??;
-        within(FIRST_USE_MAX, serve(owner, user, &names)).await.context("names")??;
+        Wait::new(FIRST_USE_MAX)
+            .try_run(subscribe(owner, user, &names))
+            .await
+            .context("subscriptions")??;
+        Wait::new(FIRST_USE_MAX).try_run(serve(owner, user, &names)).await.context("names")??;
     }
     Ok(())
 }

@@ -10,14 +10,12 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
-
-use super::{Folders, HANGS, Running, macula, text, this_test, told};
+use super::{Folders, HANG_TIMEOUT, Polling, Running, macula, text, this_test, told};
 use journal::{Record, Switch};
 use versions::{A, B, Version};
 
 /// Time limit for a state of the deployment.
-const WITHIN: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The way in which a node of the next version takes the place of one that runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +45,7 @@ struct Deployment {
 
 impl Deployment {
     fn new(rounds: u32) -> Self {
-        let folders = Folders::lasting("deploy", HANGS * 2 * rounds);
+        let folders = Folders::lasting("deploy", HANG_TIMEOUT * 2 * rounds);
         folders.init("realm", None);
         let mut deployment = Self { folders, instances: Vec::new(), started: 0 };
         for _ in 0..3 {
@@ -121,17 +119,13 @@ impl Deployment {
     }
 
     fn until(&self, state: &str, is_reached: impl Fn(&[Record]) -> bool) {
-        let until = TokioClock.now() + WITHIN;
-        loop {
+        let holds = || {
             let records = self.records();
             let failure = records.iter().find(|record| matches!(record, Record::Failed(_)));
             assert!(failure.is_none(), "{failure:?}\n{}", self.logs());
-            if is_reached(&records) {
-                return;
-            }
-            assert!(TokioClock.now() < until, "not reached: {state}\n{}", self.logs());
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            is_reached(&records)
+        };
+        Polling::new(TIMEOUT).interval_ms(100).until_true(state, holds, || self.logs());
     }
 
     fn records(&self) -> Vec<Record> {

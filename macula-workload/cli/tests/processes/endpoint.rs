@@ -6,17 +6,16 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::topic::Topic;
 use macula_workload::{Config, Node};
 use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::health::until_found;
-use super::http::{self, Answer};
-use super::{Folders, Running, SILENT, consensus, macula, text, told};
+use super::http::{self, Response};
+use super::{Folders, Polling, Running, WAIT_TIMEOUT, consensus, macula, text, told, until_done};
 
-/// The endpoint of a node that runs.
+/// Admin endpoint of a running node.
 pub(super) struct Endpoint {
     pub(super) address: String,
     token: String,
@@ -34,29 +33,24 @@ impl Endpoint {
         Self { address, token: token.trim().to_owned() }
     }
 
-    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
         http::ask(&self.address, method, path, headers, body)
     }
 
-    pub(super) fn get(&self, path: &str) -> Answer {
+    pub(super) fn get(&self, path: &str) -> Response {
         self.ask("GET", path, &[], "")
     }
 
-    pub(super) fn change(&self, method: &str, path: &str, body: &impl ToString) -> Answer {
+    pub(super) fn change(&self, method: &str, path: &str, body: &impl ToString) -> Response {
         let token = format!("Bearer {}", self.token);
         self.ask(method, path, &[("authorization", &token)], &body.to_string())
     }
 
     pub(super) fn until_ready(&self) {
-        let until = TokioClock.now() + SILENT;
-        loop {
-            let answer = self.get("/readyz");
-            if answer.status == 200 {
-                return;
-            }
-            assert!(TokioClock.now() < until, "{}", answer.body);
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        Polling::DEFAULT.interval_ms(5).until("the node is ready", || {
+            let response = self.get("/readyz");
+            if response.status == 200 { Ok(()) } else { Err(response.body) }
+        });
     }
 
     /// The number of calls that a name of this node has got.
@@ -115,7 +109,7 @@ fn endpoint_refuses_unauthorized_foreign_oversized_and_slow_requests() {
 /// Sends the head of a request, and returns the status code with the open connection.
 fn send_head(endpoint: &Endpoint, head: &str) -> (u16, TcpStream) {
     let mut client = TcpStream::connect(&endpoint.address).unwrap();
-    client.set_read_timeout(Some(SILENT)).unwrap();
+    client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     client.write_all(format!("{head}\r\n\r\n").as_bytes()).unwrap();
     let mut start = [0; 12];
     client.read_exact(&mut start).unwrap();
@@ -286,11 +280,10 @@ fn rpc_callers_lose_no_call_when_provider_is_drained() {
         Node::builder().config(config).start().await.unwrap()
     });
     let ping: Topic = "node.ping".parse().unwrap();
-    let until = TokioClock.now() + SILENT;
-    while runtime.block_on(caller.rpc().known_providers(&ping)).0.len() < 2 {
-        assert!(TokioClock.now() < until, "not all providers were found");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    Polling::DEFAULT.until("both providers are found", || {
+        let found = runtime.block_on(caller.rpc().known_providers(&ping)).0.len();
+        if found >= 2 { Ok(()) } else { Err(found) }
+    });
     let (made, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
     let failed = std::thread::scope(|scope| {
         let calls = scope.spawn(|| {
@@ -323,7 +316,7 @@ fn drained_raft_leader_transfers_leadership_to_another_voter() {
     let ids = [folders.init("a", None), folders.init("b", Some("a")), folders.init("c", Some("a"))];
     let [a, b, c] = consensus::start(&folders, &ids);
     for voter in [&b, &c] {
-        consensus::until_done(&folders, "a", &["raft", "add-voter", &voter.node]);
+        until_done(&folders, "a", &["raft", "add-voter", &voter.node]);
     }
     let at_a = folders.configuration("a");
     let leader = |at: &str| {
@@ -374,7 +367,7 @@ fn remote_endpoint_uses_tls_and_requires_token_except_for_probes() {
     let Endpoint { address, token } = Endpoint::of(&folders, "a");
     let port = address.rsplit(':').next().unwrap();
     let url = |path: &str| format!("https://localhost:{port}{path}");
-    consensus::until_done(&folders, "a", &["status"]);
+    until_done(&folders, "a", &["status"]);
     assert_eq!(curl(&[&url("/readyz")]), r#"{"ready":true}"#);
     assert!(curl(&[&url("/api/v1/peers")]).contains("needs the token"));
     let token = format!("Authorization: Bearer {token}");

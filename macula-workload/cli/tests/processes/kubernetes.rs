@@ -9,18 +9,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::admin;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use pods::{Pods, document, items};
 
-/// A bound for the worst machine.
-const WITHIN: Duration = Duration::from_secs(90);
+use super::Polling;
 
-/// Interval of probes, and of the writes of one client.
-const EVERY: Duration = Duration::from_millis(50);
+/// Interval of the writes of one client.
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pods with a client for each of them.
 struct OperatedCluster {
@@ -40,12 +38,8 @@ impl OperatedCluster {
         admin::ask(&self.pods.socket(pod), &serde_json::from_value(request).unwrap()).ok()
     }
 
-    fn until(&self, what: &str, is_so: impl Fn() -> bool) {
-        let end = TokioClock.now() + WITHIN;
-        while !is_so() {
-            assert!(TokioClock.now() < end, "never true: {what}\n{}", self.pods.logs());
-            std::thread::sleep(EVERY);
-        }
+    fn until(&self, goal: &str, holds: impl Fn() -> bool) {
+        Polling::SLOW.interval_ms(50).until_true(goal, holds, || self.pods.logs());
     }
 
     fn until_ready(&self, pod: usize) {
@@ -75,7 +69,7 @@ impl OperatedCluster {
             if self.ask(pod, put).is_some() {
                 self.acknowledged.lock().insert(key);
             }
-            std::thread::sleep(EVERY);
+            std::thread::sleep(WRITE_INTERVAL);
         }
     }
 

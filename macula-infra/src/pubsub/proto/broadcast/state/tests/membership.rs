@@ -176,3 +176,31 @@ fn member_at_shared_limit_stores_nothing_for_neighbours() {
         assert_eq!(host.receive(2, id, request).len(), responses);
     }
 }
+
+#[test]
+fn member_refuses_invitation_that_leaves_no_sequence_numbers() {
+    let (mut host, id) = (TreeHost::new(1), tree_id(Qos::AtLeastOnce));
+    for from in [u64::MAX, u64::MAX / 2 + 1] {
+        assert_eq!(invite(&mut host, 0, invitation(id, from)), [Misbehaved(0)]);
+        assert_eq!(host.receive(0, id, signed(id, from, None)), []);
+    }
+    let greatest = u64::MAX / 2;
+    assert_eq!(invite(&mut host, 0, invitation(id, greatest)), [Started(id)]);
+    host.receive(0, id, signed(id, greatest, None));
+    assert_eq!(read(&mut host.subscribers), [Message(greatest)]);
+}
+
+#[test]
+fn member_refuses_low_watermark_that_leaves_no_sequence_numbers() {
+    let (mut host, id) = member(Qos::AtLeastOnce);
+    let watermark = |oldest| PlumtreeMessage::LowWatermark { origin: id.origin(), oldest };
+    for oldest in [u64::MAX, u64::MAX / 2 + 1] {
+        let effects = host.receive(0, id, watermark(oldest));
+        assert_eq!(host.receive(0, id, signed(id, oldest, None)), []);
+        assert_eq!(effects, [Misbehaved(0)]);
+    }
+    assert_eq!(read(&mut host.subscribers), []);
+    let greatest = u64::MAX / 2;
+    host.receive(0, id, watermark(greatest));
+    assert_eq!(read(&mut host.subscribers), [Gap(1, greatest - 1, GapReason::OutOfReach)]);
+}

@@ -17,6 +17,11 @@ use super::{BroadcastOutput, Broadcasts, TREES_LEN_MAX, TREES_MAX, Timer};
 
 /// Interval of the search for expired messages that wait for local subscribers.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
+/// Greatest sequence number to which a publisher may advance a member. No tree gets this far, and
+/// a member can add to such a number without an overflow.
+const SKIP_TO_MAX: u64 = u64::MAX / 2;
+/// Protocol violation of a node that exceeds [`SKIP_TO_MAX`].
+const SKIPS_TOO_FAR: &str = "sent a broadcast sequence number beyond the limit";
 
 impl Broadcasts {
     /// Processes the invitation to a broadcast.
@@ -32,6 +37,9 @@ impl Broadcasts {
         let id = TreeId { publisher: from, number };
         if first == 0 {
             return;
+        }
+        if first > SKIP_TO_MAX {
+            return self.emit(Output::Misbehaved { peer: from, why: SKIPS_TOO_FAR });
         }
         if is_forbidden {
             // The rules may have changed since the node became a member.
@@ -106,6 +114,9 @@ impl Broadcasts {
     ) {
         // Tree members store only messages of the tree's publisher.
         let Some(message) = message.only(id.origin()) else { return };
+        if matches!(message, PlumtreeMessage::LowWatermark { oldest, .. } if oldest > SKIP_TO_MAX) {
+            return self.emit(Output::Misbehaved { peer: from, why: SKIPS_TOO_FAR });
+        }
         if self.exceeds_limit(id, &message) {
             return;
         }

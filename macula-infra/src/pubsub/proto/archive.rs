@@ -232,26 +232,15 @@ mod tests {
     use std::sync::Arc;
     use std::time::{Duration, Instant};
 
-    use bytes::Bytes;
     use macula_core::clock::{Clock as _, TokioClock};
 
-    use super::super::super::message::{Priority, Qos, Replay};
-    use super::super::ids::{SubId, TopicId};
+    use super::super::super::message::Replay;
+    use super::super::ids::SubId;
+    use super::super::tests::scripted;
     use super::{Archive, ArchiveLimits, DELETED_MAX, ReplayRequest, StoredMessage};
 
     fn stored(topic: &str, sequence: u64, len: usize, at: Instant) -> Arc<StoredMessage> {
-        Arc::new(StoredMessage {
-            topic_id: TopicId(0),
-            topic: topic.parse().unwrap(),
-            payload: Bytes::from(vec![0; len]),
-            sequence,
-            qos: Qos::AtMostOnce,
-            priority: Priority::Normal,
-            until: None,
-            at,
-            version: None,
-            trace: None,
-        })
+        Arc::new(StoredMessage { at, ..scripted::stored(topic, sequence, len) })
     }
 
     fn replayed(archive: &Archive, now: Instant, pattern: &str, replay: Replay) -> Vec<u64> {

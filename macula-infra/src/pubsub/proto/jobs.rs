@@ -253,28 +253,14 @@ impl MemberLoads {
 mod tests {
     use std::sync::Arc;
 
-    use bytes::Bytes;
-    use macula_core::clock::{Clock as _, TokioClock};
-
-    use super::super::super::message::{Priority, Qos};
     use super::super::flow::QueuedDelivery;
     use super::super::ids::TopicId;
     use super::super::stored::StoredMessage;
+    use super::super::tests::scripted::stored;
     use super::{BACKLOG_MAX, TOPIC_BACKLOG_MAX, WaitingJobs};
 
     fn job(topic: u64, len: usize) -> QueuedDelivery {
-        let stored = StoredMessage {
-            topic_id: TopicId(topic),
-            topic: "a".parse().unwrap(),
-            payload: Bytes::from(vec![0; len]),
-            sequence: 1,
-            qos: Qos::AtLeastOnce,
-            priority: Priority::Normal,
-            until: None,
-            at: TokioClock.now(),
-            version: None,
-            trace: None,
-        };
+        let stored = StoredMessage { topic_id: TopicId(topic), ..stored("a", 1, len) };
         QueuedDelivery::new(Arc::new(stored), <_>::default())
     }
 

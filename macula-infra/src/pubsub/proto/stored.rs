@@ -220,28 +220,14 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use macula_core::clock::{Clock as _, TokioClock};
 
-    use super::super::super::message::{Priority, Qos};
-    use super::super::ids::TopicId;
-    use super::{MessageRun, StoredMessage};
+    use super::super::tests::scripted::stored;
+    use super::MessageRun;
 
     /// Messages with payloads of 1, 2, 3 and so on bytes, whose sequence numbers begin at 7.
     fn run(count: usize) -> MessageRun {
-        let mut payloads = (1..=count).map(|len| Bytes::from(vec![0; len]));
-        let stored = StoredMessage {
-            topic_id: TopicId(1),
-            topic: "a".parse().unwrap(),
-            payload: payloads.next().unwrap(),
-            sequence: 7,
-            qos: Qos::AtMostOnce,
-            priority: Priority::Normal,
-            until: None,
-            at: TokioClock.now(),
-            version: None,
-            trace: None,
-        };
-        MessageRun::new(Arc::new(stored), payloads.collect::<Vec<_>>().into())
+        let more: Vec<_> = (2..=count).map(|len| Bytes::from(vec![0; len])).collect();
+        MessageRun::new(Arc::new(stored("a", 7, 1)), more.into())
     }
 
     /// Returns the sequence number and the length of each message.

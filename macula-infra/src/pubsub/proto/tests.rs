@@ -23,7 +23,7 @@ mod receiver_session;
 mod receiving;
 mod replicas;
 mod retained;
-mod scripted;
+pub(super) mod scripted;
 mod send_queue;
 mod sender_session;
 mod sending;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 
 use super::super::ids::{FlowId, PublisherIncarnation, SubId, Ticket};
@@ -10,27 +9,15 @@ use super::super::message::{
     DeliveryTarget, FlowEntry, InterestKey, MissingMessages, RoutedMessage,
 };
 use super::super::progress::TopicProgress;
-use super::super::stored::{MessageRun, StoredMessage};
-use super::scripted::{FEED, flow, interest};
+use super::super::stored::MessageRun;
+use super::scripted::{flow, interest, stored};
 use super::world::ms;
 use crate::pubsub::message::{GapReason, Priority, Qos};
 
 /// Returns `count` at-least-once messages of the topic `feed`.
 pub(super) fn run(sequence: u64, count: usize, payload_len: usize) -> MessageRun {
-    let payload = Bytes::from(vec![0; payload_len]);
-    let more = vec![payload.clone(); count - 1];
-    let stored = StoredMessage {
-        topic_id: FEED,
-        topic: "feed".parse().unwrap(),
-        payload,
-        sequence,
-        qos: Qos::AtLeastOnce,
-        priority: Priority::Normal,
-        until: None,
-        at: TokioClock.now(),
-        version: None,
-        trace: None,
-    };
+    let stored = stored("feed", sequence, payload_len);
+    let more = vec![stored.payload.clone(); count - 1];
     MessageRun::new(Arc::new(stored), more.into())
 }
 

@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::sim::{Address, Faults};
 
 use super::super::api::Input;
 use super::super::flow::{QueuedDelivery, SessionSendQueue};
-use super::super::ids::{FlowId, SubId, Ticket, TopicId};
+use super::super::ids::{FlowId, SubId, Ticket};
 use super::super::message::{DeliveryFailure, DeliveryTarget, Window};
 use super::super::receive_flow::SessionReceiveQueue;
-use super::super::stored::StoredMessage;
 use super::directed::known;
+use super::scripted::stored;
 use super::world::{World, ms, node};
 use crate::pubsub::message::{DropReason, Priority, PublishOptions, Qos};
 
@@ -196,18 +195,7 @@ fn publisher_of_earlier_release_gets_outcome_of_job_when_member_is_done() {
     let (now, id) = (TokioClock.now(), FlowId::of(Priority::Normal, Qos::AtLeastOnce));
     let (mut sending, mut receiving) =
         (SessionSendQueue::new(id), SessionReceiveQueue::new(id, false));
-    let stored = Arc::new(StoredMessage {
-        topic_id: TopicId(1),
-        topic: "jobs".parse().unwrap(),
-        payload: Bytes::new(),
-        sequence: 1,
-        qos: Qos::AtLeastOnce,
-        priority: Priority::Normal,
-        until: None,
-        at: now,
-        version: None,
-        trace: None,
-    });
+    let stored = Arc::new(stored("jobs", 1, 0));
     let target = DeliveryTarget { groups: vec!["workers".into()], ..DeliveryTarget::default() };
     (0..2).for_each(|_| sending.push(QueuedDelivery::new(Arc::clone(&stored), target.clone())));
     let window = Window { messages: 10, bytes: 10_000 };

@@ -92,7 +92,7 @@ pub(super) fn ask(prefixes: &[&str]) -> SessionMessage {
     SessionMessage::Ask { prefixes: prefixes.iter().copied().map(Arc::from).collect() }
 }
 
-pub(super) fn stored(topic: &str, sequence: u64, len: usize) -> StoredMessage {
+pub(in crate::pubsub::proto) fn stored(topic: &str, sequence: u64, len: usize) -> StoredMessage {
     StoredMessage {
         topic_id: FEED,
         topic: topic.parse().unwrap(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::super::super::super::ids::TopicId;
 use super::super::super::super::message::SessionMessage;
 use super::super::super::super::stored::StoredMessage;
+use super::super::super::super::tests::scripted::stored;
 use super::super::super::super::topics::{Recipients, TopicState, TopicTable};
 use super::super::super::message::{
     HyParViewMessage, PlumtreeMessage, TreeDecline, TreeId, TreeInvite, UndeliveredCounts,
@@ -16,7 +17,7 @@ use super::super::TopicDeliveryMode::{self, Broadcast, Direct, Waiting};
 use super::TreeEffect::{self, Redirected, Reported, Sent, Started};
 use super::{TreeHost, invitation, leave};
 use crate::pubsub::message::Qos::{self, AtLeastOnce, AtMostOnce};
-use crate::pubsub::message::{DeliveryReport, DropReason, Priority};
+use crate::pubsub::message::{DeliveryReport, DropReason};
 
 const TOPIC: TopicId = TopicId(1);
 
@@ -47,15 +48,9 @@ fn queue(host: &mut TreeHost, id: TreeId, sequences: RangeInclusive<u64>) {
     for sequence in sequences {
         let stored = StoredMessage {
             topic_id: TOPIC,
-            topic: topic(),
-            payload: vec![0; 10].into(),
-            sequence,
             qos: id.flow().qos(),
-            priority: Priority::Normal,
             until: Some(host.now + ms(sequence * 1_000)),
-            at: host.now,
-            version: None,
-            trace: None,
+            ..stored("feed", sequence, 10)
         };
         assert_eq!(host.broadcasts.publish(host.now, &stored), 2);
     }

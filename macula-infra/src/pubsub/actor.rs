@@ -25,7 +25,7 @@ use super::proto::message::{DeliveryFailure, SessionMessage};
 use super::proto::receipt::ReaderReceipt;
 use super::proto::sharding::CROWDED_AT;
 use super::proto::state::PubSubState;
-use super::session::refused;
+use super::session::count_refused;
 use super::shared::Shared;
 use super::subscriber::SubscriberState;
 use super::{metrics, wire};
@@ -38,7 +38,7 @@ use crate::transport::lane::Lane;
 /// dropped, as the network could drop it.
 const INBOX_LEN_MAX: usize = 65_536;
 
-/// More messages than the actor numbers in one turn.
+/// Upper bound of the sequence numbers that the actor assigns in one turn.
 const TURN_MESSAGES_MAX: u64 = 1 << 32;
 
 /// Maximum number of concurrent prefix lookups.
@@ -49,14 +49,14 @@ const LOOKUPS_MAX: usize = 64;
 const COUNTS_MAX: usize = 4;
 
 /// Timeout of a directory lookup.
-const FIND_WITHIN: Duration = Duration::from_secs(10);
+const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Actor that runs the state machine.
 pub(crate) type PubSubActor = MachineActor<PubSubState, PubSubEffects, TokioClock>;
 
 #[cfg(test)]
 impl PubSub {
-    /// Sends an input to the actor, as if something had happened.
+    /// Injects an input into the actor.
     pub(crate) fn input(&self, input: Input) {
         self.0.actor.send_unbounded(input);
     }
@@ -77,7 +77,7 @@ pub(crate) struct PubSubParts {
     pub(crate) is_alone: IsAlone,
 }
 
-/// Check whether a node is in no mesh and has no seeds to join one.
+/// Function that returns `true` if the node is in no mesh and has no seeds to join one.
 pub(crate) type IsAlone = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Returns the pub/sub worker. `entropy` creates the RNG of each incarnation.
@@ -114,8 +114,8 @@ pub(crate) fn worker(
         let subscribers = shared.subscribers.lock();
         let forgets_pending =
             planted!(shared.config.bug, crate::pubsub::proto::bug::PubSubDefect::ForgetsWhatItHad);
-        let mut finds = JoinSet::new();
-        finds.spawn(follow_drain(shared.host.drain.clone(), inbox.clone()));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(follow_drain(shared.host.drain.clone(), inbox.clone()));
         let (attached, lost) =
             shared.publishers.restart(forgets_pending, || shared.actor.attach(&inbox));
         // Readers notify the actor only of the first receipt in the queue.
@@ -138,7 +138,7 @@ pub(crate) fn worker(
             frames: post.clone(),
             is_alone: Arc::clone(is_alone),
             events: BTreeMap::new(),
-            finds,
+            tasks,
             hold: None,
             orphans: Vec::new(),
             unclaimed: BTreeMap::new(),
@@ -169,7 +169,7 @@ pub(crate) struct PubSubEffects {
     /// Events for subscriptions, delivered at the end of the turn.
     events: BTreeMap<SubId, (Arc<SubscriberState>, Vec<EventRun>)>,
     /// Running directory lookups, and tasks for drains and orphaned jobs, aborted when the actor ends.
-    finds: JoinSet<()>,
+    tasks: JoinSet<()>,
     /// Hold of a drain, while the state machine has work for it.
     hold: Option<DrainHold>,
     /// Jobs that this node publishes again at the end of the turn.
@@ -253,10 +253,10 @@ impl PubSubEffects {
     fn adopt_jobs(&mut self) {
         let jobs = std::mem::take(&mut self.orphans);
         if !jobs.is_empty() {
-            while self.finds.try_join_next().is_some() {}
+            while self.tasks.try_join_next().is_some() {}
             let hold = self.shared.host.drain.hold(ORPHANS_HOLD);
             let pubsub = PubSub(Arc::clone(&self.shared));
-            self.finds.spawn(async move {
+            self.tasks.spawn(async move {
                 for job in jobs {
                     pubsub.adopt(job).await;
                 }
@@ -290,14 +290,14 @@ impl PubSubEffects {
     }
 
     fn find(&mut self, prefix: Arc<str>, max: usize, inbox: &InputQueue<Input>) {
-        while self.finds.try_join_next().is_some() {}
+        while self.tasks.try_join_next().is_some() {}
         let (directory, inbox) = (Arc::clone(&self.shared.directory), inbox.clone());
         let is_alone = Arc::clone(&self.is_alone);
         let limit = Arc::clone(if max > CROWDED_AT { &self.lookups } else { &self.counts });
-        self.finds.spawn(async move {
+        self.tasks.spawn(async move {
             // The semaphore is never closed.
             let _permit = limit.acquire().await;
-            let found = tokio::time::timeout(FIND_WITHIN, directory.find(&prefix, max)).await;
+            let found = tokio::time::timeout(FIND_TIMEOUT, directory.find(&prefix, max)).await;
             let nodes = match found {
                 Ok(Ok(found)) => Some(found.into_iter().map(|provider| provider.node).collect()),
                 // A node without a mesh has no other subscribers, so the lookup is complete.
@@ -364,9 +364,13 @@ impl Effects<PubSubState> for PubSubEffects {
                     None => drop(trees.remove(&id)),
                 }
             }
-            Output::Misbehaved { peer, why } => {
-                refused("offence");
-                tracing::warn!(peer = peer.short(), why, "peer violated the pub/sub protocol");
+            Output::Misbehaved { peer, reason } => {
+                count_refused("offence");
+                tracing::warn!(
+                    peer = peer.short(),
+                    why = reason,
+                    "peer violated the pub/sub protocol"
+                );
             }
         }
     }
@@ -384,7 +388,8 @@ impl Effects<PubSubState> for PubSubEffects {
         self.shared.sequence.store(state.sequence(), Ordering::Relaxed);
         self.shared.publishers.turn.notify_waiters();
         ::metrics::gauge!(metrics::SUBSCRIPTIONS).set(gauge_value(state.subscriptions()));
-        ::metrics::gauge!(metrics::KEPT).set(gauge_value(self.shared.archive.lock().len()));
+        ::metrics::gauge!(metrics::ARCHIVE_BYTES)
+            .set(gauge_value(self.shared.archive.lock().len()));
         let (senders, receivers) = state.sessions();
         for (end, count) in [("publisher", senders), ("subscriber", receivers)] {
             ::metrics::gauge!(metrics::SESSIONS, "end" => end).set(gauge_value(count));

@@ -99,7 +99,7 @@ mod tests {
     use super::PublishError;
 
     #[test]
-    fn publish_error_says_once_that_payload_cannot_be_encoded() {
+    fn publish_error_names_encoding_failure_once() {
         let error = PublishError::from(EncodeError::Body("the time is too early".to_owned()));
         assert_eq!(error.to_string(), "the payload cannot be encoded: the time is too early");
     }

@@ -15,14 +15,14 @@ macula_core::metrics! {
     /// Sessions with other nodes, by end: publisher or subscriber.
     pub(super) Gauge SESSIONS = "macula_pubsub_sessions";
     /// Bytes of messages that are stored for later subscribers.
-    pub(super) Gauge KEPT = "macula_pubsub_kept_bytes";
+    pub(super) Gauge ARCHIVE_BYTES = "macula_pubsub_kept_bytes";
     /// Messages of other nodes that were refused, by reason.
     pub(super) Counter REFUSED = "macula_pubsub_refused_total";
     /// Prefixes of subscriptions that are not yet in the DHT.
     pub(super) Gauge UNANNOUNCED = "macula_pubsub_unannounced";
 }
 
-/// Records what has become of all that this node published.
+/// Records the number of pending deliveries of this node.
 pub(crate) fn record(report: &DeliveryReport) {
     ::metrics::gauge!(PENDING)
         .set(gauge_value(usize::try_from(report.pending()).unwrap_or(usize::MAX)));

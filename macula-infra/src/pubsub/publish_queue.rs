@@ -212,7 +212,7 @@ mod tests {
         let topics: Vec<u64> = taken.iter().map(|queued| queued.topic.0).collect();
         assert_eq!(topics, all);
         push(&queue, 1).unwrap();
-        assert_eq!(inbox.len(), 2, "the actor is told anew");
+        assert_eq!(inbox.len(), 2, "the actor is not notified again");
     }
 
     #[test]

@@ -28,7 +28,7 @@ const CAPACITY: u32 = 1_024;
 const COST_LEN: usize = 4_096;
 
 /// Minimum interval between searches for subscribers while a topic without any is published to.
-const SEEK_AFTER: Duration = Duration::from_secs(1);
+const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum number of topics that are published to.
 pub(super) const TOPICS_MAX: usize = 65_536;
@@ -40,7 +40,7 @@ const CLOSED_MAX: usize = 1_024;
 const UNUSED_MAX: Duration = Duration::from_secs(3_600);
 
 /// Minimum interval between two searches for such topics.
-const SWEEP_EVERY: Duration = Duration::from_secs(600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Publisher state of one topic.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(super) struct TopicPublisher {
     is_dormant: AtomicBool,
     pub(super) skipped: SkippedCounter,
     /// Time of the last search for subscribers that was started because the topic had none.
-    sought: Mutex<Option<Instant>>,
+    searched_at: Mutex<Option<Instant>>,
     opened_at: Instant,
     stats: Mutex<TopicStats>,
 }
@@ -78,7 +78,7 @@ impl TopicStats {
     }
 
     /// Counts a queued message.
-    fn queued(&mut self, subscribers: usize) {
+    fn count_queued(&mut self, subscribers: usize) {
         let each = u64::try_from(subscribers).unwrap_or(u64::MAX);
         match self.waiting.back_mut() {
             Some((messages, same)) if *same == each => *messages += 1,
@@ -87,7 +87,7 @@ impl TopicStats {
     }
 
     /// Removes messages that have left the queue.
-    fn taken(&mut self, mut messages: u64) {
+    fn count_taken(&mut self, mut messages: u64) {
         while let Some((waiting, _)) = self.waiting.front_mut().filter(|_| messages > 0) {
             let taken = messages.min(*waiting);
             (*waiting, messages) = (*waiting - taken, messages - taken);
@@ -152,19 +152,19 @@ impl TopicPublisher {
         }
     }
 
-    /// Requests another search for subscribers, at most once per `SEEK_AFTER`.
+    /// Requests another search for subscribers, at most once per `SEARCH_INTERVAL_MIN`.
     pub(super) fn seek(&self, actor: &ActorSender<Input>) {
         let now = TokioClock.now();
-        let mut sought = self.sought.lock();
-        if sought.is_none_or(|at| now >= at + SEEK_AFTER) {
-            *sought = Some(now);
-            actor.send(Input::Seek { id: self.id });
+        let mut searched_at = self.searched_at.lock();
+        if searched_at.is_none_or(|at| now >= at + SEARCH_INTERVAL_MIN) {
+            *searched_at = Some(now);
+            actor.send(Input::Search { id: self.id });
         }
     }
 
     /// Returns true if the topic has no subscribers, and no publisher has looked for any for long.
     fn has_ended(&self, now: Instant) -> bool {
-        let used_at = self.sought.lock().unwrap_or(self.opened_at);
+        let used_at = self.searched_at.lock().unwrap_or(self.opened_at);
         self.subscribers().is_some_and(|audience| audience.count == 0)
             && now >= used_at + UNUSED_MAX
     }
@@ -192,7 +192,7 @@ impl TopicPublisher {
         let weight = Weight { messages: 1, cost };
         queue.push(self.id, request, weight).ok_or(TryPublishError::Busy)?;
         permit.forget();
-        stats.queued(subscribers);
+        stats.count_queued(subscribers);
         Ok(())
     }
 
@@ -311,7 +311,7 @@ impl TopicPublishers {
             return Ok(publisher);
         }
         let now = TokioClock.now();
-        if swept_at.is_none_or(|at| now >= at + SWEEP_EVERY) {
+        if swept_at.is_none_or(|at| now >= at + SWEEP_INTERVAL) {
             *swept_at = Some(now);
             self.sweep(now);
         }
@@ -329,7 +329,7 @@ impl TopicPublishers {
             subscribers: watch::Sender::new(None),
             is_dormant: AtomicBool::new(false),
             skipped: SkippedCounter::default(),
-            sought: Mutex::default(),
+            searched_at: Mutex::default(),
             opened_at: now,
             stats: Mutex::new(TopicStats { report, ..TopicStats::default() }),
         });
@@ -439,7 +439,7 @@ impl TopicPublishers {
         let Some(publisher) = publisher else { return self.others.lock().add(report) };
         let mut stats = publisher.stats.lock();
         stats.report.add(report);
-        stats.taken(freed.messages);
+        stats.count_taken(freed.messages);
         drop(stats);
         publisher.capacity.add_permits(usize::try_from(freed.cost).unwrap_or_default());
     }

@@ -26,7 +26,7 @@ use crate::transport::Closed;
 use crate::transport::lane::{BodyReader, Lane};
 
 /// Timeout for receiving a long message.
-const LONG_WITHIN: Duration = Duration::from_secs(10);
+const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum ratio of a message's size in memory to its encoded size. Batches are counted separately.
 const SIZE_RATIO_MAX: usize = 4;
@@ -42,11 +42,11 @@ impl ProtocolHandler for PubSubService {
 
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
         let shared = Arc::clone(&self.0.0);
-        let takes_part = takes_part(&shared, link);
-        if takes_part {
+        let is_participant = is_participant(&shared, link);
+        if is_participant {
             shared.connected(link.node());
         }
-        Arc::new(PubSubLinkHandler { shared, takes_part })
+        Arc::new(PubSubLinkHandler { shared, is_participant })
     }
 }
 
@@ -55,7 +55,7 @@ impl ProtocolHandler for PubSubService {
 struct PubSubLinkHandler {
     shared: Arc<Shared>,
     /// Set if the peer is trusted and of this realm. Frames of other peers are ignored.
-    takes_part: bool,
+    is_participant: bool,
 }
 
 impl PubSubLinkHandler {
@@ -68,33 +68,33 @@ impl PubSubLinkHandler {
     fn receive(
         &self,
         link: &PeerConnection,
-        (kind, id): (MessageKind, u64),
+        frame: &Frame,
         body: &[u8],
         limits: &Limits,
         permit: Option<MemoryPermit>,
     ) {
-        if !self.takes_part && self.shared.access.is_of_this_realm(link.peer()) {
+        if !self.is_participant && self.shared.access.is_of_this_realm(link.peer()) {
             return;
         }
         let take = || link.memory().try_take(MemoryPurpose::Message, body.len()).ok();
-        let Some(mut permit) = permit.or_else(take) else { return refused("no_room") };
-        let message = wire::decode(kind, body, limits);
-        if !self.takes_part {
-            let (action, name) = message.as_ref().map_or((Action::Publish, ""), about);
+        let Some(mut permit) = permit.or_else(take) else { return count_refused("no_room") };
+        let message = wire::decode(frame.kind, body, limits);
+        if !self.is_participant {
+            let (action, name) = message.as_ref().map_or((Action::Publish, ""), audit_subject);
             return self.shared.access.refused(link.node(), action, name, OTHER_REALM);
         }
         match message {
             Ok(mut message) => {
                 if permit.resize(size(&message, body.len())).is_err() {
-                    return refused("no_room");
+                    return count_refused("no_room");
                 }
                 authorize(&self.shared, link, &mut message);
                 trace_arrival(&message);
-                let (from, session, permit) = (link.node(), SessionId(id), Some(permit));
+                let (from, session, permit) = (link.node(), SessionId(frame.id), Some(permit));
                 self.shared.actor.send(Input::Received { from, session, message, permit });
             }
             Err(error) => {
-                refused("malformed");
+                count_refused("malformed");
                 tracing::warn!(peer = link.node().short(), %error, "dropped invalid pub/sub message");
             }
         }
@@ -135,7 +135,7 @@ fn trace_arrival(message: &SessionMessage) {
 }
 
 /// Returns `true` if messages are exchanged with a peer.
-fn takes_part(shared: &Shared, link: &PeerConnection) -> bool {
+fn is_participant(shared: &Shared, link: &PeerConnection) -> bool {
     link.peer().trusted && shared.access.is_of_this_realm(link.peer())
 }
 
@@ -147,7 +147,7 @@ fn authorize(shared: &Shared, link: &PeerConnection, message: &mut SessionMessag
         let resource = ProtectedResource::Dotted(pattern);
         let is_forbidden = shared.access.authorize(subject, action, resource).is_err();
         if is_forbidden {
-            refused("forbidden");
+            count_refused("forbidden");
         }
         is_forbidden
     };
@@ -195,19 +195,21 @@ fn authorize(shared: &Shared, link: &PeerConnection, message: &mut SessionMessag
         SessionMessage::Replay(request)
             if is_forbidden(Action::Subscribe, request.pattern.as_str()) =>
         {
-            (request.last, request.within_ms, request.retained) = (None, None, false);
+            (request.last, request.age_max_ms, request.retained) = (None, None, false);
         }
         _ => {}
     }
 }
 
 /// Returns the action that a message requests, and the topic or prefix if the message contains one.
-fn about(message: &SessionMessage) -> (Action, &str) {
+fn audit_subject(message: &SessionMessage) -> (Action, &str) {
     fn first<T>(all: &[T], name: impl FnOnce(&T) -> &str) -> &str {
         all.first().map(name).unwrap_or_default()
     }
     match message {
-        SessionMessage::Ask { prefixes } => (Action::Publish, first(prefixes, |prefix| prefix)),
+        SessionMessage::InterestRequest { prefixes } => {
+            (Action::Publish, first(prefixes, |prefix| prefix))
+        }
         SessionMessage::TreeInvite(invite) => (Action::Publish, invite.topic.as_str()),
         SessionMessage::Batch(batch) => {
             let topic = batch.entries.iter().find_map(|entry| match entry {
@@ -240,14 +242,14 @@ fn about(message: &SessionMessage) -> (Action, &str) {
     }
 }
 
-pub(super) fn refused(reason: &'static str) {
+pub(super) fn count_refused(reason: &'static str) {
     ::metrics::counter!(metrics::REFUSED, "reason" => reason).increment(1);
 }
 
 impl ConnectionHandler for PubSubLinkHandler {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
         if wire::KINDS.contains(&frame.kind) {
-            self.receive(link, (frame.kind, frame.id), &frame.body, link.limits(), None);
+            self.receive(link, &frame, &frame.body, link.limits(), None);
         } else {
             unsupported(link, &frame);
         }
@@ -256,22 +258,21 @@ impl ConnectionHandler for PubSubLinkHandler {
     fn bulk(
         self: Arc<Self>,
         link: Arc<PeerConnection>,
-        about: Frame,
+        header: Frame,
         body: BodyReader,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let of = (about.kind, about.id);
-            if !wire::KINDS.contains(&about.kind) {
+            if !wire::KINDS.contains(&header.kind) {
                 return;
             }
-            if !self.takes_part {
-                return self.receive(&link, of, &[], link.limits(), None);
+            if !self.is_participant {
+                return self.receive(&link, &header, &[], link.limits(), None);
             }
-            let Ok(BulkHeader { len }) = from_body(&about.body, link.limits()) else { return };
-            let (len, memory) = ((len, wire::LEN_MAX), (MemoryPurpose::Message, LONG_WITHIN));
-            let read = tokio::time::timeout(LONG_WITHIN, body.read(len, link.memory(), memory));
+            let Ok(BulkHeader { len }) = from_body(&header.body, link.limits()) else { return };
+            let (len, memory) = ((len, wire::LEN_MAX), (MemoryPurpose::Message, BULK_TIMEOUT));
+            let read = tokio::time::timeout(BULK_TIMEOUT, body.read(len, link.memory(), memory));
             if let Ok(Ok((body, permit))) = read.await {
-                self.receive(&link, of, &body, &Limits::for_body(wire::LEN_MAX), Some(permit));
+                self.receive(&link, &header, &body, &Limits::for_body(wire::LEN_MAX), Some(permit));
             }
         })
     }
@@ -279,7 +280,7 @@ impl ConnectionHandler for PubSubLinkHandler {
     fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
-        if self.takes_part {
+        if self.is_participant {
             self.shared.disconnected(link.node());
         }
     }
@@ -295,7 +296,7 @@ mod tests {
 
     use macula_core::identity::Keypair;
 
-    use super::{Action, about, size};
+    use super::{Action, audit_subject, size};
     use crate::pubsub::message::{Priority, Qos};
     use crate::pubsub::proto::broadcast::TreeInvite;
     use crate::pubsub::proto::ids::{FlowId, SubId};
@@ -349,13 +350,13 @@ mod tests {
         };
         let flow = FlowId::of(priority, qos);
         for message in [
-            SessionMessage::Ask { prefixes: vec!["a.b".into(), "c".into()] },
+            SessionMessage::InterestRequest { prefixes: vec!["a.b".into(), "c".into()] },
             SessionMessage::TreeInvite(invite),
             SessionMessage::Batch(FlowBatch { flow, first: 0, known: 0, entries }),
             SessionMessage::Forbidden { patterns: vec!["a.b".parse().unwrap()] },
             SessionMessage::Retained(ReplicaMessage::Value(value)),
         ] {
-            assert_eq!(about(&message), (Action::Publish, "a.b"), "{message:?}");
+            assert_eq!(audit_subject(&message), (Action::Publish, "a.b"), "{message:?}");
         }
     }
 
@@ -372,8 +373,8 @@ mod tests {
             SessionMessage::Replay(ReplayRequest::new(SubId(1), pattern(), <_>::default(), 1)),
             SessionMessage::Retained(ReplicaMessage::Want { topics, forbidden: Vec::new() }),
         ] {
-            assert_eq!(about(&message), (Action::Subscribe, "a.b"), "{message:?}");
+            assert_eq!(audit_subject(&message), (Action::Subscribe, "a.b"), "{message:?}");
         }
-        assert_eq!(about(&SessionMessage::Reset), (Action::Subscribe, ""));
+        assert_eq!(audit_subject(&SessionMessage::Reset), (Action::Subscribe, ""));
     }
 }

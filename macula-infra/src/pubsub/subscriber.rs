@@ -78,7 +78,7 @@ pub(super) struct SubscriberState {
     spec: Mutex<SubscriptionSpec>,
     queue: Mutex<SubscriberQueue>,
     /// Set if duplicates are delivered, so that tests detect an injected bug.
-    takes_all: bool,
+    delivers_duplicates: bool,
     /// Notified of new events, and of the end.
     pub(super) changed: Notify,
 }
@@ -124,7 +124,7 @@ impl SubscriberState {
             capacity,
             spec: Mutex::new(spec),
             queue: Mutex::new(queue),
-            takes_all: planted!(
+            delivers_duplicates: planted!(
                 config.bug,
                 crate::pubsub::proto::bug::PubSubDefect::ResendsWhatMayBeThere
             ),
@@ -159,7 +159,7 @@ impl SubscriberState {
             let ticket = run.ticket;
             for event in run.into_events() {
                 let Event::Message(message) = &event else { continue };
-                let is_new = queue.dedup.is_new(message) || self.takes_all;
+                let is_new = queue.dedup.is_new(message) || self.delivers_duplicates;
                 if is_new || ticket.is_some() {
                     let mut run = EventRun::from(event).with_ticket(ticket);
                     run.is_duplicate = !is_new;

@@ -23,7 +23,7 @@ fn feed() -> Topic {
 }
 
 /// Returns a node without an address.
-fn stranger() -> NodeId {
+fn unknown_node() -> NodeId {
     Keypair::from_seed([7; 32]).node_id()
 }
 

@@ -71,7 +71,7 @@ pub(super) enum PubSubDecodeError {
     },
     /// Invalid value.
     #[error("message with an invalid {0}")]
-    Wrong(&'static str),
+    Invalid(&'static str),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -136,7 +136,8 @@ enum WireExtra {
     Missing {
         to: u64,
         count: u64,
-        why: GapReason,
+        #[serde(rename = "why")]
+        reason: GapReason,
     },
 }
 
@@ -204,8 +205,8 @@ fn encode_missing<'a>(
     missing: &'a MissingMessages,
     topics: &mut TopicDictionary<'a>,
 ) -> WireEntry {
-    let MissingMessages { topic, from, to, count, why } = missing;
-    let extra = WireExtra::Missing { to: *to, count: *count, why: *why };
+    let MissingMessages { topic, from, to, count, reason } = missing;
+    let extra = WireExtra::Missing { to: *to, count: *count, reason: *reason };
     WireEntry(kind, topics.index(topic.as_str()), *from, 1, Some(Box::new(extra)))
 }
 
@@ -259,8 +260,8 @@ pub(super) fn decode(
         RETAINED => SessionMessage::Retained(from_body(bytes, limits)?),
         _ => from_body(bytes, limits)?,
     };
-    if let SessionMessage::Refused { why } = &mut message {
-        *why = why.chars().take(REASON_LEN_MAX).collect();
+    if let SessionMessage::Refused { reason } = &mut message {
+        *reason = reason.chars().take(REASON_LEN_MAX).collect();
     }
     check(&message)?;
     Ok(message)
@@ -269,44 +270,52 @@ pub(super) fn decode(
 /// Checks the limits of a decoded message.
 fn check(message: &SessionMessage) -> Result<(), PubSubDecodeError> {
     match message {
-        SessionMessage::Ask { prefixes } | SessionMessage::NewPrefixes { prefixes } => {
+        SessionMessage::InterestRequest { prefixes } | SessionMessage::NewPrefixes { prefixes } => {
             check_prefixes(prefixes)
         }
-        SessionMessage::Forbidden { patterns } => few("patterns", patterns.len(), ENTRIES_MAX),
-        SessionMessage::Welcome { received, .. } => few("flows", received.len(), FLOWS),
+        SessionMessage::Forbidden { patterns } => {
+            check_limit("patterns", patterns.len(), ENTRIES_MAX)
+        }
+        SessionMessage::Welcome { received, .. } => check_limit("flows", received.len(), FLOWS),
         SessionMessage::Interest(update) => {
-            few("patterns", update.entries.len(), ENTRIES_MAX)?;
+            check_limit("patterns", update.entries.len(), ENTRIES_MAX)?;
             check_groups(update.entries.iter().filter_map(|entry| entry.group.as_ref()))?;
             check_prefixes(&update.replaced)
         }
         SessionMessage::Report { flows, .. } => {
-            few("flows", flows.len(), FLOWS)?;
+            check_limit("flows", flows.len(), FLOWS)?;
             let mut receipts = flows.iter().filter_map(|flow| flow.receipts.as_ref());
-            receipts.try_for_each(|of| few("receipts", of.list.len(), RECEIPTS_MAX))?;
-            flows.iter().try_for_each(|flow| few("failures", flow.failures.len(), FAILURES_MAX))
+            receipts.try_for_each(|of| check_limit("receipts", of.list.len(), RECEIPTS_MAX))?;
+            flows
+                .iter()
+                .try_for_each(|flow| check_limit("failures", flow.failures.len(), FAILURES_MAX))
         }
-        SessionMessage::TreeInvite(invite) => few("contacts", invite.contacts.len(), CONTACTS_MAX),
-        SessionMessage::TreeMessage { message, .. } => few("parts", message.len(), LIST_LEN_MAX),
+        SessionMessage::TreeInvite(invite) => {
+            check_limit("contacts", invite.contacts.len(), CONTACTS_MAX)
+        }
+        SessionMessage::TreeMessage { message, .. } => {
+            check_limit("parts", message.len(), LIST_LEN_MAX)
+        }
         SessionMessage::Retained(ReplicaMessage::Have { versions, .. }) => {
-            few("topics", versions.len(), TOPICS_MAX)
+            check_limit("topics", versions.len(), TOPICS_MAX)
         }
         SessionMessage::Retained(ReplicaMessage::Want { topics, .. }) => {
-            few("topics", topics.len(), TOPICS_MAX)
+            check_limit("topics", topics.len(), TOPICS_MAX)
         }
         SessionMessage::Retained(ReplicaMessage::Value(value)) => {
-            few("bytes in a payload", value.payload.len(), PAYLOAD_LEN_MAX)
+            check_limit("bytes in a payload", value.payload.len(), PAYLOAD_LEN_MAX)
         }
         _ => Ok(()),
     }
 }
 
-fn few(what: &'static str, found: usize, max: usize) -> Result<(), PubSubDecodeError> {
+fn check_limit(what: &'static str, found: usize, max: usize) -> Result<(), PubSubDecodeError> {
     if found <= max { Ok(()) } else { Err(PubSubDecodeError::TooMany { what, found, max }) }
 }
 
 /// Checks prefixes. Each is a topic, or empty.
 fn check_prefixes(prefixes: &[Arc<str>]) -> Result<(), PubSubDecodeError> {
-    few("prefixes", prefixes.len(), PREFIXES_MAX)?;
+    check_limit("prefixes", prefixes.len(), PREFIXES_MAX)?;
     for prefix in prefixes.iter().filter(|prefix| !prefix.is_empty()) {
         prefix.parse::<Topic>()?;
     }
@@ -316,27 +325,27 @@ fn check_prefixes(prefixes: &[Arc<str>]) -> Result<(), PubSubDecodeError> {
 fn check_groups<'a>(
     mut groups: impl Iterator<Item = &'a Arc<str>>,
 ) -> Result<(), PubSubDecodeError> {
-    groups.try_for_each(|group| few("bytes in a group name", group.len(), GROUP_LEN_MAX))
+    groups.try_for_each(|group| check_limit("bytes in a group name", group.len(), GROUP_LEN_MAX))
 }
 
 fn decode_batch(bytes: &[u8], limits: &Limits) -> Result<FlowBatch, PubSubDecodeError> {
     let batch: WireBatch<'_> = from_body(bytes, limits)?;
-    few("topics", batch.topics.len(), BATCH_ENTRIES_MAX)?;
+    check_limit("topics", batch.topics.len(), BATCH_ENTRIES_MAX)?;
     let counts = batch.entries.iter().map(|WireEntry(_, _, _, count, _)| number(*count));
     let count = counts.fold(0_usize, usize::saturating_add);
-    few("entries", count, BATCH_ENTRIES_MAX)?;
+    check_limit("entries", count, BATCH_ENTRIES_MAX)?;
     let topics = batch.topics.iter().map(|topic| topic.parse());
     let topics = topics.collect::<Result<Vec<Topic>, InvalidTopic>>()?;
     let mut payloads = Payloads { lens: batch.lens, rest: Bytes::copy_from_slice(batch.payloads) };
     let mut entries = Vec::with_capacity(batch.entries.len());
     for WireEntry(kind, topic, first, count, extra) in batch.entries {
         let topic = usize::try_from(topic).ok().and_then(|index| topics.get(index));
-        let topic = || topic.cloned().ok_or(PubSubDecodeError::Wrong("topic"));
+        let topic = || topic.cloned().ok_or(PubSubDecodeError::Invalid("topic"));
         match (kind, extra.map(|extra| *extra)) {
             (FlowEntryKind::Message, extra) => {
                 let is_plain = extra.is_none();
                 let message = decode_target(topic()?, extra)?;
-                first.checked_add(count.into()).ok_or(PubSubDecodeError::Wrong("number"))?;
+                first.checked_add(count.into()).ok_or(PubSubDecodeError::Invalid("number"))?;
                 let mut sequences = (first..).take(number(count));
                 while let Some(sequence) = sequences.next() {
                     let payload = payloads.next()?;
@@ -349,15 +358,15 @@ fn decode_batch(bytes: &[u8], limits: &Limits) -> Result<FlowBatch, PubSubDecode
                 }
             }
             // Other entries do not repeat.
-            _ if count != 1 => return Err(PubSubDecodeError::Wrong("count")),
+            _ if count != 1 => return Err(PubSubDecodeError::Invalid("count")),
             (FlowEntryKind::ReplayEnd, _) => entries.push(FlowEntry::ReplayEnd(SubId(first))),
-            (kind, Some(WireExtra::Missing { to, count, why })) => {
-                let missing = MissingMessages { topic: topic()?, from: first, to, count, why };
+            (kind, Some(WireExtra::Missing { to, count, reason })) => {
+                let missing = MissingMessages { topic: topic()?, from: first, to, count, reason };
                 let is_expired = kind == FlowEntryKind::Expired;
                 let entry = if is_expired { FlowEntry::Expired } else { FlowEntry::Missing };
                 entries.push(entry(missing));
             }
-            _ => return Err(PubSubDecodeError::Wrong("entry")),
+            _ => return Err(PubSubDecodeError::Invalid("entry")),
         }
     }
     Ok(FlowBatch { flow: batch.flow, first: batch.first, known: batch.known, entries })
@@ -377,7 +386,7 @@ impl Payloads<'_> {
     fn next(&mut self) -> Result<Bytes, PubSubDecodeError> {
         let max = self.rest.len().min(PAYLOAD_LEN_MAX);
         let len = lens::read(&mut self.lens).filter(|len| *len <= max);
-        Ok(self.rest.split_to(len.ok_or(PubSubDecodeError::Wrong("length"))?))
+        Ok(self.rest.split_to(len.ok_or(PubSubDecodeError::Invalid("length"))?))
     }
 }
 
@@ -389,13 +398,13 @@ fn decode_target(
     let (target, version, trace) = match extra {
         None => (DeliveryTarget::PLAIN, None, None),
         Some(WireExtra::Target { plain, groups, only, version, trace }) => {
-            few("groups", groups.len(), GROUPS_MAX)?;
+            check_limit("groups", groups.len(), GROUPS_MAX)?;
             check_groups(groups.iter())?;
             // An invalid trace context is dropped, as W3C Trace Context requires.
             let trace = trace.filter(|trace| trace::id(trace).is_some());
             (DeliveryTarget { plain, groups, only }, version, trace)
         }
-        Some(WireExtra::Missing { .. }) => return Err(PubSubDecodeError::Wrong("route")),
+        Some(WireExtra::Missing { .. }) => return Err(PubSubDecodeError::Invalid("route")),
     };
     let (sequence, payload, more) = (0, Bytes::new(), FollowingPayloads::default());
     let is_forbidden = false;

@@ -43,7 +43,7 @@ pub(crate) enum Input {
     /// A topic that nothing is published to any more.
     Close { id: TopicId },
     /// Request to search for subscribers of a topic that has none.
-    Seek { id: TopicId },
+    Search { id: TopicId },
     /// Request to search for subscribers of a dormant topic, while publishers wait.
     Refresh { id: TopicId },
     /// Topic whose messages the previous incarnation of the actor may have lost.
@@ -167,7 +167,7 @@ impl UnsentMessage {
     pub(crate) const fn of(message: &SessionMessage) -> Self {
         match message {
             SessionMessage::Hello { .. }
-            | SessionMessage::Ask { .. }
+            | SessionMessage::InterestRequest { .. }
             | SessionMessage::Batch(_) => Self::Publisher,
             SessionMessage::Welcome { .. } | SessionMessage::Report { .. } => Self::Subscriber,
             SessionMessage::Interest(_) | SessionMessage::Replay(_) => Self::Interest,
@@ -234,5 +234,5 @@ pub(crate) enum Output {
     /// ends. Access to the tree is checked by the topic.
     Tree { id: TreeId, topic: Option<Topic> },
     /// Protocol violation by a node, or a node of another realm.
-    Misbehaved { peer: NodeId, why: &'static str },
+    Misbehaved { peer: NodeId, reason: &'static str },
 }

@@ -50,12 +50,12 @@ impl TopicHistory {
 pub(crate) struct Archive {
     limits: ArchiveLimits,
     topics: BTreeMap<Topic, TopicHistory>,
-    /// The oldest message of each topic, by its number.
+    /// Topics by the sequence number of their oldest message.
     oldest: BTreeMap<u64, Topic>,
     len: usize,
     /// The empty messages by which values were deleted.
     deleted: BTreeMap<Topic, Arc<StoredMessage>>,
-    /// The same, by their numbers.
+    /// Topics of these deletions, by sequence number.
     deletions: BTreeMap<u64, Topic>,
 }
 
@@ -142,7 +142,7 @@ impl Archive {
 
     /// Stores a message as the value of its topic, among the last messages of its topic, or both.
     /// With `retain`, an empty message deletes the value.
-    pub(crate) fn keep(&mut self, stored: &Arc<StoredMessage>, retain: bool, keep: bool) {
+    pub(crate) fn insert(&mut self, stored: &Arc<StoredMessage>, retain: bool, keep: bool) {
         let topic = &stored.topic;
         let mut history = self.take(topic).unwrap_or_default();
         if retain {
@@ -196,7 +196,7 @@ impl Archive {
     /// Returns the stored messages that a subscription requests, oldest first. If there are more
     /// than the maximum, the latest.
     pub(crate) fn replay(&self, now: Instant, request: &ReplayRequest) -> Vec<Arc<StoredMessage>> {
-        let ReplayRequest { pattern, last, within_ms, retained, max, with_deleted, .. } = request;
+        let ReplayRequest { pattern, last, age_max_ms, retained, max, with_deleted, .. } = request;
         let mut found = BTreeMap::new();
         if *with_deleted && *retained {
             let deleted = self.deleted.values().filter(|stored| pattern.matches(&stored.topic));
@@ -204,12 +204,12 @@ impl Archive {
         }
         let last_max = match last {
             Some(last) => usize::try_from(*last).unwrap_or(0),
-            None if within_ms.is_some() => usize::MAX,
+            None if age_max_ms.is_some() => usize::MAX,
             None => 0,
         };
         let is_young = |stored: &&Arc<StoredMessage>| {
             let age = now.saturating_duration_since(stored.at);
-            within_ms.is_none_or(|within| age <= Duration::from_millis(within))
+            age_max_ms.is_none_or(|max_ms| age <= Duration::from_millis(max_ms))
         };
         let prefix = pattern.prefix();
         let from = prefix.parse::<Topic>().map_or(Bound::Unbounded, Bound::Included);
@@ -256,9 +256,9 @@ mod tests {
         for number in 1..=6 {
             let topic = if number % 2 == 0 { "a.even" } else { "a.odd" };
             let at = now + Duration::from_secs(number);
-            archive.keep(&stored(topic, number, 10, at), number == 3, true);
+            archive.insert(&stored(topic, number, 10, at), number == 3, true);
         }
-        archive.keep(&stored("b", 7, 10, now), true, false);
+        archive.insert(&stored("b", 7, 10, now), true, false);
         let now = now + Duration::from_secs(6);
         let last = |last| Replay { last: Some(last), ..Replay::default() };
         let retained = Replay { retained: true, ..Replay::default() };
@@ -271,7 +271,7 @@ mod tests {
         let both = Replay { retained: true, ..last(1) };
         assert_eq!(replayed(&archive, now, "a.odd", both), [3, 5]);
         // An empty message deletes the value.
-        archive.keep(&stored("b", 8, 0, now), true, false);
+        archive.insert(&stored("b", 8, 0, now), true, false);
         assert_eq!(replayed(&archive, now, "b", retained), [0_u64; 0]);
     }
 
@@ -279,10 +279,10 @@ mod tests {
     fn archive_limits_deletions_and_keeps_retained_values() {
         let now = TokioClock.now();
         let mut archive = Archive::new(ArchiveLimits { topics_max: 2, ..ArchiveLimits::default() });
-        archive.keep(&stored("value", 1, 10, now), true, false);
+        archive.insert(&stored("value", 1, 10, now), true, false);
         let deletions = u64::try_from(DELETED_MAX).unwrap() + 10;
         for number in 0..deletions {
-            archive.keep(&stored(&format!("job.{number}"), 2 + number, 0, now), true, false);
+            archive.insert(&stored(&format!("job.{number}"), 2 + number, 0, now), true, false);
         }
         let retained = Replay { retained: true, ..Replay::default() };
         assert_eq!(replayed(&archive, now, "**", retained), [1]);
@@ -293,7 +293,7 @@ mod tests {
         let found = archive.replay(now, &request);
         assert_eq!(found.last().unwrap().sequence, deletions + 1);
         // A new value replaces a deletion.
-        archive.keep(&stored("job.20", deletions + 2, 1, now), true, false);
+        archive.insert(&stored("job.20", deletions + 2, 1, now), true, false);
         assert_eq!(archive.deleted.len(), DELETED_MAX - 1);
     }
 
@@ -304,14 +304,14 @@ mod tests {
         let mut archive = Archive::new(limits);
         for number in 0..1_000 {
             let topic = format!("t{}", number % 7);
-            archive.keep(&stored(&topic, number, 500, now), number % 5 == 0, true);
+            archive.insert(&stored(&topic, number, 500, now), number % 5 == 0, true);
             assert!(archive.len() <= 5_000 && archive.topics.len() <= 3);
         }
         let all = Replay { last: Some(u32::MAX), ..Replay::default() };
-        let kept = replayed(&archive, now, "**", all);
-        assert!(kept.contains(&999) && kept.first() > Some(&980), "{kept:?}");
-        let counted: usize = archive.topics.values().map(|kept| kept.len).sum();
-        let retained = archive.topics.values().filter_map(|kept| kept.retained.as_ref());
+        let archived = replayed(&archive, now, "**", all);
+        assert!(archived.contains(&999) && archived.first() > Some(&980), "{archived:?}");
+        let counted: usize = archive.topics.values().map(|archived| archived.len).sum();
+        let retained = archive.topics.values().filter_map(|archived| archived.retained.as_ref());
         assert_eq!(
             archive.len(),
             counted + retained.map(|stored| super::len(stored)).sum::<usize>()

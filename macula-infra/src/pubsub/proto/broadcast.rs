@@ -24,7 +24,9 @@ mod state;
 pub(crate) use message::{
     CONTACTS_MAX, LIST_LEN_MAX, PlumtreeMessage, TreeDecline, TreeId, TreeInvite,
 };
-pub(crate) use state::{BroadcastOutput, Broadcasts, TopicDeliveryMode};
+pub(crate) use state::{
+    BroadcastKey, BroadcastOutput, Broadcasts, ReceivedTreeMessage, TopicDeliveryMode,
+};
 
 #[cfg(test)]
 pub(crate) use {

@@ -3,7 +3,7 @@
 use macula_core::settings::{GIB, InvalidValue, KIB, MIB, Settings as _, check_range};
 
 macula_core::settings! {
-    /// The settings.
+    /// Settings of pub/sub.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct Config {
         /// Capacity of the send queue to one other node, in messages of each priority and QoS.

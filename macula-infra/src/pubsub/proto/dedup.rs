@@ -55,17 +55,17 @@ pub(crate) struct DedupWindow {
     /// Number of remembered sequence numbers.
     count: usize,
     /// Number of checked messages.
-    turns: u64,
+    checks: u64,
 }
 
 #[derive(Debug, Default)]
 struct PublisherSequences {
     /// Incarnation of the publisher's node.
     incarnation: u64,
-    /// Ascending.
+    /// Latest sequence numbers, in ascending order.
     last: VecDeque<u64>,
-    /// Value of `turns` at the last check.
-    turn: u64,
+    /// Value of `checks` at the last check.
+    last_check: u64,
 }
 
 impl DedupWindow {
@@ -74,7 +74,7 @@ impl DedupWindow {
         let credit = usize::try_from(credit_messages).unwrap_or(usize::MAX);
         let numbers_max = credit.saturating_mul(2).saturating_add(queue_len.min(UNSETTLED_MAX));
         let numbers_max = numbers_max.max(NUMBERS_MIN);
-        Self { flows: BTreeMap::new(), newest: BTreeMap::new(), numbers_max, count: 0, turns: 0 }
+        Self { flows: BTreeMap::new(), newest: BTreeMap::new(), numbers_max, count: 0, checks: 0 }
     }
 
     /// Returns `true` if a message is not a known duplicate, and not late.
@@ -83,10 +83,10 @@ impl DedupWindow {
         if *qos == Qos::AtMostOnce && !message.is_replayed && self.is_late(message) {
             return false;
         }
-        self.turns += 1;
-        let of = (*publisher, FlowId::of(*priority, *qos));
-        let sequences = self.flows.entry(of).or_default();
-        sequences.turn = self.turns;
+        self.checks += 1;
+        let key = (*publisher, FlowId::of(*priority, *qos));
+        let sequences = self.flows.entry(key).or_default();
+        sequences.last_check = self.checks;
         if sequences.incarnation != *incarnation {
             self.count -= sequences.last.len();
             (sequences.incarnation, sequences.last) = (*incarnation, VecDeque::new());
@@ -95,8 +95,8 @@ impl DedupWindow {
             sequences.last.push_back(*sequence);
         } else {
             match sequences.last.binary_search(sequence) {
-                Ok(_there) => return false,
-                Err(place) => sequences.last.insert(place, *sequence),
+                Ok(_known) => return false,
+                Err(index) => sequences.last.insert(index, *sequence),
             }
         }
         self.count += 1;
@@ -104,7 +104,7 @@ impl DedupWindow {
             sequences.last.pop_front();
             self.count -= 1;
         }
-        self.forget(of);
+        self.forget(key);
         true
     }
 
@@ -121,14 +121,14 @@ impl DedupWindow {
         }
         let end = sequence.saturating_add(u64::try_from(count).unwrap_or(u64::MAX));
         if *qos == Qos::AtMostOnce {
-            let of = (*publisher, flow, first.topic.clone());
+            let key = (*publisher, flow, first.topic.clone());
             let newest =
-                self.newest.get_mut(&of).filter(|newest| **newest < (*incarnation, *sequence));
+                self.newest.get_mut(&key).filter(|newest| **newest < (*incarnation, *sequence));
             let Some(newest) = newest else { return false };
             *newest = (*incarnation, end.saturating_sub(1));
         }
-        self.turns += 1;
-        sequences.turn = self.turns;
+        self.checks += 1;
+        sequences.last_check = self.checks;
         let before = sequences.last.len();
         sequences.last.extend(*sequence..end);
         let excess = sequences.last.len().saturating_sub(self.numbers_max);
@@ -153,13 +153,13 @@ impl DedupWindow {
     /// Returns `true` if a later message of its topic was received before.
     fn is_late(&mut self, message: &Message) -> bool {
         let Message { publisher, life: incarnation, sequence, qos, priority, topic, .. } = message;
-        let of = (*publisher, FlowId::of(*priority, *qos), topic.clone());
+        let key = (*publisher, FlowId::of(*priority, *qos), topic.clone());
         let now = (*incarnation, *sequence);
-        if self.newest.len() >= FLOWS_MAX && !self.newest.contains_key(&of) {
+        if self.newest.len() >= FLOWS_MAX && !self.newest.contains_key(&key) {
             // The next message of the removed topic counts as new.
             self.newest.pop_first();
         }
-        let newest = self.newest.entry(of).or_insert(now);
+        let newest = self.newest.entry(key).or_insert(now);
         let is_late = *newest > now;
         *newest = now.max(*newest);
         is_late
@@ -168,8 +168,9 @@ impl DedupWindow {
     /// Removes the flows that were not checked for longest, while there are too many.
     fn forget(&mut self, except: (NodeId, FlowId)) {
         while self.count > self.numbers_max.saturating_mul(FACTOR) || self.flows.len() > FLOWS_MAX {
-            let others = self.flows.iter().filter(|(of, _)| **of != except);
-            let oldest = others.min_by_key(|(_, sequences)| sequences.turn).map(|(of, _)| *of);
+            let others = self.flows.iter().filter(|(key, _)| **key != except);
+            let oldest =
+                others.min_by_key(|(_, sequences)| sequences.last_check).map(|(key, _)| *key);
             let Some(sequences) = oldest.and_then(|oldest| self.flows.remove(&oldest)) else {
                 return;
             };
@@ -208,8 +209,8 @@ mod tests {
         assert!([5, 7, 6, 9].into_iter().all(|sequence| is_new(1, sequence)));
         assert!(!(5..=7).chain([9]).any(|sequence| is_new(1, sequence)));
         assert!(is_new(1, 8) && !is_new(1, 8));
-        assert!(is_new(2, 5) && !is_new(2, 5), "another life has other messages");
-        assert!(seen.is_new(&message(2, 2, 5)), "and so does another node");
+        assert!(is_new(2, 5) && !is_new(2, 5), "a later incarnation has the same numbers");
+        assert!(seen.is_new(&message(2, 2, 5)), "another node has the same numbers");
         let urgent = Message { priority: Priority::Urgent, ..message(1, 2, 5) };
         assert!(seen.is_new(&urgent));
     }
@@ -240,10 +241,10 @@ mod tests {
             seen.is_new(&Message { qos, topic, is_replayed, ..message(1, incarnation, sequence) })
         };
         assert!(is_new("a", 1, 5, false) && is_new("a", 1, 9, false));
-        assert!(!is_new("a", 1, 7, false), "the order holds");
-        assert!(is_new("b", 1, 7, false), "of each topic");
-        assert!(is_new("a", 1, 8, true), "what is replayed is late by its nature");
-        assert!(is_new("a", 2, 1, false), "another life counts anew");
+        assert!(!is_new("a", 1, 7, false), "accepted a late message");
+        assert!(is_new("b", 1, 7, false), "the order of another topic applies");
+        assert!(is_new("a", 1, 8, true), "discarded a replayed message as late");
+        assert!(is_new("a", 2, 1, false), "discarded a message of a later incarnation");
         for number in 0..u64::try_from(FLOWS_MAX).unwrap() {
             assert!(is_new(&format!("many.{number}"), 2, 10 + number, false));
         }

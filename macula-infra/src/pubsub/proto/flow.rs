@@ -282,8 +282,8 @@ impl SessionSendQueue {
     }
 
     /// Records that the subscriber misses messages, for the next gap notification.
-    pub(crate) fn record_missing(&mut self, run: &MessageRun, why: GapReason) {
-        self.add_missing(MissingMessages::of(run, why));
+    pub(crate) fn record_missing(&mut self, run: &MessageRun, reason: GapReason) {
+        self.add_missing(MissingMessages::of(run, reason));
     }
 
     /// Adds missing messages to the next gap notification.
@@ -301,7 +301,8 @@ impl SessionSendQueue {
     pub(crate) fn batch(
         &mut self,
         now: Instant,
-        (window, entries_max): (Window, usize),
+        window: Window,
+        entries_max: usize,
         ended: &mut Vec<(QueuedDelivery, DeliveryOutcome)>,
     ) -> Option<FlowBatch> {
         if self.long.is_some_and(|long| long >= self.received && self.cursor > long) {
@@ -312,12 +313,14 @@ impl SessionSendQueue {
         let mut at = self.index_of(first);
         let mut entries = Vec::new();
         while count < entries_max && len < BATCH_LEN {
-            let left = (entries_max - count, BATCH_LEN - len);
-            if at >= self.in_flight.len() && !self.start_next(now, window, left, ended) {
+            let (count_max, len_max) = (entries_max - count, BATCH_LEN - len);
+            if at >= self.in_flight.len()
+                && !self.start_next(now, window, count_max, len_max, ended)
+            {
                 break;
             }
             if let Some(front) =
-                self.in_flight.get_mut(at).and_then(|item| item.take_fitting(left.0, left.1))
+                self.in_flight.get_mut(at).and_then(|item| item.take_fitting(count_max, len_max))
             {
                 self.in_flight.insert(at, front);
             }
@@ -372,7 +375,8 @@ impl SessionSendQueue {
         &mut self,
         now: Instant,
         window: Window,
-        (count_max, len_max): (usize, usize),
+        count_max: usize,
+        len_max: usize,
         ended: &mut Vec<(QueuedDelivery, DeliveryOutcome)>,
     ) -> bool {
         let free = |max: u32, used| usize::try_from(max).unwrap_or(usize::MAX).saturating_sub(used);
@@ -500,15 +504,15 @@ impl SessionSendQueue {
     /// Resets the flow when the session is over, and returns the messages in flight and the queued
     /// ones. Gap notifications stay pending, though the subscriber may have received some.
     pub(crate) fn abandon(&mut self) -> (Vec<QueuedDelivery>, Vec<QueuedDelivery>) {
-        let mut gone = std::mem::replace(self, Self::new(self.id));
+        let mut old = std::mem::replace(self, Self::new(self.id));
         // Entries with a position that were never sent are not in flight.
-        let sent = gone.index_of(gone.sent);
-        let mut in_flight = gone.in_flight;
+        let sent = old.index_of(old.sent);
+        let mut in_flight = old.in_flight;
         let unsent = in_flight.split_off(sent);
-        let unsettled = gone.unsettled.into_values().map(SessionQueueItem::Delivery);
+        let unsettled = old.unsettled.into_values().map(SessionQueueItem::Delivery);
         let in_flight = self.take_deliveries(unsettled.chain(in_flight));
-        let rest = self.take_deliveries(unsent.into_iter().chain(gone.waiting));
-        gone.missing.into_values().for_each(|missing| self.add_missing(missing));
+        let rest = self.take_deliveries(unsent.into_iter().chain(old.waiting));
+        old.missing.into_values().for_each(|missing| self.add_missing(missing));
         (in_flight, rest)
     }
 

@@ -13,11 +13,11 @@ use super::super::message::{Priority, Qos};
 /// Number of flows of a session: one for each priority and QoS. Flows do not wait for each other.
 pub(crate) const FLOWS: usize = 8;
 
-/// A topic that something is published to.
+/// Id of a topic that this node publishes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TopicId(pub(crate) u64);
 
-/// A subscription of a node.
+/// Id of a subscription within its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct SubId(pub(crate) u64);
 
@@ -33,7 +33,7 @@ impl Ticket {
     }
 }
 
-/// A session, as its publisher's end names it.
+/// Id of a session, which the publisher's end chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u64);
 
@@ -54,7 +54,7 @@ pub(crate) struct PublisherIncarnation {
     pub(crate) actor: u64,
 }
 
-/// A flow of a session.
+/// Id of a flow of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub(crate) struct FlowId(u8);
@@ -150,8 +150,8 @@ mod tests {
         let hashes: Vec<u64> = (0..1_024).map(|id| build.hash_one(SubId(id))).collect();
         let low: BTreeSet<u64> = hashes.iter().map(|hash| hash & 0x3ff).collect();
         let high: BTreeSet<u64> = hashes.iter().map(|hash| hash >> 57).collect();
-        assert!(low.len() > 512, "{} of 1,024 places", low.len());
-        assert_eq!(high.len(), 128, "of 128 marks");
+        assert!(low.len() > 512, "{} of 1,024 slots", low.len());
+        assert_eq!(high.len(), 128, "the highest seven bits miss some values");
     }
 
     #[test]

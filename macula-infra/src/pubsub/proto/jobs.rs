@@ -16,7 +16,7 @@ use super::ids::{FlowId, TopicId};
 /// Number of waiting jobs, and their length in bytes, from which a topic's publishers wait.
 const TOPIC_BACKLOG_MAX: JobBacklog = JobBacklog { count: 8_192, len: 16 << 20 };
 
-/// The same for all topics together.
+/// Number of waiting jobs of all topics, and their length in bytes, from which publishers wait.
 const BACKLOG_MAX: JobBacklog = JobBacklog { count: 65_536, len: 64 << 20 };
 
 /// Minimum number of unfinished jobs that a member may have.
@@ -26,10 +26,10 @@ const WINDOW_MIN: u32 = 2;
 const WINDOW_MAX: u32 = 2_048;
 
 /// Time from assignment to receipt below which a member gets more jobs at a time.
-const QUICK_WITHIN: Duration = Duration::from_millis(500);
+const QUICK_LATENCY_MAX: Duration = Duration::from_millis(500);
 
-/// Number of lost members after which a job may be the cause. A node gets one such job at a time, so that the others
-/// do not share its end.
+/// Number of lost members from which a job is suspected of crashing them. A node gets one such job
+/// at a time, so that a crash is not counted against other suspects.
 const SUSPECT_MOVES: u32 = 4;
 
 fn is_suspect(job: &QueuedDelivery) -> bool {
@@ -89,13 +89,13 @@ impl WaitingJobs {
 
     /// Queues a job among those of its topic and group.
     pub(crate) fn push(&mut self, job: QueuedDelivery) {
-        self.added(&job);
+        self.add_to_backlog(&job);
         self.enqueue(job);
     }
 
     /// Queues a job that waits for a member only from a later time on.
     pub(crate) fn delay(&mut self, job: QueuedDelivery, until: Instant) {
-        self.added(&job);
+        self.add_to_backlog(&job);
         self.delayed.entry(until).or_default().push(job);
     }
 
@@ -112,13 +112,13 @@ impl WaitingJobs {
         queue.insert(index, job);
     }
 
-    fn added(&mut self, job: &QueuedDelivery) {
+    fn add_to_backlog(&mut self, job: &QueuedDelivery) {
         for backlog in [self.topics.entry(job.run.stored.topic_id).or_default(), &mut self.all] {
             (backlog.count, backlog.len) = (backlog.count + 1, backlog.len + job.len());
         }
     }
 
-    fn removed(&mut self, job: &QueuedDelivery) {
+    fn remove_from_backlog(&mut self, job: &QueuedDelivery) {
         let id = job.run.stored.topic_id;
         for backlog in self.topics.get_mut(&id).into_iter().chain([&mut self.all]) {
             (backlog.count, backlog.len) = (backlog.count - 1, backlog.len - job.len());
@@ -151,7 +151,7 @@ impl WaitingJobs {
         if queue.is_empty() {
             self.queues.remove(key);
         }
-        self.removed(&job);
+        self.remove_from_backlog(&job);
         Some(job)
     }
 
@@ -171,7 +171,7 @@ impl WaitingJobs {
             taken.extend(jobs.extract_if(.., |job| condition(job)));
             !jobs.is_empty()
         });
-        taken.iter().for_each(|job| self.removed(job));
+        taken.iter().for_each(|job| self.remove_from_backlog(job));
         taken
     }
 }
@@ -230,7 +230,7 @@ impl MemberLoads {
     ) -> Option<NodeId> {
         let (node, since) = job.attempts.as_mut()?.assigned.take()?;
         let load = self.0.get_mut(&(node, Arc::clone(job.target.groups.first()?)))?;
-        let is_quick = handled_at.is_some_and(|at| at < since + QUICK_WITHIN);
+        let is_quick = handled_at.is_some_and(|at| at < since + QUICK_LATENCY_MAX);
         let window = if is_quick { load.window + 1 } else { load.window - 1 };
         load.open -= 1;
         load.window = window.clamp(WINDOW_MIN, WINDOW_MAX);

@@ -139,19 +139,19 @@ pub(crate) struct MissingMessages {
     pub(crate) from: u64,
     pub(crate) to: u64,
     pub(crate) count: u64,
-    pub(crate) why: GapReason,
+    pub(crate) reason: GapReason,
 }
 
 impl MissingMessages {
-    pub(crate) fn one(topic: &Topic, sequence: u64, why: GapReason) -> Self {
-        Self { topic: topic.clone(), from: sequence, to: sequence, count: 1, why }
+    pub(crate) fn one(topic: &Topic, sequence: u64, reason: GapReason) -> Self {
+        Self { topic: topic.clone(), from: sequence, to: sequence, count: 1, reason }
     }
 
     /// Returns all messages of a run.
-    pub(crate) fn of(run: &MessageRun, why: GapReason) -> Self {
+    pub(crate) fn of(run: &MessageRun, reason: GapReason) -> Self {
         let (from, count) = (run.stored.sequence, run.deliveries());
         let to = from.saturating_add(count.saturating_sub(1));
-        Self { topic: run.stored.topic.clone(), from, to, count, why }
+        Self { topic: run.stored.topic.clone(), from, to, count, reason }
     }
 
     /// Adds later ones of the same topic.
@@ -159,7 +159,7 @@ impl MissingMessages {
         self.from = self.from.min(later.from);
         self.to = self.to.max(later.to);
         self.count = self.count.saturating_add(later.count);
-        self.why = later.why;
+        self.reason = later.reason;
     }
 }
 
@@ -360,7 +360,8 @@ pub(crate) struct ReplayRequest {
     /// Maximum number of stored messages of each topic, latest first.
     pub(crate) last: Option<u32>,
     /// Maximum age of stored messages.
-    pub(crate) within_ms: Option<u64>,
+    #[serde(rename = "within_ms")]
+    pub(crate) age_max_ms: Option<u64>,
     /// Include retained messages.
     pub(crate) retained: bool,
     /// Maximum number of messages.
@@ -377,7 +378,7 @@ impl ReplayRequest {
             sub,
             pattern,
             last: replay.last,
-            within_ms: replay.within.map(millis),
+            age_max_ms: replay.within.map(millis),
             retained: replay.retained,
             max: u32::try_from(max).unwrap_or(u32::MAX),
             with_deleted: replay.is_latest(),
@@ -410,7 +411,8 @@ pub(crate) enum SessionMessage {
     /// Publisher's confirmation of the first `upto` receipts of a flow.
     Confirm { flow: FlowId, upto: u64 },
     /// Publisher's request for all interests in these prefixes.
-    Ask { prefixes: Vec<Arc<str>> },
+    #[serde(rename = "ask")]
+    InterestRequest { prefixes: Vec<Arc<str>> },
     /// Batch of messages, which has an encoding of its own.
     #[serde(skip)]
     Batch(FlowBatch),
@@ -440,7 +442,10 @@ pub(crate) enum SessionMessage {
     /// Notification that the session is unknown.
     Reset,
     /// Refusal of the session.
-    Refused { why: String },
+    Refused {
+        #[serde(rename = "why")]
+        reason: String,
+    },
     /// Prefixes with new subscriptions. The message belongs to no session.
     #[serde(rename = "news")]
     NewPrefixes { prefixes: Vec<Arc<str>> },
@@ -463,7 +468,11 @@ pub(crate) enum SessionMessage {
     TreeLeave { tree: TreeId },
     /// Refusal of an invitation to a broadcast.
     #[serde(rename = "declined")]
-    TreeDecline { tree: TreeId, why: TreeDecline },
+    TreeDecline {
+        tree: TreeId,
+        #[serde(rename = "why")]
+        reason: TreeDecline,
+    },
     /// Message about retained values, which has a frame kind of its own and belongs to no session.
     #[serde(skip)]
     Retained(ReplicaMessage),

@@ -12,7 +12,7 @@ use super::ids::FlowId;
 use super::stored::MessageRun;
 
 /// Time that a new subscription takes to reach its publishers. Earlier messages are no gap.
-const SUBSCRIBED_WITHIN: Duration = Duration::from_secs(4);
+const PROPAGATION_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// Number of messages that publishers have not queued, because no subscriber was known. Clones
 /// share the number.
@@ -48,7 +48,7 @@ impl ProgressMark {
 pub(crate) struct TopicProgress {
     pub(crate) skipped: SkippedCounter,
     /// Time of the last search for subscribers. A skipped message is less than a second after one.
-    sought_at: Option<Instant>,
+    searched_at: Option<Instant>,
     count: u64,
     /// Times of the first and the last message.
     times: Option<(Instant, Instant)>,
@@ -73,13 +73,13 @@ impl TopicProgress {
     }
 
     /// Records a search for subscribers.
-    pub(crate) fn sought(&mut self, now: Instant) {
-        self.sought_at = Some(now);
+    pub(crate) fn on_search(&mut self, now: Instant) {
+        self.searched_at = Some(now);
         self.count_skipped();
     }
 
     fn count_skipped(&mut self) {
-        if let Some(at) = self.sought_at
+        if let Some(at) = self.searched_at
             && let skipped @ 1.. = self.skipped.0.swap(0, Ordering::Relaxed)
         {
             self.count_at(at, skipped);
@@ -103,13 +103,13 @@ impl TopicProgress {
         let ago = |at| now.saturating_duration_since(at);
         // A mark says nothing about a subscription that began long after it.
         let is_older =
-            |mark: &ProgressMark| age.is_none_or(|age| ago(mark.at) <= age + SUBSCRIBED_WITHIN);
+            |mark: &ProgressMark| age.is_none_or(|age| ago(mark.at) <= age + PROPAGATION_DELAY_MAX);
         if let Some(mark) = mark.filter(is_older) {
             let count = (self.count - mark.count).saturating_add(mark.lost);
             return (count > 0).then_some((mark.sequence + 1, count));
         }
         let ((first, last), age) = self.times.zip(age)?;
         let count = if ago(first) <= age { self.count } else { 0 };
-        (ago(last) + SUBSCRIBED_WITHIN <= age).then_some((0, count))
+        (ago(last) + PROPAGATION_DELAY_MAX <= age).then_some((0, count))
     }
 }

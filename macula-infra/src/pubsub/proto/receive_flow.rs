@@ -86,14 +86,14 @@ impl SessionReceiveQueue {
             return BatchResult::Gap;
         }
         let known = usize::try_from(self.received - batch.first).unwrap_or(usize::MAX);
-        let room = usize::try_from(window.messages).unwrap_or(usize::MAX) + BATCH_ENTRIES_MAX;
+        let count_max = usize::try_from(window.messages).unwrap_or(usize::MAX) + BATCH_ENTRIES_MAX;
         let entries = without_first(batch.entries, known);
         let fresh: usize = entries.iter().map(FlowEntry::count).sum();
         // The last message under way may go beyond the credit.
-        let room_len = usize::try_from(window.bytes).unwrap_or(usize::MAX) + PAYLOAD_LEN_MAX;
+        let len_max = usize::try_from(window.bytes).unwrap_or(usize::MAX) + PAYLOAD_LEN_MAX;
         let fresh_len: usize = entries.iter().map(FlowEntry::payload_len).sum();
-        if self.buffer_count + fresh > room
-            || self.buffer_len + fresh_len > room_len
+        if self.buffer_count + fresh > count_max
+            || self.buffer_len + fresh_len > len_max
             || self.receipts.unconfirmed() > 4 * UNSETTLED_MAX
         {
             return BatchResult::Overrun;

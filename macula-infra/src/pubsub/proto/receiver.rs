@@ -11,7 +11,7 @@ use super::receive_flow::SessionReceiveQueue;
 
 /// Maximum number of recorded prefixes of a publisher. Beyond it, the publisher gets the changes of
 /// all interests.
-const ASKED_MAX: usize = 65_536;
+const REQUESTED_MAX: usize = 65_536;
 
 /// Target length of the patterns in one message, in bytes. Interests must arrive in order, and so
 /// must fit into frames.
@@ -27,7 +27,7 @@ const QUEUE_LEN_MAX: usize = 4_096;
 /// Overhead of a pattern, in bytes.
 const ENTRY_LEN: usize = 64;
 
-/// The subscriber's end.
+/// Subscriber's end of a session.
 #[derive(Debug)]
 pub(crate) struct ReceiverSession {
     pub(crate) session: SessionId,
@@ -35,11 +35,11 @@ pub(crate) struct ReceiverSession {
     pub(crate) incarnation: PublisherIncarnation,
     flows: [SessionReceiveQueue; FLOWS],
     /// Prefixes that the publisher has requested.
-    asked: BTreeSet<Arc<str>>,
+    requested: BTreeSet<Arc<str>>,
     /// Set once the publisher has requested too many prefixes to record them.
-    asks_all: bool,
+    requests_all: bool,
     /// Set if the publisher has sent a message since the last check.
-    pub(crate) is_heard: bool,
+    pub(crate) is_active: bool,
     /// Version of the last interest message.
     pub(crate) version: u64,
     /// Changed interests that are not queued yet.
@@ -64,9 +64,9 @@ impl ReceiverSession {
             session,
             incarnation,
             flows: FlowId::each(|id| SessionReceiveQueue::new(id, wants_receipts)),
-            asked: BTreeSet::new(),
-            asks_all: false,
-            is_heard: true,
+            requested: BTreeSet::new(),
+            requests_all: false,
+            is_active: true,
             version: 0,
             changes: BTreeMap::new(),
             queue: VecDeque::new(),
@@ -98,25 +98,25 @@ impl ReceiverSession {
     /// Returns the requested prefixes that need a response now. Prefixes with an incomplete
     /// response are left out, and all if too many messages are queued. The publisher repeats its
     /// request.
-    pub(crate) fn to_be_answered(&self, mut prefixes: Vec<Arc<str>>) -> Vec<Arc<str>> {
+    pub(crate) fn needing_response(&self, mut prefixes: Vec<Arc<str>>) -> Vec<Arc<str>> {
         let is_full = self.queue.len() >= QUEUE_LEN_MAX;
         prefixes.retain(|prefix| !is_full && !self.unanswered.contains(prefix));
         prefixes
     }
 
     /// Records a requested prefix.
-    pub(crate) fn ask(&mut self, prefix: &Arc<str>) {
-        if !self.asks_all {
-            self.asked.insert(Arc::clone(prefix));
+    pub(crate) fn add_requested(&mut self, prefix: &Arc<str>) {
+        if !self.requests_all {
+            self.requested.insert(Arc::clone(prefix));
         }
-        if self.asked.len() > ASKED_MAX {
-            (self.asked, self.asks_all) = (BTreeSet::new(), true);
+        if self.requested.len() > REQUESTED_MAX {
+            (self.requested, self.requests_all) = (BTreeSet::new(), true);
         }
     }
 
     /// Returns `true` if the publisher gets the changes of the interests in a prefix.
-    pub(crate) fn is_asked(&self, prefix: &str) -> bool {
-        self.asks_all || self.asked.contains(prefix)
+    pub(crate) fn is_requested(&self, prefix: &str) -> bool {
+        self.requests_all || self.requested.contains(prefix)
     }
 
     /// Returns `true` if the publisher may not know of an outcome yet.
@@ -125,7 +125,7 @@ impl ReceiverSession {
     }
 
     /// Records a changed interest.
-    pub(crate) fn changed(&mut self, interest: &InterestKey, state: InterestState) {
+    pub(crate) fn record_change(&mut self, interest: &InterestKey, state: InterestState) {
         self.changes.insert(interest.clone(), state);
     }
 
@@ -236,12 +236,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::{
-        ASKED_MAX, InterestEntry, InterestKey, InterestState, PORTIONS_MAX, PublisherIncarnation,
-        QUEUE_LEN_MAX, ReceiverSession, SessionId, SessionMessage,
+        InterestEntry, InterestKey, InterestState, PORTIONS_MAX, PublisherIncarnation,
+        QUEUE_LEN_MAX, REQUESTED_MAX, ReceiverSession, SessionId, SessionMessage,
     };
 
     /// Interests in one prefix that fill some hundred portions.
-    fn much() -> Vec<(InterestKey, InterestState)> {
+    fn many_interests() -> Vec<(InterestKey, InterestState)> {
         let pattern = |number: usize| format!("a.{}.{number}", "x".repeat(180)).parse().unwrap();
         (0..20_000)
             .map(|number| {
@@ -250,8 +250,12 @@ mod tests {
             .collect()
     }
 
-    fn ask(receiver: &mut ReceiverSession, prefix: &str, entries: &[(InterestKey, InterestState)]) {
-        let prefixes = receiver.to_be_answered(vec![Arc::from(prefix)]);
+    fn request(
+        receiver: &mut ReceiverSession,
+        prefix: &str,
+        entries: &[(InterestKey, InterestState)],
+    ) {
+        let prefixes = receiver.needing_response(vec![Arc::from(prefix)]);
         if !prefixes.is_empty() {
             receiver.queue_interests(prefixes, entries.to_vec());
         }
@@ -261,16 +265,16 @@ mod tests {
     fn repeated_requests_for_prefix_get_one_response_at_a_time() {
         let mut receiver =
             ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
-        let entries = much();
-        ask(&mut receiver, "a", &entries);
+        let entries = many_interests();
+        request(&mut receiver, "a", &entries);
         let once = receiver.queue.len();
         assert!(once > 2 * PORTIONS_MAX, "{once}");
         for _ in 0..1_000 {
-            ask(&mut receiver, "a", &entries);
+            request(&mut receiver, "a", &entries);
         }
         assert_eq!(receiver.queue.len(), once);
         // Changes during the response are sent after it.
-        receiver.changed(&entries[0].0, InterestState::Gone);
+        receiver.record_change(&entries[0].0, InterestState::Gone);
         let mut messages = Vec::new();
         while receiver.has_more() {
             messages.extend(receiver.next_messages());
@@ -278,7 +282,7 @@ mod tests {
         assert_eq!(messages.len(), once + 1);
         let Some(SessionMessage::Interest(last)) = messages.last() else { panic!("{messages:?}") };
         assert_eq!(last.entries, [InterestEntry::new(entries[0].0.clone(), InterestState::Gone)]);
-        ask(&mut receiver, "a", &entries);
+        request(&mut receiver, "a", &entries);
         assert_eq!(
             receiver.queue.len(),
             once,
@@ -290,10 +294,11 @@ mod tests {
     fn receiver_session_follows_prefixes_beyond_limit() {
         let mut receiver =
             ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
-        let prefixes: Vec<Arc<str>> = (0..ASKED_MAX + 2).map(|n| format!("p{n}").into()).collect();
-        prefixes.iter().for_each(|prefix| receiver.ask(prefix));
-        assert!(prefixes.iter().all(|prefix| receiver.is_asked(prefix)));
-        assert!(receiver.asked.is_empty());
+        let prefixes: Vec<Arc<str>> =
+            (0..REQUESTED_MAX + 2).map(|n| format!("p{n}").into()).collect();
+        prefixes.iter().for_each(|prefix| receiver.add_requested(prefix));
+        assert!(prefixes.iter().all(|prefix| receiver.is_requested(prefix)));
+        assert!(receiver.requested.is_empty());
     }
 
     #[test]
@@ -301,7 +306,7 @@ mod tests {
         let mut receiver =
             ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
         for number in 0..2 * QUEUE_LEN_MAX {
-            ask(&mut receiver, &format!("p{number}"), &[]);
+            request(&mut receiver, &format!("p{number}"), &[]);
         }
         assert_eq!(receiver.queue.len(), QUEUE_LEN_MAX);
     }

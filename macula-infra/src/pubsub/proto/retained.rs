@@ -48,7 +48,7 @@ pub(crate) struct Version {
 }
 
 impl Version {
-    /// The version of a value from a node of release 546fc10. Any other version is later.
+    /// Returns the version of a value from a node of release 546fc10. Any other version is later.
     pub(crate) fn unknown(by: NodeId) -> Self {
         Self { at: Timestamp::default(), by }
     }
@@ -163,7 +163,7 @@ impl RetainedReplicas {
         }
     }
 
-    /// The latest timestamp of the clock.
+    /// Returns the latest timestamp of the clock.
     pub(crate) const fn at(&self) -> Timestamp {
         self.clock.last()
     }

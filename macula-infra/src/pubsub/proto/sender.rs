@@ -49,7 +49,7 @@ const PROBE_IDLE: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionState {
     /// Hello sent, to start or resume the session.
-    Greeting,
+    Handshaking,
     /// Messages are sent.
     Open,
     /// The other node does not take part.
@@ -64,7 +64,7 @@ struct InterestReplacement {
     unlisted: BTreeSet<InterestKey>,
 }
 
-/// The publisher's end.
+/// Publisher's end of a session.
 #[derive(Debug)]
 pub(crate) struct SenderSession {
     pub(crate) session: SessionId,
@@ -77,7 +77,7 @@ pub(crate) struct SenderSession {
     /// Incarnation of the subscriber's node at its last response, in this session or an earlier one.
     pub(crate) last_incarnation: Option<u64>,
     /// Requested prefixes of open topics, and whether the node has responded.
-    asked: BTreeMap<Arc<str>, bool>,
+    requested: BTreeMap<Arc<str>, bool>,
     /// Version of the interests.
     version: u64,
     interests: BTreeMap<InterestKey, InterestState>,
@@ -98,7 +98,7 @@ pub(crate) struct SenderSession {
     has_dropped_replays: bool,
     /// Number of hellos without a response.
     attempts: u32,
-    /// Start of the current greeting.
+    /// Start of the current handshake.
     pub(crate) since: Instant,
 }
 
@@ -106,13 +106,13 @@ impl SenderSession {
     pub(crate) fn new(session: SessionId, now: Instant, config: Config) -> Self {
         Self {
             session,
-            state: SessionState::Greeting,
+            state: SessionState::Handshaking,
             flows: FlowId::each(SessionSendQueue::new),
             window: Window { messages: 0, bytes: 0 },
             config,
             subscriber: None,
             last_incarnation: None,
-            asked: BTreeMap::new(),
+            requested: BTreeMap::new(),
             version: 0,
             interests: BTreeMap::new(),
             has_skipped: false,
@@ -193,22 +193,22 @@ impl SenderSession {
     }
 
     /// Requests the interests in a prefix. Returns `false` if they were requested before.
-    pub(crate) fn ask(&mut self, prefix: &Arc<str>) -> bool {
-        if self.asked.contains_key(prefix) {
+    pub(crate) fn request_prefix(&mut self, prefix: &Arc<str>) -> bool {
+        if self.requested.contains_key(prefix) {
             return false;
         }
-        self.asked.insert(Arc::clone(prefix), false);
+        self.requested.insert(Arc::clone(prefix), false);
         true
     }
 
     /// Removes a prefix that no open topic has any more.
     pub(crate) fn forget(&mut self, prefix: &str) {
-        self.asked.remove(prefix);
+        self.requested.remove(prefix);
     }
 
     /// Returns the requested prefixes without a response, in portions.
     pub(crate) fn unanswered(&self) -> Vec<Vec<Arc<str>>> {
-        let open = self.asked.iter().filter(|(_, is_answered)| !**is_answered);
+        let open = self.requested.iter().filter(|(_, is_answered)| !**is_answered);
         let open: Vec<Arc<str>> = open.map(|(prefix, _)| Arc::clone(prefix)).collect();
         open.chunks(PREFIXES_MAX).map(<[_]>::to_vec).collect()
     }
@@ -220,7 +220,7 @@ impl SenderSession {
 
     /// Returns `true` if the subscriber's node has sent all its interests in these prefixes.
     pub(crate) fn has_answered(&self, prefixes: &[Arc<str>]) -> bool {
-        let is_answered = |prefix| self.asked.get(prefix).is_none_or(|answered| *answered);
+        let is_answered = |prefix| self.requested.get(prefix).is_none_or(|answered| *answered);
         self.state == SessionState::Refused
             || (!self.has_skipped && prefixes.iter().all(is_answered))
     }
@@ -231,9 +231,9 @@ impl SenderSession {
         exponential_delay(RETRY_INITIAL, RETRY_MAX, self.attempts)
     }
 
-    /// Starts another greeting.
-    pub(crate) const fn greet_again(&mut self, now: Instant) {
-        (self.state, self.since) = (SessionState::Greeting, now);
+    /// Starts another handshake.
+    pub(crate) const fn restart_handshake(&mut self, now: Instant) {
+        (self.state, self.since) = (SessionState::Handshaking, now);
     }
 
     /// Opens the session. Returns `false` if the other end has restarted since the session began.
@@ -263,8 +263,8 @@ impl SenderSession {
         if self.state != SessionState::Open {
             return None;
         }
-        let limits = (self.window, self.config.batch_messages_max);
-        self.flows.iter_mut().find_map(|flow| flow.batch(now, limits, ended))
+        let entries_max = self.config.batch_messages_max;
+        self.flows.iter_mut().find_map(|flow| flow.batch(now, self.window, entries_max, ended))
     }
 
     /// Returns `true` if a flow has enough queued entries for a full batch.
@@ -341,9 +341,9 @@ impl SenderSession {
             }
         }
         // Skipped interests are requested again once there is capacity for many.
-        let asks_again = self.has_skipped && self.interests.len() < INTERESTS_MAX / 4 * 3;
-        self.has_skipped &= !asks_again;
-        is_next && !asks_again
+        let requests_again = self.has_skipped && self.interests.len() < INTERESTS_MAX / 4 * 3;
+        self.has_skipped &= !requests_again;
+        is_next && !requests_again
     }
 
     /// Processes a portion of a list that replaces interests; the first one names the prefixes. After the
@@ -371,7 +371,7 @@ impl SenderSession {
         };
         for prefix in &complete.prefixes {
             // The node may send prefixes that were not requested, which are not recorded.
-            if let Some(answered) = self.asked.get_mut(prefix) {
+            if let Some(answered) = self.requested.get_mut(prefix) {
                 *answered = true;
             }
         }
@@ -406,8 +406,8 @@ impl SenderSession {
     }
 
     /// Marks all prefixes as unanswered, so that they are requested again.
-    pub(crate) fn forget_answers(&mut self) {
-        self.asked.values_mut().for_each(|answered| *answered = false);
+    pub(crate) fn mark_unanswered(&mut self) {
+        self.requested.values_mut().for_each(|answered| *answered = false);
     }
 
     /// Queues the replay request of a subscription. Repeated requests are ignored.
@@ -429,7 +429,7 @@ impl SenderSession {
         }
         self.replays.push_back(request);
         !self.has_interest(&pattern)
-            && self.asked.get_mut(pattern.prefix()).is_some_and(std::mem::take)
+            && self.requested.get_mut(pattern.prefix()).is_some_and(std::mem::take)
     }
 
     /// Returns `true` if the node has an interest with this pattern, or one that covers its prefix.
@@ -453,7 +453,7 @@ impl SenderSession {
     pub(crate) fn next_replay(&mut self) -> Option<ReplayRequest> {
         let is_free = FlowId::all().all(|flow| self.has_capacity(flow));
         self.replays.pop_front_if(|request| {
-            is_free && self.asked.get(request.pattern.prefix()).is_none_or(|answered| *answered)
+            is_free && self.requested.get(request.pattern.prefix()).is_none_or(|answered| *answered)
         })
     }
 
@@ -483,11 +483,11 @@ impl SenderSession {
     ) -> (Vec<QueuedDelivery>, Vec<QueuedDelivery>) {
         (self.session, self.subscriber, self.version) = (session, None, 0);
         self.replacement = None;
-        self.greet_again(now);
+        self.restart_handshake(now);
         self.forbidden.clear();
         self.replayed.clear();
         self.replays.clear();
-        self.forget_answers();
+        self.mark_unanswered();
         self.abandon()
     }
 
@@ -556,7 +556,7 @@ mod tests {
         let mut receiver =
             ReceiverSession::new(SessionId(1), PublisherIncarnation::default(), true);
         let mut sender = SenderSession::new(SessionId(1), TokioClock.now(), Config::default());
-        sender.ask(&prefix);
+        sender.request_prefix(&prefix);
         let mut answer = |sender: &mut SenderSession, first: usize| {
             let entries = (first..1_000).map(|number| (key(number), InterestState::Open));
             receiver.queue_interests(vec![Arc::clone(&prefix)], entries.collect());

@@ -93,7 +93,7 @@ impl PrefixShards {
     }
 
     /// Sets the depth at which this node is announced under a prefix; `None` if it no longer is.
-    pub(crate) fn announced(&mut self, now: Instant, prefix: Arc<str>, depth: Option<u8>) {
+    pub(crate) fn on_announced(&mut self, now: Instant, prefix: Arc<str>, depth: Option<u8>) {
         match depth {
             Some(depth) => {
                 let shard = PrefixShard { depth, counting: None, counts: 0 };
@@ -137,7 +137,12 @@ impl PrefixShards {
 
     /// Processes the number of nodes at a key; `None` if the lookup failed. Returns a lookup of
     /// another key, or a changed depth.
-    pub(crate) fn found(&mut self, now: Instant, at: &str, nodes: Option<usize>) -> Option<Output> {
+    pub(crate) fn on_found(
+        &mut self,
+        now: Instant,
+        at: &str,
+        nodes: Option<usize>,
+    ) -> Option<Output> {
         let (prefix, depth) = prefix_of(at);
         let shard = self.prefixes.get_mut(prefix)?;
         if shard.counting != Some(depth) || *key(prefix, self.local, depth) != *at {
@@ -197,7 +202,7 @@ mod tests {
         let now = TokioClock.now();
         let local = Keypair::from_seed([1; 32]).node_id();
         let mut shards = PrefixShards::new(local, SeededRng::from_seed(1));
-        shards.announced(now, "a".into(), Some(0));
+        shards.on_announced(now, "a".into(), Some(0));
         let count = |key: &str| Some(Output::Find { prefix: key.into(), max: CROWDED_AT });
         let announce = |depth| Some(Output::Announce { prefix: "a".into(), depth });
         let next = |shards: &mut PrefixShards| {
@@ -206,22 +211,22 @@ mod tests {
             (at, prefix)
         };
         let (then, at) = next(&mut shards);
-        assert_eq!(shards.found(then, &at, Some(CROWDED_AT - 1)), None);
+        assert_eq!(shards.on_found(then, &at, Some(CROWDED_AT - 1)), None);
         let (then, at) = next(&mut shards);
-        assert_eq!(shards.found(then, &at, Some(CROWDED_AT)), announce(1));
+        assert_eq!(shards.on_found(then, &at, Some(CROWDED_AT)), announce(1));
         let (then, at) = next(&mut shards);
         assert_eq!(at, key("a", local, 1));
         // No other node is at the deeper key yet, while the one above is still crowded.
-        assert_eq!(shards.found(then, &at, Some(1)), count("a"));
-        assert_eq!(shards.found(then, "a", Some(SPLIT_AT)), None);
+        assert_eq!(shards.on_found(then, &at, Some(1)), count("a"));
+        assert_eq!(shards.on_found(then, "a", Some(SPLIT_AT)), None);
         let (then, at) = next(&mut shards);
-        assert_eq!(shards.found(then, &at, None), None, "a failed lookup changes the depth");
+        assert_eq!(shards.on_found(then, &at, None), None, "a failed lookup changes the depth");
         let (then, at) = next(&mut shards);
-        assert_eq!(shards.found(then, &at, Some(1)), count("a"));
-        assert_eq!(shards.found(then, "a", Some(SPLIT_AT - 1)), announce(0));
+        assert_eq!(shards.on_found(then, &at, Some(1)), count("a"));
+        assert_eq!(shards.on_found(then, "a", Some(SPLIT_AT - 1)), announce(0));
         assert!(shards.next().unwrap() < then + Duration::from_secs(10));
-        shards.announced(then, "a".into(), None);
-        assert_eq!((shards.next(), shards.found(then, "a", Some(99))), (None, None));
+        shards.on_announced(then, "a".into(), None);
+        assert_eq!((shards.next(), shards.on_found(then, "a", Some(99))), (None, None));
     }
 
     #[test]
@@ -238,11 +243,11 @@ mod tests {
     fn after_counts(depth: u8, counts: &[(u8, usize)]) -> Option<Output> {
         let local = Keypair::from_seed([1; 32]).node_id();
         let mut shards = PrefixShards::new(local, SeededRng::from_seed(1));
-        shards.announced(TokioClock.now(), "a".into(), Some(depth));
+        shards.on_announced(TokioClock.now(), "a".into(), Some(depth));
         let now = shards.next().unwrap();
         let mut output = shards.due(now);
         for (depth, nodes) in counts {
-            output = shards.found(now, &key("a", local, *depth), Some(*nodes));
+            output = shards.on_found(now, &key("a", local, *depth), Some(*nodes));
         }
         output
     }

@@ -1,4 +1,4 @@
-//! All of a node's pub/sub, as one machine.
+//! State machine of a node's pub/sub, which combines all components.
 
 mod assigning;
 mod discovery;
@@ -38,7 +38,7 @@ use super::subscribers::Subscribers;
 use super::topics::TopicTable;
 
 pub(crate) use assigning::{RETRY_INITIAL, RETRY_MAX};
-use gaps::{AbsentSubscriber, HeardPublisher};
+use gaps::{AbsentSubscriber, KnownPublisher};
 
 /// Reason for refusing a node of another realm, for the node and for the audit log.
 pub(crate) const OTHER_REALM: &str = "the node belongs to another realm";
@@ -56,7 +56,7 @@ enum Timer {
     /// Next report to a publisher.
     Report(NodeId),
     /// Next search for subscribers of a topic.
-    Seek(TopicId),
+    Search(TopicId),
     /// End of the first search for subscribers of a topic.
     SearchEnd(TopicId),
     /// Next search for expired messages that wait.
@@ -74,9 +74,9 @@ enum Timer {
     /// End of a drain's wait for confirmations.
     Drained,
     /// Next check whether a publisher still sends anything.
-    Silent(NodeId),
+    Idle(NodeId),
     /// Gap notice for a publisher that has not come back.
-    Unheard(NodeId),
+    GapNotice(NodeId),
     /// Removal of a node that has not come back from all tables.
     Forget(NodeId),
 }
@@ -99,7 +99,7 @@ struct PubSubDeferred {
     is_free: bool,
 }
 
-/// The machine.
+/// State machine of a node's pub/sub.
 #[derive(Debug)]
 pub(crate) struct PubSubState {
     identity: PubSubIdentity,
@@ -123,7 +123,7 @@ pub(crate) struct PubSubState {
     /// Messages of this node that local subscribers are not done with.
     unsettled: BTreeMap<Ticket, QueuedDelivery>,
     absent: BTreeMap<NodeId, AbsentSubscriber>,
-    heard: BTreeMap<NodeId, HeardPublisher>,
+    known_publishers: BTreeMap<NodeId, KnownPublisher>,
     /// First ticket after the beginning of the drain.
     drain_ticket: Ticket,
     /// Set once the drain has no more to wait for.
@@ -172,7 +172,7 @@ impl PubSubState {
             vacancy_count: 0,
             unsettled: BTreeMap::new(),
             absent: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            known_publishers: BTreeMap::new(),
             drain_ticket: Ticket::default(),
             is_drained: false,
             is_leaving: false,
@@ -219,7 +219,7 @@ impl PubSubState {
     pub(super) fn peer_entries(&self) -> usize {
         let sessions = self.senders.len() + self.receivers.len() + self.blocked.len();
         let gone = self.removed.len() + self.departed.len() + self.crashed.len();
-        let gaps = self.absent.len() + self.heard.len();
+        let gaps = self.absent.len() + self.known_publishers.len();
         let groups = self.loads.len() + self.vacancy_count + self.topics.vacancies.len();
         sessions + gone + gaps + groups + self.topics.interests.len() + self.connected.len()
     }
@@ -268,7 +268,10 @@ impl PubSubState {
     }
 
     /// Counts ended deliveries.
-    fn ended(&mut self, deliveries: impl IntoIterator<Item = (QueuedDelivery, DeliveryOutcome)>) {
+    fn end_deliveries(
+        &mut self,
+        deliveries: impl IntoIterator<Item = (QueuedDelivery, DeliveryOutcome)>,
+    ) {
         let ended = deliveries.into_iter().map(|(mut delivery, outcome)| {
             self.loads.release(&mut delivery, None);
             // The outcome of an earlier delivery is unknown.
@@ -302,7 +305,7 @@ impl PubSubState {
         self.loads.forget_idle();
         self.deferred.at = None;
         for node in std::mem::take(&mut self.deferred.senders) {
-            self.send_batches(now, node);
+            self.send_while(now, node, |_| true);
         }
         for node in std::mem::take(&mut self.deferred.receivers) {
             self.notify_publisher(now, node);
@@ -357,15 +360,15 @@ impl Machine for PubSubState {
             Input::Refresh { id } => self.refresh(now, id),
             Input::Lost { topic } => self.notify_lost(topic),
             Input::Close { id } => self.close(now, id),
-            Input::Seek { id } => self.seek(now, id),
+            Input::Search { id } => self.search(now, id),
             Input::MessagesQueued => self.out.push_back(Output::TakeMessages),
             Input::Publish { messages } => self.publish(now, messages),
-            Input::Found { prefix, nodes } => self.found(now, &prefix, nodes),
-            Input::Announced { prefix, depth } => self.shards.announced(now, prefix, depth),
+            Input::Found { prefix, nodes } => self.on_found(now, &prefix, nodes),
+            Input::Announced { prefix, depth } => self.shards.on_announced(now, prefix, depth),
             Input::Subscribe { id, spec } => self.subscribe(now, id, *spec),
             Input::Unsubscribe { id } => self.unsubscribe(now, id),
             Input::Consumed { id, freed } => {
-                if self.subscribers.consumed(id, freed) {
+                if self.subscribers.on_consumed(id, freed) {
                     self.retry_blocked(now);
                 }
             }
@@ -378,13 +381,13 @@ impl Machine for PubSubState {
                 self.receive(now, from, session, message);
                 drop(permit);
             }
-            Input::Unsent { to, session, kind } => self.unsent(now, to, session, kind),
-            Input::Connected { node } => self.connected(now, node),
-            Input::Disconnected { node } => self.disconnected(now, node),
-            Input::Gone { node } => self.gone(now, node),
-            Input::Returned { node } => self.returned(now, node),
-            Input::Exceeded { incarnation } => self.exceeded(now, incarnation),
-            Input::Left { node } => self.departed(now, node, true),
+            Input::Unsent { to, session, kind } => self.on_unsent(now, to, session, kind),
+            Input::Connected { node } => self.on_connected(now, node),
+            Input::Disconnected { node } => self.on_disconnected(now, node),
+            Input::Gone { node } => self.on_gone(now, node),
+            Input::Returned { node } => self.on_returned(now, node),
+            Input::Exceeded { incarnation } => self.on_later_incarnation(now, incarnation),
+            Input::Left { node } => self.on_departed(now, node, true),
         }
         self.emit_changes(now);
     }
@@ -398,10 +401,10 @@ impl Machine for PubSubState {
         }
         while let Some(timer) = self.timers.due(now) {
             match timer {
-                Timer::Retry(node) => self.greet(now, node),
+                Timer::Retry(node) => self.advance_handshake(now, node),
                 Timer::Probe(node) => self.probe(now, node),
                 Timer::Report(node) => self.notify_publisher(now, node),
-                Timer::Seek(id) => self.seek_again(now, id),
+                Timer::Search(id) => self.search_again(now, id),
                 Timer::SearchEnd(id) => self.end_search(now, id),
                 Timer::Expire => self.expire(now),
                 Timer::AnnounceValues => self.announce_values(),
@@ -410,8 +413,8 @@ impl Machine for PubSubState {
                 Timer::RetryJobs => self.capacity_freed(now),
                 Timer::Drained => self.is_drained = true,
                 Timer::OfferValues => self.offer_values(now),
-                Timer::Silent(node) => self.check_silence(now, node),
-                Timer::Unheard(node) => self.notify_unheard(node, GapReason::OutOfReach),
+                Timer::Idle(node) => self.check_idle(now, node),
+                Timer::GapNotice(node) => self.notify_possible_gap(node, GapReason::OutOfReach),
                 Timer::Forget(node) => self.forget(node),
             }
         }

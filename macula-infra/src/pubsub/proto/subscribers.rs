@@ -243,7 +243,7 @@ impl Subscribers {
 
     /// Processes a publisher's refusal of a pattern. Subscriptions with this pattern are notified.
     /// If the pattern only covered more specific ones, these are sent one by one from now on.
-    pub(crate) fn refused(&mut self, publisher: NodeId, pattern: &Pattern) {
+    pub(crate) fn on_refused(&mut self, publisher: NodeId, pattern: &Pattern) {
         let interests = self.interests.get(pattern.prefix()).into_iter().flatten();
         let refused = interests.filter(|(interest, _)| interest.pattern == *pattern);
         let ids: Vec<SubId> = refused.flat_map(|(_, members)| &members.subs).copied().collect();
@@ -292,7 +292,7 @@ impl Subscribers {
 
     /// Adds the capacity that was freed by reading. Returns `false` if the subscription does not
     /// exist.
-    pub(crate) fn consumed(&mut self, id: SubId, freed: SubscriberCapacity) -> bool {
+    pub(crate) fn on_consumed(&mut self, id: SubId, freed: SubscriberCapacity) -> bool {
         let Some(sub) = self.subs.get_mut(&id) else { return false };
         let SubscriptionSpec { capacity, free, .. } = &mut sub.spec;
         free.messages = (free.messages + freed.messages).min(capacity.messages);
@@ -488,7 +488,7 @@ impl Subscribers {
     }
 
     /// Records missing messages for all their subscribers outside of queue groups.
-    pub(crate) fn missing(&mut self, origin: MessageOrigin, missing: &MissingMessages) {
+    pub(crate) fn notify_missing(&mut self, origin: MessageOrigin, missing: &MissingMessages) {
         for id in self.recipients(&missing.topic).plain {
             if self.subs.get(&id).is_some_and(|sub| self.is_live(sub, origin)) {
                 self.record_gap(id, origin, missing);
@@ -526,8 +526,8 @@ impl LocalSubscription {
     ) -> Option<DeliveryFailure> {
         // A message with a ticket has waited for capacity. A retained value may have taken it since.
         if !self.spec.free.is_free() && ticket.is_none() {
-            let why = GapReason::SlowSubscriber;
-            let missing = MissingMessages::one(&message.topic, message.sequence, why);
+            let reason = GapReason::SlowSubscriber;
+            let missing = MissingMessages::one(&message.topic, message.sequence, reason);
             self.miss(origin.publisher, &missing);
             changed_gaps.insert(self.id);
             return Some(DeliveryFailure::Slow);
@@ -575,14 +575,14 @@ impl LocalSubscription {
             gap.from = gap.from.min(missing.from);
             gap.to = gap.to.max(missing.to);
             gap.count = gap.count.saturating_add(missing.count);
-            gap.why = missing.why;
+            gap.why = missing.reason;
         } else if self.gaps.len() >= GAPS_MAX
             && let Some(gap) = self.gaps.values_mut().next_back()
         {
             gap.count = gap.count.saturating_add(missing.count);
         } else {
-            let MissingMessages { topic, from, to, count, why } = missing.clone();
-            self.gaps.insert(key, Gap { topic, publisher, from, to, count, why });
+            let MissingMessages { topic, from, to, count, reason } = missing.clone();
+            self.gaps.insert(key, Gap { topic, publisher, from, to, count, why: reason });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Brokers on a faulty network, against what their subscribers see.
+//! State machines on a faulty network, checked by the events of their subscribers.
 
 mod archive;
 mod assignment;

@@ -69,7 +69,7 @@ pub(crate) struct Interested {
     pub(crate) is_open: bool,
 }
 
-/// A topic.
+/// State of a topic that this node publishes to.
 #[derive(Debug)]
 pub(crate) struct TopicState {
     pub(crate) name: Topic,
@@ -231,19 +231,19 @@ impl TopicTable {
     }
 
     /// Returns the prefixes of a topic that need a lookup now.
-    pub(crate) fn seek(&mut self, id: TopicId, now: Instant) -> Vec<Arc<str>> {
+    pub(crate) fn search(&mut self, id: TopicId, now: Instant) -> Vec<Arc<str>> {
         let Some(topic) = self.by_id.get(&id) else { return Vec::new() };
-        let mut sought = Vec::new();
+        let mut due = Vec::new();
         for prefix in &topic.prefixes {
             let Some(subscribers) = self.prefixes.get_mut(prefix) else { continue };
             let ttl = if subscribers.nodes.is_empty() { EMPTY_TTL } else { FOUND_TTL / 2 };
             let is_valid = subscribers.found_at.is_some_and(|found| now < found + ttl);
             if subscribers.lookups.is_empty() && !is_valid {
                 subscribers.lookups.insert(Arc::clone(prefix));
-                sought.push(Arc::clone(prefix));
+                due.push(Arc::clone(prefix));
             }
         }
-        sought
+        due
     }
 
     /// Adds nodes with subscriptions of a prefix. Returns the new ones, and the topics that they
@@ -262,7 +262,12 @@ impl TopicTable {
 
     /// Processes the number of nodes found at a key; `None` if the lookup failed. Returns the keys
     /// to look up next: both halves if there are many nodes.
-    pub(crate) fn found(&mut self, now: Instant, key: &str, nodes: Option<usize>) -> Vec<Arc<str>> {
+    pub(crate) fn on_found(
+        &mut self,
+        now: Instant,
+        key: &str,
+        nodes: Option<usize>,
+    ) -> Vec<Arc<str>> {
         let (prefix, depth) = sharding::prefix_of(key);
         let Some(subscribers) = self.prefixes.get_mut(prefix) else { return Vec::new() };
         if !subscribers.lookups.remove(key) {

@@ -11,7 +11,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::super::proto::api::Input;
 use super::super::{DEAD_LETTERS_MAX, DropReason, Event, GapReason, Message, SubscribeError};
-use super::{feed, pass, start, stranger, terminate};
+use super::{feed, pass, start, terminate, unknown_node};
 
 type Numbers = Arc<Mutex<Vec<u32>>>;
 
@@ -82,7 +82,7 @@ async fn handlers_continue_after_gap_and_refusal() {
     pubsub.input(Input::Lost { topic: feed() });
     let subscribers = pubsub.0.subscribers.lock().clone();
     for subscriber in subscribers.values() {
-        subscriber.push(vec![Event::Refused { publisher: stranger() }.into()]);
+        subscriber.push(vec![Event::Refused { publisher: unknown_node() }.into()]);
     }
     pubsub.send("feed", &7).await.unwrap();
     pass(1).await;

@@ -8,7 +8,7 @@ use super::super::proto::api::Input;
 use super::super::proto::sharding;
 use super::super::publisher::TryPublishError;
 use super::super::{DropReason, PublishError, PublishOutcome, SubscriberUncertainty};
-use super::{feed, pass, restart, start, stranger, terminate};
+use super::{feed, pass, restart, start, terminate, unknown_node};
 
 #[tokio::test(start_paused = true)]
 async fn publisher_waits_while_actor_is_down() {
@@ -71,16 +71,16 @@ async fn at_least_once_send_to_dormant_topic_fails_when_announced_node_is_silent
     let (node, pubsub) = start().await;
     assert_eq!(pubsub.send("feed", &1).at_least_once().await, Ok(()));
     pass(100).await;
-    pubsub.input(Input::Found { prefix: "feed".into(), nodes: Some(vec![stranger()]) });
-    let silent = SubscriberUncertainty::Unanswered { node: stranger() };
+    pubsub.input(Input::Found { prefix: "feed".into(), nodes: Some(vec![unknown_node()]) });
+    let silent = SubscriberUncertainty::Unanswered { node: unknown_node() };
     assert_eq!(
         pubsub.send("feed", &1).at_least_once().await,
         Err(PublishError::SubscribersUnknown(silent))
     );
     assert_eq!(pubsub.send("feed", &1).try_send(), Ok(PublishOutcome::WouldBlock));
-    pubsub.gone(stranger());
+    pubsub.gone(unknown_node());
     pass(100).await;
-    let dead = SubscriberUncertainty::Dead { node: stranger() };
+    let dead = SubscriberUncertainty::Dead { node: unknown_node() };
     assert_eq!(
         pubsub.send("feed", &1).at_least_once().await,
         Err(PublishError::SubscribersUnknown(dead))

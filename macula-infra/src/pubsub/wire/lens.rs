@@ -23,10 +23,10 @@ pub(super) fn write(out: &mut Vec<u8>, len: usize) {
 /// Decodes a length; `None` if the data is invalid.
 pub(super) fn read(lens: &mut &[u8]) -> Option<usize> {
     let mut len = 0;
-    for place in 0..BYTES_MAX {
+    for index in 0..BYTES_MAX {
         let (byte, rest) = lens.split_first()?;
         *lens = rest;
-        len |= usize::from(byte & !MORE) << (7 * place);
+        len |= usize::from(byte & !MORE) << (7 * index);
         if byte & MORE == 0 {
             return Some(len);
         }

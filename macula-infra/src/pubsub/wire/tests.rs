@@ -76,7 +76,7 @@ fn of_sessions() -> Vec<SessionMessage> {
             is_new: true,
             wants_receipts: false,
         },
-        SessionMessage::Ask { prefixes: prefixes() },
+        SessionMessage::InterestRequest { prefixes: prefixes() },
         SessionMessage::Bye,
         SessionMessage::Welcome {
             incarnation: INCARNATION,
@@ -99,14 +99,14 @@ fn of_sessions() -> Vec<SessionMessage> {
             sub: SubId(5),
             pattern: "game.**".parse().unwrap(),
             last: Some(10),
-            within_ms: Some(60_000),
+            age_max_ms: Some(60_000),
             retained: true,
             max: 8_192,
             with_deleted: false,
         }),
         SessionMessage::Report { incarnation: INCARNATION, flows: vec![report] },
         SessionMessage::Reset,
-        SessionMessage::Refused { why: "it is of another realm".to_owned() },
+        SessionMessage::Refused { reason: "it is of another realm".to_owned() },
         SessionMessage::NewPrefixes { prefixes: prefixes() },
         SessionMessage::Forbidden { patterns: vec!["game.*.chat".parse().unwrap()] },
     ]
@@ -171,8 +171,8 @@ fn of_broadcasts() -> Vec<SessionMessage> {
     let first = [
         SessionMessage::TreeInvite(invite),
         SessionMessage::TreeLeave { tree },
-        SessionMessage::TreeDecline { tree, why: TreeDecline::Forbidden },
-        SessionMessage::TreeDecline { tree, why: TreeDecline::Full },
+        SessionMessage::TreeDecline { tree, reason: TreeDecline::Forbidden },
+        SessionMessage::TreeDecline { tree, reason: TreeDecline::Full },
     ];
     let messages = messages.map(|message| SessionMessage::to_member(tree, message));
     first.into_iter().chain(messages).collect()
@@ -196,7 +196,7 @@ fn batch() -> FlowBatch {
         from,
         to: from + 5,
         count: 4,
-        why: GapReason::SlowSubscriber,
+        reason: GapReason::SlowSubscriber,
     };
     let group = DeliveryTarget { groups: vec!["g".into()], ..DeliveryTarget::PLAIN };
     let mut run = message("game.chat", 1, b"hello", DeliveryTarget::PLAIN);
@@ -214,7 +214,7 @@ fn batch() -> FlowBatch {
             message("game.chat", 301, b"old", DeliveryTarget::one(SubId(8))),
             FlowEntry::Missing(missing(400)),
             FlowEntry::Expired(missing(500)),
-            FlowEntry::Missing(MissingMessages { why: GapReason::OutOfReach, ..missing(600) }),
+            FlowEntry::Missing(MissingMessages { reason: GapReason::OutOfReach, ..missing(600) }),
             FlowEntry::ReplayEnd(SubId(8)),
         ],
     }
@@ -343,7 +343,7 @@ fn batched_message_has_small_overhead() {
 fn decoding_rejects_messages_above_limits() {
     let prefixes = vec![Arc::from("a"); PREFIXES_MAX + 1];
     let refused = |message: &SessionMessage| decode(&encode(message)).unwrap_err();
-    let many = refused(&SessionMessage::Ask { prefixes });
+    let many = refused(&SessionMessage::InterestRequest { prefixes });
     assert!(matches!(many, PubSubDecodeError::TooMany { what: "prefixes", .. }));
     let wrong = refused(&SessionMessage::NewPrefixes { prefixes: vec![Arc::from("a..b")] });
     assert!(matches!(wrong, PubSubDecodeError::Topic(_)));
@@ -372,16 +372,16 @@ fn inconsistent_batch_is_rejected() {
     };
     let many = |count| vec![WireEntry(FlowEntryKind::Message, 0, 1, count, None)];
     assert_eq!(refused(many(2), &[1, 1], b"ab"), Ok(()));
-    assert_eq!(refused(many(2), &[1], b"ab"), Err(PubSubDecodeError::Wrong("length")));
-    assert_eq!(refused(many(2), &[1, 2], b"ab"), Err(PubSubDecodeError::Wrong("length")));
+    assert_eq!(refused(many(2), &[1], b"ab"), Err(PubSubDecodeError::Invalid("length")));
+    assert_eq!(refused(many(2), &[1, 2], b"ab"), Err(PubSubDecodeError::Invalid("length")));
     let last = vec![WireEntry(FlowEntryKind::Message, 0, u64::MAX, 2, None)];
-    assert_eq!(refused(last, &[1, 1], b"ab"), Err(PubSubDecodeError::Wrong("number")));
+    assert_eq!(refused(last, &[1, 1], b"ab"), Err(PubSubDecodeError::Invalid("number")));
     let cut = vec![WireEntry(FlowEntryKind::ReplayEnd, 0, 1, 2, None)];
-    assert_eq!(refused(cut, &[], b""), Err(PubSubDecodeError::Wrong("count")));
+    assert_eq!(refused(cut, &[], b""), Err(PubSubDecodeError::Invalid("count")));
     let missing = vec![WireEntry(FlowEntryKind::Missing, 0, 1, 1, None)];
-    assert_eq!(refused(missing, &[], b""), Err(PubSubDecodeError::Wrong("entry")));
+    assert_eq!(refused(missing, &[], b""), Err(PubSubDecodeError::Invalid("entry")));
     let nowhere = vec![WireEntry(FlowEntryKind::Message, 1, 1, 1, None)];
-    assert_eq!(refused(nowhere, &[1], b"a"), Err(PubSubDecodeError::Wrong("topic")));
+    assert_eq!(refused(nowhere, &[1], b"a"), Err(PubSubDecodeError::Invalid("topic")));
     let max = u32::try_from(BATCH_ENTRIES_MAX).unwrap();
     let refused = refused(many(max).into_iter().chain(many(1)).collect(), &[0], b"").unwrap_err();
     assert!(matches!(refused, PubSubDecodeError::TooMany { what: "entries", .. }), "{refused}");

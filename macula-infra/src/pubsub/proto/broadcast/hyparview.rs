@@ -35,7 +35,7 @@ const PASSIVE_MAX: usize = 30;
 const JOIN_WALK: u8 = 6;
 
 /// Remaining steps at which a node adds a joining node to its passive view.
-const REMEMBER_AT: u8 = 3;
+const PASSIVE_WALK: u8 = 3;
 
 /// Length of the random walk of a shuffle.
 const SHUFFLE_WALK: u8 = 4;
@@ -44,16 +44,16 @@ const SHUFFLE_WALK: u8 = 4;
 const SHUFFLE_MAX: usize = 8;
 
 /// Interval of shuffles, in heartbeats.
-const SHUFFLE_EVERY: u64 = 5;
+const SHUFFLE_INTERVAL: u64 = 5;
 
 /// Interval of adding a random new neighbour, in heartbeats.
-const REWIRE_EVERY: u64 = 8;
+const REWIRE_INTERVAL: u64 = 8;
 
 /// Time without messages after which a neighbour is lost.
-const SILENCE_MAX: Duration = Duration::from_millis(4_500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 /// Timeout of a neighbour request.
-const ANSWER_WITHIN: Duration = Duration::from_millis(900);
+const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Takes a random node out of a list.
 pub(super) fn take_random(entropy: &mut SeededRng, nodes: &mut Vec<NodeId>) -> Option<NodeId> {
@@ -70,7 +70,7 @@ pub(super) struct HyParViewState {
     active: BTreeMap<NodeId, Instant>,
     passive: BTreeSet<NodeId>,
     /// Recipient of the pending neighbour request, and its deadline.
-    asked: Option<(NodeId, Instant)>,
+    pending_request: Option<(NodeId, Instant)>,
     /// Nodes to join through if no others are known.
     contacts: Vec<NodeId>,
     /// Number of heartbeats.
@@ -85,11 +85,11 @@ impl HyParViewState {
     pub(super) fn new(local: NodeId, mut entropy: SeededRng) -> Self {
         Self {
             // Nodes that start together shuffle at different times.
-            heartbeats: entropy.gen_range(REWIRE_EVERY * SHUFFLE_EVERY),
+            heartbeats: entropy.gen_range(REWIRE_INTERVAL * SHUFFLE_INTERVAL),
             local,
             active: BTreeMap::new(),
             passive: BTreeSet::new(),
-            asked: None,
+            pending_request: None,
             contacts: Vec::new(),
             entropy,
             out: VecDeque::new(),
@@ -109,10 +109,10 @@ impl HyParViewState {
     pub(super) fn join(&mut self, contacts: Vec<NodeId>) {
         self.contacts = contacts;
         self.contacts.retain(|contact| *contact != self.local);
-        self.ask_contact();
+        self.send_join();
     }
 
-    fn ask_contact(&mut self) {
+    fn send_join(&mut self) {
         if let Some(contact) = take_random(&mut self.entropy, &mut self.contacts.clone()) {
             self.send(contact, HyParViewMessage::Join);
         }
@@ -129,7 +129,7 @@ impl HyParViewState {
     }
 
     /// Records the time of a neighbour's message.
-    pub(super) fn received(&mut self, now: Instant, from: NodeId) {
+    pub(super) fn record_activity(&mut self, now: Instant, from: NodeId) {
         if let Some(last) = self.active.get_mut(&from) {
             *last = now;
         }
@@ -159,7 +159,7 @@ impl HyParViewState {
         {
             self.send(other, HyParViewMessage::Disconnect);
             self.remove(other);
-            self.remember(other);
+            self.add_passive(other);
         }
     }
 
@@ -171,7 +171,7 @@ impl HyParViewState {
     }
 
     /// Adds a node to the passive view.
-    fn remember(&mut self, node: NodeId) {
+    fn add_passive(&mut self, node: NodeId) {
         if node == self.local || self.is_active(node) {
             return;
         }
@@ -183,7 +183,7 @@ impl HyParViewState {
     }
 
     pub(super) fn receive(&mut self, now: Instant, from: NodeId, message: HyParViewMessage) {
-        self.received(now, from);
+        self.record_activity(now, from);
         match message {
             HyParViewMessage::Join => {
                 self.add(now, from);
@@ -196,8 +196,8 @@ impl HyParViewState {
             HyParViewMessage::ForwardJoin { node, walk } => {
                 match self.next_step(from, node, walk) {
                     Some(next) => {
-                        if walk == REMEMBER_AT {
-                            self.remember(node);
+                        if walk == PASSIVE_WALK {
+                            self.add_passive(node);
                         }
                         self.send(next, HyParViewMessage::ForwardJoin { node, walk: walk - 1 });
                     }
@@ -213,18 +213,20 @@ impl HyParViewState {
                     self.add(now, from);
                     self.send(from, HyParViewMessage::Accept);
                 } else {
-                    self.remember(from);
+                    self.add_passive(from);
                     self.send(from, HyParViewMessage::Refuse);
                 }
             }
             HyParViewMessage::Accept => {
-                self.asked = self.asked.filter(|(node, _)| *node != from);
+                self.pending_request = self.pending_request.filter(|(node, _)| *node != from);
                 self.add(now, from);
             }
-            HyParViewMessage::Refuse => self.asked = self.asked.filter(|(node, _)| *node != from),
+            HyParViewMessage::Refuse => {
+                self.pending_request = self.pending_request.filter(|(node, _)| *node != from);
+            }
             HyParViewMessage::Disconnect => {
                 self.remove(from);
-                self.remember(from);
+                self.add_passive(from);
             }
             HyParViewMessage::Shuffle { node, walk, known } => {
                 if let Some(next) = self.next_step(from, node, walk) {
@@ -232,11 +234,11 @@ impl HyParViewState {
                 } else {
                     let sample = self.sample(node);
                     self.send(node, HyParViewMessage::ShuffleReply { known: sample });
-                    known.into_iter().chain([node]).for_each(|node| self.remember(node));
+                    known.into_iter().chain([node]).for_each(|node| self.add_passive(node));
                 }
             }
             HyParViewMessage::ShuffleReply { known } => {
-                known.into_iter().for_each(|node| self.remember(node));
+                known.into_iter().for_each(|node| self.add_passive(node));
             }
         }
     }
@@ -257,33 +259,33 @@ impl HyParViewState {
     /// Runs the periodic work of a heartbeat: removes silent neighbours, and looks for others.
     pub(super) fn heartbeat(&mut self, now: Instant) {
         self.heartbeats += 1;
-        let is_silent = |last: &Instant| now.saturating_duration_since(*last) > SILENCE_MAX;
+        let is_silent = |last: &Instant| now.saturating_duration_since(*last) > IDLE_TIMEOUT;
         let silent = self.active.iter().filter(|(_, last)| is_silent(last));
         let silent: Vec<NodeId> = silent.map(|(node, _)| *node).collect();
         silent.into_iter().for_each(|node| self.remove(node));
-        if let Some((node, _)) = self.asked.filter(|(_, until)| *until <= now) {
-            self.asked = None;
+        if let Some((node, _)) = self.pending_request.filter(|(_, until)| *until <= now) {
+            self.pending_request = None;
             self.passive.remove(&node);
         }
-        if self.active.len() < ACTIVE_MIN && self.asked.is_none() {
+        if self.active.len() < ACTIVE_MIN && self.pending_request.is_none() {
             match take_random(&mut self.entropy, &mut self.passive.iter().copied().collect()) {
                 Some(node) => {
-                    self.asked = Some((node, now + ANSWER_WITHIN));
+                    self.pending_request = Some((node, now + NEIGHBOUR_TIMEOUT));
                     let urgent = self.active.is_empty();
                     self.send(node, HyParViewMessage::Neighbour { urgent });
                 }
-                None if self.active.is_empty() => self.ask_contact(),
+                None if self.active.is_empty() => self.send_join(),
                 None => {}
             }
         }
-        if self.heartbeats.is_multiple_of(REWIRE_EVERY) {
+        if self.heartbeats.is_multiple_of(REWIRE_INTERVAL) {
             let others = self.contacts.iter().chain(&self.passive).copied();
             let mut others = others.filter(|node| !self.is_active(*node)).collect();
             if let Some(node) = take_random(&mut self.entropy, &mut others) {
                 self.send(node, HyParViewMessage::Neighbour { urgent: true });
             }
         }
-        if self.heartbeats.is_multiple_of(SHUFFLE_EVERY)
+        if self.heartbeats.is_multiple_of(SHUFFLE_INTERVAL)
             && let Some(next) = self.pick_active(self.local)
         {
             let known = self.sample(next);

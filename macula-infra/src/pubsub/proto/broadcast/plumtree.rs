@@ -40,13 +40,13 @@ pub(crate) use progress::STORED_LEN_MAX;
 use progress::{BufferedTreeMessage, PublisherProgress};
 
 /// Heartbeat interval, at which neighbours compare their messages.
-const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay in which sequence numbers are collected for lazy neighbours.
-const ANNOUNCE_AFTER: Duration = Duration::from_millis(50);
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(50);
 
 /// Time between the sequence number of a message and the first request for the message.
-const GRAFT_AFTER: Duration = Duration::from_millis(300);
+const GRAFT_DELAY: Duration = Duration::from_millis(300);
 
 /// Initial delay before a request is repeated. For at-least-once messages the delay increases.
 const GRAFT_RETRY_INITIAL: Duration = Duration::from_millis(600);
@@ -54,14 +54,15 @@ const GRAFT_RETRY_INITIAL: Duration = Duration::from_millis(600);
 /// Maximum delay before a request is repeated.
 const GRAFT_RETRY_MAX: Duration = Duration::from_millis(4_800);
 
-/// Number of requests to neighbours before the publisher is asked, and with the same delay.
+/// Number of requests that go to neighbours before one goes to the publisher. The delay grows
+/// after as many.
 const GRAFTS_MAX: u32 = 4;
 
 /// Maximum distance of a received message from the last delivered one.
 const AHEAD_MAX: u64 = 2_048;
 
 /// Maximum number of requests for an at-most-once message.
-const ASKED_MAX: u32 = 32;
+const REQUESTS_MAX: u32 = 32;
 
 /// Maximum number of concurrently requested messages.
 const MISSING_MAX: usize = 256;
@@ -86,7 +87,7 @@ pub(crate) enum Input {
     Begin {
         from: u64,
         /// Set for at-least-once messages.
-        is_promised: bool,
+        is_at_least_once: bool,
     },
     /// Acknowledge all messages up to this one, with the undelivered ones since the first.
     Done { upto: u64, failed: UndeliveredCounts },
@@ -120,7 +121,7 @@ enum Timer {
     Graft(u64),
 }
 
-/// The machine: a node's part of the audience.
+/// State machine of one node in a broadcast tree.
 #[derive(Debug)]
 pub(crate) struct Plumtree {
     local: NodeId,
@@ -137,11 +138,11 @@ pub(crate) struct Plumtree {
     #[cfg(test)]
     pub(crate) sent_payloads: u64,
     #[cfg(test)]
-    never_asks: bool,
+    never_requests: bool,
 }
 
 impl Plumtree {
-    /// Creates the part of a node in the audience of a publisher.
+    /// Creates the state of a node in a publisher's tree.
     pub(crate) fn new(local: NodeId, publisher: BroadcastOrigin, mut entropy: SeededRng) -> Self {
         Self {
             local,
@@ -156,7 +157,7 @@ impl Plumtree {
             #[cfg(test)]
             sent_payloads: 0,
             #[cfg(test)]
-            never_asks: false,
+            never_requests: false,
         }
     }
 
@@ -215,7 +216,7 @@ impl Plumtree {
         }
         self.unannounced.push(sequence);
         if self.timers.get(Timer::Announce).is_none() {
-            self.timers.set(Timer::Announce, now + ANNOUNCE_AFTER);
+            self.timers.set(Timer::Announce, now + ANNOUNCE_DELAY);
         }
     }
 
@@ -281,44 +282,44 @@ impl Plumtree {
         for sequence in absent.take(MISSING_MAX) {
             if missing.len() < MISSING_MAX && !missing.contains_key(&sequence) {
                 missing.insert(sequence, (from, 0));
-                self.timers.set(Timer::Graft(sequence), now + GRAFT_AFTER);
+                self.timers.set(Timer::Graft(sequence), now + GRAFT_DELAY);
             }
         }
     }
 
     /// Requests a missing message, with others whose request is due.
     fn graft(&mut self, now: Instant, sequence: u64) {
-        let PublisherProgress { missing, is_promised, proven, .. } = &mut self.progress;
-        let (is_promised, is_proven) = (*is_promised, sequence <= *proven);
-        let Some((named, asked)) = missing.get_mut(&sequence) else { return };
-        *asked += 1;
-        let (named, asked) = (*named, *asked);
-        if asked > ASKED_MAX && !is_proven {
+        let PublisherProgress { missing, is_at_least_once, proven, .. } = &mut self.progress;
+        let (is_at_least_once, is_proven) = (*is_at_least_once, sequence <= *proven);
+        let Some((holder, requests)) = missing.get_mut(&sequence) else { return };
+        *requests += 1;
+        let (holder, requests) = (*holder, *requests);
+        if requests > REQUESTS_MAX && !is_proven {
             return self.forget_unproven();
         }
-        if asked > ASKED_MAX && !is_promised {
+        if requests > REQUESTS_MAX && !is_at_least_once {
             return self.skip(now, sequence + 1);
         }
         let mut messages = vec![sequence];
-        for (other, (by, times)) in missing {
+        for (other, (by, other_requests)) in missing {
             let is_due = self.timers.get(Timer::Graft(*other)).is_some_and(|at| at <= now);
-            let is_alike = *by == named || asked > GRAFTS_MAX;
-            if is_due && is_alike && *times < asked && messages.len() < GRAFT_LEN_MAX {
-                *times += 1;
+            let is_alike = *by == holder || requests > GRAFTS_MAX;
+            if is_due && is_alike && *other_requests < requests && messages.len() < GRAFT_LEN_MAX {
+                *other_requests += 1;
                 messages.push(*other);
             }
         }
-        let rounds = if is_promised { (asked / GRAFTS_MAX).max(1) } else { 1 };
+        let rounds = if is_at_least_once { (requests / GRAFTS_MAX).max(1) } else { 1 };
         let again = now + exponential_delay(GRAFT_RETRY_INITIAL, GRAFT_RETRY_MAX, rounds);
         for sequence in &messages {
             self.timers.set(Timer::Graft(*sequence), again);
         }
         // The last requests go to the publisher. For at-least-once messages neighbours are asked as
         // well, because the publisher may be unreachable.
-        let is_any = asked <= GRAFTS_MAX || (is_promised && asked.is_multiple_of(2));
+        let is_any = requests <= GRAFTS_MAX || (is_at_least_once && requests.is_multiple_of(2));
         let origin = self.publisher;
-        let to = match asked {
-            0 | 1 if self.view.is_active(named) => named,
+        let to = match requests {
+            0 | 1 if self.view.is_active(holder) => holder,
             _ if is_any => {
                 let mut neighbours = self.view.active().collect();
                 take_random(&mut self.entropy, &mut neighbours).unwrap_or(origin.node)
@@ -332,7 +333,7 @@ impl Plumtree {
     }
 
     /// Sends requested messages to a node.
-    fn grafted(&mut self, now: Instant, from: NodeId, messages: &[u64]) {
+    fn on_graft(&mut self, now: Instant, from: NodeId, messages: &[u64]) {
         if self.view.is_active(from) {
             self.eager.insert(from);
         }
@@ -373,7 +374,7 @@ impl Plumtree {
         progress.have = oldest - 1;
         progress.proven = progress.proven.max(progress.have);
         // A new member has missed nothing.
-        let is_member = |next: u64| next > 1 || progress.is_begun;
+        let is_member = |next: u64| next > 1 || progress.has_begun;
         let mut next = first;
         for (sequence, message) in before.range(first..) {
             if *sequence > next && is_member(next) {
@@ -390,7 +391,7 @@ impl Plumtree {
     }
 
     fn heartbeat(&mut self, now: Instant) {
-        self.timers.set(Timer::Heartbeat, now + HEARTBEAT_EVERY);
+        self.timers.set(Timer::Heartbeat, now + HEARTBEAT_INTERVAL);
         self.view.heartbeat(now);
         self.progress.store.empty_expired(now);
         let PublisherProgress { have, seen, .. } = self.progress;
@@ -419,11 +420,11 @@ impl Plumtree {
         }
     }
 
-    fn begin(&mut self, from: u64, is_promised: bool) {
+    fn on_begin(&mut self, from: u64, is_at_least_once: bool) {
         let progress = &mut self.progress;
-        if !progress.is_begun {
+        if !progress.has_begun {
             let before = from.saturating_sub(1);
-            (progress.is_begun, progress.is_promised) = (true, is_promised);
+            (progress.has_begun, progress.is_at_least_once) = (true, is_at_least_once);
             (progress.have, progress.seen) = (progress.have.max(before), progress.seen.max(before));
             (progress.done, progress.acked) = (before, before);
             progress.proven = progress.proven.max(before);
@@ -435,7 +436,7 @@ impl Plumtree {
         progress.acks = ACKS_MAX;
     }
 
-    fn done(&mut self, upto: u64, failed: UndeliveredCounts) {
+    fn on_done(&mut self, upto: u64, failed: UndeliveredCounts) {
         let progress = &mut self.progress;
         (progress.done, progress.failed) = (progress.done.max(upto), failed);
         if progress.done >= progress.acked + ACK_AT {
@@ -447,7 +448,7 @@ impl Plumtree {
     /// Processes the number of a message that another node has.
     fn receive_number(&mut self, now: Instant, from: NodeId, sequence: u64) {
         #[cfg(test)]
-        if self.never_asks {
+        if self.never_requests {
             return;
         }
         if self.is_publisher() {
@@ -464,7 +465,7 @@ impl Plumtree {
     }
 
     fn receive(&mut self, now: Instant, from: NodeId, message: PlumtreeMessage) {
-        self.view.received(now, from);
+        self.view.record_activity(now, from);
         match message {
             PlumtreeMessage::View(message) => self.view.receive(now, from, message),
             PlumtreeMessage::Heartbeat { digests } => {
@@ -485,7 +486,7 @@ impl Plumtree {
                 }
             }
             PlumtreeMessage::Prune => drop(self.eager.remove(&from)),
-            PlumtreeMessage::Graft { messages, .. } => self.grafted(now, from, &messages),
+            PlumtreeMessage::Graft { messages, .. } => self.on_graft(now, from, &messages),
             PlumtreeMessage::LowWatermark { oldest, .. } => {
                 if from == self.publisher.node {
                     self.skip(now, oldest);
@@ -524,12 +525,12 @@ impl Machine for Plumtree {
             Input::Join(contacts) => {
                 self.view.join(contacts);
                 // Nodes that join together send heartbeats at different times.
-                let micros = u64::try_from(HEARTBEAT_EVERY.as_micros()).unwrap_or(u64::MAX);
+                let micros = u64::try_from(HEARTBEAT_INTERVAL.as_micros()).unwrap_or(u64::MAX);
                 let first = Duration::from_micros(self.entropy.gen_range(micros));
                 self.timers.set(Timer::Heartbeat, now + first);
             }
-            Input::Begin { from, is_promised } => self.begin(from, is_promised),
-            Input::Done { upto, failed } => self.done(upto, failed),
+            Input::Begin { from, is_at_least_once } => self.on_begin(from, is_at_least_once),
+            Input::Done { upto, failed } => self.on_done(upto, failed),
             Input::Publish { payload, until, proof } => {
                 self.publish(now, BufferedTreeMessage { payload, until, proof, is_emptied: false });
             }

@@ -120,7 +120,7 @@ impl BroadcastReceiver {
         self.advance();
     }
 
-    /// Counts the messages as done that no earlier one waits before.
+    /// Counts the ended messages as done, up to the first one that a subscriber still has.
     fn advance(&mut self) {
         while let Some(PassedMessages::Ended(count, outcome)) = self.passed.front().copied() {
             self.passed.pop_front();
@@ -140,7 +140,7 @@ impl BroadcastReceiver {
 
     /// Queues a gap. The sequence numbers of its messages among all of the publisher are unknown,
     /// so the gap gets the lowest possible ones.
-    fn add_gap(&mut self, count: u64, why: GapReason) {
+    fn add_gap(&mut self, count: u64, reason: GapReason) {
         let (from, to) = (self.last.saturating_add(1), self.last.saturating_add(count));
         if self.waiting.len() > WAITING_MAX
             && let Some(PendingDelivery::Missing(gap)) = self.waiting.back_mut()
@@ -150,7 +150,7 @@ impl BroadcastReceiver {
             return;
         }
         let topic = self.topic.clone();
-        self.push(PendingDelivery::Missing(MissingMessages { topic, from, to, count, why }));
+        self.push(PendingDelivery::Missing(MissingMessages { topic, from, to, count, reason }));
     }
 
     /// Queues a received message. Returns `false` if the message is invalid, or exceeds what its
@@ -192,8 +192,8 @@ impl BroadcastReceiver {
                 }
                 plumtree::Output::Deliver { payload, until, .. } => {
                     if !self.add(now, payload, until) {
-                        let why = "broadcast malformed messages, or more than its limit";
-                        return Some(Output::Misbehaved { peer: self.id.publisher, why });
+                        let reason = "broadcast malformed messages, or more than its limit";
+                        return Some(Output::Misbehaved { peer: self.id.publisher, reason });
                     }
                 }
                 plumtree::Output::Gap { from, to } => {
@@ -247,7 +247,7 @@ impl BroadcastReceiver {
                 PendingDelivery::Missing(missing) => missing,
             };
             subscribers.missing_in_broadcast(origin, &missing);
-            let outcome = match missing.why {
+            let outcome = match missing.reason {
                 GapReason::Expired => DeliveryOutcome::Expired,
                 GapReason::SlowSubscriber => DeliveryOutcome::Dropped(DropReason::SlowSubscriber),
                 GapReason::OutOfReach | GapReason::Restarted => {

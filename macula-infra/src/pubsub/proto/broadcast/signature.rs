@@ -113,7 +113,8 @@ impl SignatureVerifier {
     pub(crate) fn verify(
         &mut self,
         tree: TreeId,
-        (sequence, left_ms): (u64, Option<u64>),
+        sequence: u64,
+        left_ms: Option<u64>,
         payload: &[u8],
         proof: &Bytes,
     ) -> bool {
@@ -133,19 +134,14 @@ impl SignatureVerifier {
             }
             _ => Some(Leaf::new(sequence, has_expiry, payload)),
         };
-        let Some(root) = leaf.and_then(|leaf| root(leaf.hash(tree), (index, count), &mut proof))
+        let Some(root) = leaf.and_then(|leaf| root(leaf.hash(tree), index, count, &mut proof))
         else {
             return false;
         };
-        self.is_signed(tree.publisher, root, (count, &proof))
+        self.is_signed(tree.publisher, root, count, &proof)
     }
 
-    fn is_signed(
-        &mut self,
-        publisher: NodeId,
-        root: Hash,
-        (count, signature): (u8, &[u8]),
-    ) -> bool {
+    fn is_signed(&mut self, publisher: NodeId, root: Hash, count: u8, signature: &[u8]) -> bool {
         let Ok(signature) = <[u8; 64]>::try_from(signature) else { return false };
         let signed = (root, count, signature);
         if self.roots.contains(&signed) {
@@ -163,12 +159,11 @@ impl SignatureVerifier {
     }
 }
 
-/// Computes the root from the leaf at `index` of `count`. `proof` begins with the path.
-fn root(leaf: Hash, (index, count): (u8, u8), proof: &mut Bytes) -> Option<Hash> {
+/// Computes the root from the hash of leaf `index` of `count`. `proof` begins with the path.
+fn root(mut hash: Hash, mut index: u8, mut count: u8, proof: &mut Bytes) -> Option<Hash> {
     if index >= count || usize::from(count) > BATCH_MAX {
         return None;
     }
-    let (mut hash, mut index, mut count) = (leaf, index, count);
     while count > 1 {
         if index ^ 1 < count {
             let mut other = Hash::default();
@@ -220,13 +215,15 @@ mod tests {
                 let left = leaf.has_expiry.then_some(7);
                 assert!(SignatureVerifier::default().verify(
                     tree(),
-                    (leaf.sequence, left),
+                    leaf.sequence,
+                    left,
                     payload,
                     proof
                 ));
                 let over = SignatureVerifier::default().verify(
                     tree(),
-                    (leaf.sequence, Some(0)),
+                    leaf.sequence,
+                    Some(0),
                     &digest(payload),
                     proof,
                 );
@@ -244,14 +241,14 @@ mod tests {
         // Also when its root is known.
         let mut verifier_of_batch = SignatureVerifier::default();
         for ((leaf, payload), proof) in batch.iter().zip(&proofs) {
-            let of = (leaf.sequence, leaf.has_expiry.then_some(7));
-            assert!(verifier_of_batch.verify(tree(), of, payload, proof));
+            let left = leaf.has_expiry.then_some(7);
+            assert!(verifier_of_batch.verify(tree(), leaf.sequence, left, payload, proof));
         }
         for (index, (leaf, payload)) in batch.iter().enumerate() {
             let of = (leaf.sequence, leaf.has_expiry.then_some(7));
             for verifier in [&mut SignatureVerifier::default(), &mut verifier_of_batch] {
-                let mut verifies = |tree, of, payload: &[u8], proof: &Bytes| {
-                    verifier.verify(tree, of, payload, proof)
+                let mut verifies = |tree, (sequence, left), payload: &[u8], proof: &Bytes| {
+                    verifier.verify(tree, sequence, left, payload, proof)
                 };
                 let proof = &proofs[index];
                 assert!(!verifies(tree(), (leaf.sequence + 1, of.1), payload, proof));
@@ -273,7 +270,7 @@ mod tests {
     fn batch_signature_rejects_batch_beyond_limit() {
         let batch = batch(1, BATCH_MAX + 1);
         let proof = signed_batch(&key(1), &batch).remove(0);
-        assert!(!SignatureVerifier::default().verify(tree(), (1, None), &batch[0].1, &proof));
+        assert!(!SignatureVerifier::default().verify(tree(), 1, None, &batch[0].1, &proof));
     }
 
     #[test]
@@ -281,7 +278,7 @@ mod tests {
         let (mut verifier, key) = (SignatureVerifier::default(), key(1));
         for (count, sequence) in (1..=ROOTS_MAX + 1).zip(1..) {
             let proof = sign(&key, tree(), &[Leaf::new(sequence, false, b"x")]).remove(0);
-            assert!(verifier.verify(tree(), (sequence, None), b"x", &proof));
+            assert!(verifier.verify(tree(), sequence, None, b"x", &proof));
             assert_eq!(verifier.roots.len(), count.min(ROOTS_MAX));
         }
     }

@@ -17,7 +17,7 @@ use super::super::ids::{FlowId, PublisherIncarnation, SessionId, TopicId};
 use super::super::message::SessionMessage;
 use super::super::stored::StoredMessage;
 use super::super::subscribers::Subscribers;
-use super::message::TreeId;
+use super::message::{PlumtreeMessage, TreeId};
 use super::plumtree::Plumtree;
 use super::receiver::BroadcastReceiver;
 use super::sender::BroadcastSender;
@@ -40,6 +40,23 @@ pub(crate) enum TopicDeliveryMode {
     Waiting,
 }
 
+/// Key of a broadcast of this node. Each flow of a topic has a broadcast of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BroadcastKey {
+    pub(crate) topic: TopicId,
+    pub(crate) flow: FlowId,
+}
+
+/// Message from a tree member, or from a node that claims to be one.
+#[derive(Debug)]
+pub(crate) struct ReceivedTreeMessage {
+    pub(crate) from: NodeId,
+    pub(crate) tree: TreeId,
+    pub(crate) message: PlumtreeMessage,
+    /// Set if the sender may not be a member.
+    pub(crate) is_forbidden: bool,
+}
+
 /// Output of the broadcasts.
 #[derive(Debug)]
 pub(crate) enum BroadcastOutput {
@@ -56,7 +73,7 @@ enum Timer {
     /// Timeout of a tree.
     Tree(TreeId),
     /// Next invitation of members that have not responded.
-    Invite(TopicId, FlowId),
+    Invite(BroadcastKey),
     /// Next search for expired messages.
     Expire,
 }
@@ -72,11 +89,11 @@ pub(crate) struct Broadcasts {
     direct_max: usize,
     entropy: SeededRng,
     /// Broadcasts of this node.
-    senders: BTreeMap<(TopicId, FlowId), BroadcastSender>,
+    senders: BTreeMap<BroadcastKey, BroadcastSender>,
     /// Broadcasts of this node by their number.
-    numbers: BTreeMap<u64, (TopicId, FlowId)>,
+    numbers: BTreeMap<u64, BroadcastKey>,
     /// Broadcasts of this node with unsigned messages.
-    unsigned: BTreeSet<(TopicId, FlowId)>,
+    unsigned: BTreeSet<BroadcastKey>,
     /// Broadcasts of other nodes.
     receivers: BTreeMap<TreeId, BroadcastReceiver>,
     /// Broadcasts of other nodes whose messages wait for capacity.
@@ -108,7 +125,7 @@ impl Broadcasts {
 
     /// Returns the broadcast of a topic's messages of one flow.
     pub(crate) fn get(&self, topic: TopicId, flow: FlowId) -> Option<&BroadcastSender> {
-        self.senders.get(&(topic, flow))
+        self.senders.get(&BroadcastKey { topic, flow })
     }
 
     fn emit(&mut self, output: Output) {
@@ -121,21 +138,21 @@ impl Broadcasts {
 
     fn tree(&mut self, id: TreeId) -> Option<&mut Plumtree> {
         if id.publisher == self.local {
-            let sender = self.numbers.get(&id.number).and_then(|of| self.senders.get_mut(of));
+            let sender = self.numbers.get(&id.number).and_then(|key| self.senders.get_mut(key));
             return sender.map(|sender| &mut sender.tree);
         }
         self.receivers.get_mut(&id).map(|receiver| &mut receiver.tree)
     }
 
-    /// Updates the total length by that of one broadcast, before and now, and the timer of its
-    /// tree.
+    /// Records the new length of one broadcast in the total, and sets the timer of its tree.
     fn update(
         &mut self,
         id: TreeId,
-        (before, now): (usize, usize),
+        len_before: usize,
+        len: usize,
         due: Option<(Instant, &'static str)>,
     ) {
-        self.len = self.len - before + now;
+        self.len = self.len - len_before + len;
         match due {
             Some((at, _reason)) => self.timers.set(Timer::Tree(id), at),
             None => self.timers.clear(Timer::Tree(id)),
@@ -145,7 +162,7 @@ impl Broadcasts {
     /// Carries out the outputs of a tree.
     fn drive(&mut self, now: Instant, id: TreeId, subscribers: &mut Subscribers) {
         match self.numbers.get(&id.number).filter(|_| id.publisher == self.local).copied() {
-            Some(of) => self.drive_sender(of),
+            Some(key) => self.drive_sender(key),
             None => self.drive_receiver(now, id, subscribers),
         }
     }
@@ -159,7 +176,7 @@ impl Broadcasts {
                         self.drive(now, id, subscribers);
                     }
                 }
-                Timer::Invite(topic, flow) => self.invite_silent(now, (topic, flow)),
+                Timer::Invite(key) => self.invite_silent(now, key),
                 Timer::Expire => self.retry(now, subscribers),
             }
         }

@@ -102,7 +102,7 @@ pub(super) fn read(subscribers: &mut Subscribers) -> Vec<ReadEvent> {
     while let Some(output) = subscribers.poll_output() {
         let Output::Deliver { events, .. } = output else { continue };
         for event in events.into_iter().flat_map(EventRun::into_events) {
-            subscribers.consumed(SUB, SubscriberCapacity::of(&event));
+            subscribers.on_consumed(SUB, SubscriberCapacity::of(&event));
             read.push(match event {
                 Event::Message(message) => ReadEvent::Message(message.sequence),
                 Event::Gap(gap) => ReadEvent::Gap(gap.from, gap.to, gap.why),

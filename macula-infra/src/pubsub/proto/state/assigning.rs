@@ -66,7 +66,7 @@ impl PubSubState {
                 Some(_) => ended.push((delivery, DeliveryFailure::outcome(failure))),
             }
         }
-        self.ended(ended);
+        self.end_deliveries(ended);
         self.capacity_freed(now);
     }
 
@@ -81,7 +81,9 @@ impl PubSubState {
         let attempts = job.attempts.get_or_insert_default();
         let (count, is_last) = match failure {
             DeliveryFailure::Returned => return self.wait_for_member(now, job, Duration::ZERO),
-            DeliveryFailure::Expired => return self.ended([(job, DeliveryOutcome::Expired)]),
+            DeliveryFailure::Expired => {
+                return self.end_deliveries([(job, DeliveryOutcome::Expired)]);
+            }
             DeliveryFailure::Failed(attempts_max) => {
                 attempts.failures = attempts.failures.saturating_add(1);
                 (attempts.failures, attempts.failures >= attempts_max)
@@ -136,7 +138,7 @@ impl PubSubState {
                 self.wait_for_member(now, delivery, Duration::ZERO);
             }
         }
-        self.ended(ended);
+        self.end_deliveries(ended);
     }
 
     /// Ends a message that subscribers have not handled, and reports it as a dead letter.
@@ -156,7 +158,7 @@ impl PubSubState {
             let group = delivery.target.groups.first().map(|group| group.to_string());
             self.out.push_back(Output::DeadLetter(Box::new(DeadLetter { message, group, reason })));
         }
-        self.ended([(delivery, outcome)]);
+        self.end_deliveries([(delivery, outcome)]);
     }
 
     /// Accepts a message as a job of a group.
@@ -208,7 +210,7 @@ impl PubSubState {
         let topic = self.topics.get(job.run.stored.topic_id);
         let recipients = topic.map(|topic| Arc::clone(&topic.recipients)).unwrap_or_default();
         if job.run.stored.is_expired(now) {
-            self.ended([(job, DeliveryOutcome::Expired)]);
+            self.end_deliveries([(job, DeliveryOutcome::Expired)]);
             return Ok(());
         }
         if !recipients.group_names().any(|group| job.target.groups.contains(group)) {
@@ -227,7 +229,9 @@ impl PubSubState {
                 self.loads.assign(now, node, &mut job);
                 self.unsettled.insert(ticket, job);
             }
-            HandOff::Ended(failure) => self.ended([(job, DeliveryFailure::outcome(failure))]),
+            HandOff::Ended(failure) => {
+                self.end_deliveries([(job, DeliveryFailure::outcome(failure))]);
+            }
         }
         Ok(())
     }
@@ -257,14 +261,14 @@ impl PubSubState {
             // A node that stops hands out all its jobs, which would be lost with it.
             let is_selectable = (is_free || self.is_leaving)
                 && !(has_other && is_last_resort(node))
-                && self.has_capacity((*node, *is_open), stored.flow(), recipients, Some(group));
+                && self.has_capacity(*node, *is_open, stored.flow(), recipients, Some(group));
             is_selectable.then_some((load, (index + stored.sequence) % count, *node))
         });
         free.min().map(|(_, _, node)| node)
     }
 
     /// Keeps the group of an interest that has ended as a recipient of jobs for some time.
-    pub(super) fn keep_vacant(&mut self, now: Instant, interest: &InterestKey, time: Duration) {
+    pub(super) fn mark_vacant(&mut self, now: Instant, interest: &InterestKey, time: Duration) {
         let Some(group) = &interest.group else { return };
         let before = self.vacancies.get(interest.clone());
         self.vacancies.set(interest.clone(), before.unwrap_or(now).max(now + time));

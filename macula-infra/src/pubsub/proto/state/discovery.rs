@@ -18,10 +18,10 @@ use super::{PubSubState, Timer};
 const FOUND_MAX: usize = 1_024;
 
 /// Delay before a failed directory lookup is repeated.
-const SEEK_AGAIN: Duration = Duration::from_millis(250);
+const SEARCH_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Timeout of the first search for subscribers of a topic.
-const KNOWN_WITHIN: Duration = Duration::from_secs(3);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl PubSubState {
     pub(super) fn open(&mut self, now: Instant, id: TopicId, name: Topic, skipped: SkippedCounter) {
@@ -41,8 +41,8 @@ impl PubSubState {
         (topic.reported, topic.is_dormant) = (None, false);
         self.topics.unknown.insert(id);
         self.topics.outdate(id, now);
-        self.seek(now, id);
-        self.timers.set(Timer::SearchEnd(id), now + KNOWN_WITHIN);
+        self.search(now, id);
+        self.timers.set(Timer::SearchEnd(id), now + SEARCH_TIMEOUT);
         for node in self.topics.nodes_of(id) {
             self.request_interests(now, node, &[id]);
         }
@@ -51,12 +51,14 @@ impl PubSubState {
 
     pub(super) fn close(&mut self, now: Instant, id: TopicId) {
         self.broadcasts.close(now, id);
-        self.timers.clear(Timer::Seek(id));
+        self.timers.clear(Timer::Search(id));
         self.timers.clear(Timer::SearchEnd(id));
         self.remove_marks(id);
         if self.jobs.has(id) {
             let jobs = self.jobs.take_if(|job| job.run.stored.topic_id == id).into_iter();
-            self.ended(jobs.map(|job| (job, DeliveryOutcome::Dropped(DropReason::Unsubscribed))));
+            self.end_deliveries(
+                jobs.map(|job| (job, DeliveryOutcome::Dropped(DropReason::Unsubscribed))),
+            );
         }
         let Some(topic) = self.topics.close(id) else { return };
         for prefix in topic.prefixes.iter().filter(|prefix| !self.topics.has_prefix(prefix)) {
@@ -70,12 +72,12 @@ impl PubSubState {
     }
 
     /// Searches for subscribers of a topic, in the background.
-    pub(super) fn seek(&mut self, now: Instant, id: TopicId) {
+    pub(super) fn search(&mut self, now: Instant, id: TopicId) {
         let Some(topic) = self.topics.get_mut(id) else { return };
-        topic.progress.sought(now);
-        self.timers.set(Timer::Seek(id), now + FOUND_TTL);
+        topic.progress.on_search(now);
+        self.timers.set(Timer::Search(id), now + FOUND_TTL);
         self.crashed.retain(|_, crashed| crashed.until > now);
-        for prefix in self.topics.seek(id, now) {
+        for prefix in self.topics.search(id, now) {
             self.out.push_back(Output::Find { prefix, max: FOUND_MAX });
         }
         // Nodes beyond the limit of sessions have none yet.
@@ -88,7 +90,7 @@ impl PubSubState {
     }
 
     /// Searches again, if a message was published since the last search.
-    pub(super) fn seek_again(&mut self, now: Instant, id: TopicId) {
+    pub(super) fn search_again(&mut self, now: Instant, id: TopicId) {
         // Publishers may wait for the result of a failed search.
         let is_unknown = self.topics.unknown.contains(&id);
         let Some(topic) = self.topics.get_mut(id) else { return };
@@ -96,15 +98,15 @@ impl PubSubState {
         if topic.is_dormant {
             self.out.push_back(Output::Dormant { topic: id });
         } else {
-            self.seek(now, id);
+            self.search(now, id);
         }
     }
 
     /// Processes the result of a lookup.
-    pub(super) fn found(&mut self, now: Instant, key: &str, nodes: Option<Vec<NodeId>>) {
+    pub(super) fn on_found(&mut self, now: Instant, key: &str, nodes: Option<Vec<NodeId>>) {
         let count = nodes.as_ref().map(Vec::len);
-        self.out.extend(self.shards.found(now, key, count));
-        for prefix in self.topics.found(now, key, count) {
+        self.out.extend(self.shards.on_found(now, key, count));
+        for prefix in self.topics.on_found(now, key, count) {
             self.out.push_back(Output::Find { prefix, max: FOUND_MAX });
         }
         let prefix = Arc::from(sharding::prefix_of(key).0);
@@ -122,7 +124,7 @@ impl PubSubState {
     fn retry_search(&mut self, now: Instant, prefix: &Arc<str>) {
         for id in &self.topics.unknown {
             if self.topics.get(*id).is_some_and(|topic| topic.prefixes.contains(prefix)) {
-                self.timers.set(Timer::Seek(*id), now + SEEK_AGAIN);
+                self.timers.set(Timer::Search(*id), now + SEARCH_RETRY_DELAY);
             }
         }
     }
@@ -148,8 +150,8 @@ impl PubSubState {
         for id in topics {
             let prefixes = self.topics.get(*id).map(|topic| topic.prefixes.clone());
             for prefix in prefixes.unwrap_or_default() {
-                if self.sender(now, node).is_some_and(|sender| sender.ask(&prefix)) {
-                    self.ask_soon(now, node);
+                if self.sender(now, node).is_some_and(|sender| sender.request_prefix(&prefix)) {
+                    self.request_interests_soon(now, node);
                 }
             }
         }
@@ -218,7 +220,7 @@ impl PubSubState {
         };
         let silent = self.topics.nodes_of(id).into_iter().filter(is_silent);
         // Reasons that waiting may resolve come first.
-        let doubts = silent.map(|node| match self.departed.contains_key(&node) {
+        let reasons = silent.map(|node| match self.departed.contains_key(&node) {
             true => SubscriberUncertainty::Dead { node },
             false => SubscriberUncertainty::Unanswered { node },
         });
@@ -228,7 +230,7 @@ impl PubSubState {
         });
         let crashed = crashed.map(|(node, _)| SubscriberUncertainty::Dead { node: *node });
         let uncertainty = match self.topics.is_answered(id) {
-            true => doubts.min().or(crashed),
+            true => reasons.min().or(crashed),
             false => Some(SubscriberUncertainty::Unsearched),
         };
         if let Some(topic) = self.topics.get_mut(id) {

@@ -15,7 +15,7 @@ use super::{PubSubState, Timer};
 
 /// Time for which a drain waits until publishers have confirmed all receipts. Further messages may
 /// keep some unconfirmed.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl PubSubState {
     /// Begins or cancels a drain.
@@ -90,7 +90,7 @@ impl PubSubState {
         }
         self.is_drained = self.receivers.values().all(|of| !of.is_unconfirmed() && !of.has_more());
         if self.timers.get(Timer::Drained).is_none() {
-            self.timers.set(Timer::Drained, now + CONFIRMED_WITHIN);
+            self.timers.set(Timer::Drained, now + CONFIRM_TIMEOUT);
         }
     }
 

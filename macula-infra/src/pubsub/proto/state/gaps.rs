@@ -23,9 +23,9 @@ use super::PubSubState;
 const NODES_MAX: usize = 8_192;
 
 /// Maximum number of remembered topics of a publisher.
-const HEARD_TOPICS_MAX: usize = 1_024;
+const TOPICS_MAX: usize = 1_024;
 
-/// Subscriber's node whose session has ended without its consent.
+/// Subscriber's node whose session has ended although it has not left.
 #[derive(Debug, Default)]
 pub(super) struct AbsentSubscriber {
     /// Incarnation of the node. A later one has other subscriptions.
@@ -35,16 +35,16 @@ pub(super) struct AbsentSubscriber {
 
 /// Publisher's node from which messages have arrived.
 #[derive(Debug, Default)]
-pub(super) struct HeardPublisher {
+pub(super) struct KnownPublisher {
     incarnation: PublisherIncarnation,
     topics: BTreeSet<Topic>,
 }
 
-impl HeardPublisher {
+impl KnownPublisher {
     /// Records a topic of the publisher.
     pub(super) fn add(&mut self, topic: &Topic) {
         if !self.topics.contains(topic) {
-            if self.topics.len() >= HEARD_TOPICS_MAX {
+            if self.topics.len() >= TOPICS_MAX {
                 self.topics.pop_first();
             }
             self.topics.insert(topic.clone());
@@ -53,13 +53,13 @@ impl HeardPublisher {
 }
 
 /// Returns the flow of notices that follow no message.
-fn usual_flow() -> FlowId {
+fn default_flow() -> FlowId {
     FlowId::of(Priority::Normal, Qos::AtLeastOnce)
 }
 
 /// Returns a gap of which only the topic is known.
-fn unknown_gap(topic: Topic, why: GapReason) -> MissingMessages {
-    MissingMessages { topic, from: 0, to: 0, count: 0, why }
+fn unknown_gap(topic: Topic, reason: GapReason) -> MissingMessages {
+    MissingMessages { topic, from: 0, to: 0, count: 0, reason }
 }
 
 impl PubSubState {
@@ -150,7 +150,7 @@ impl PubSubState {
             crate::pubsub::proto::bug::PubSubDefect::ForgetsAbsence
         );
         if let Some((from, count)) = missed.filter(|_| !forgets)
-            && let Some(flow) = sender.flow(progress.flow.unwrap_or_else(usual_flow))
+            && let Some(flow) = sender.flow(progress.flow.unwrap_or_else(default_flow))
         {
             let (topic, to) = (topic.name.clone(), progress.sequence.max(from));
             flow.add_missing(MissingMessages {
@@ -158,7 +158,7 @@ impl PubSubState {
                 from,
                 to,
                 count,
-                why: GapReason::OutOfReach,
+                reason: GapReason::OutOfReach,
             });
             self.send_soon(now, node);
         }
@@ -173,41 +173,41 @@ impl PubSubState {
 
     /// Records the start of a session by a publisher. An earlier incarnation that has not left in
     /// order may have lost messages.
-    pub(super) fn hear_publisher(&mut self, node: NodeId, incarnation: PublisherIncarnation) {
-        if self.heard.get(&node).is_some_and(|heard| heard.incarnation < incarnation) {
-            self.notify_unheard(node, GapReason::Restarted);
-            self.heard.remove(&node);
+    pub(super) fn record_publisher(&mut self, node: NodeId, incarnation: PublisherIncarnation) {
+        if self.known_publishers.get(&node).is_some_and(|known| known.incarnation < incarnation) {
+            self.notify_possible_gap(node, GapReason::Restarted);
+            self.known_publishers.remove(&node);
         }
-        if self.heard.len() < NODES_MAX {
+        if self.known_publishers.len() < NODES_MAX {
             let topics = BTreeSet::new();
-            self.heard.entry(node).or_insert(HeardPublisher { incarnation, topics });
+            self.known_publishers.entry(node).or_insert(KnownPublisher { incarnation, topics });
         }
     }
 
     /// Records the orderly stop of a publisher. The stop has not waited for subscriptions that are far behind.
-    pub(super) fn publisher_left(&mut self, node: NodeId) {
-        let Some(heard) = self.heard.get(&node) else { return };
+    pub(super) fn on_publisher_left(&mut self, node: NodeId) {
+        let Some(known) = self.known_publishers.get(&node) else { return };
         let is_behind = self.receivers.get(&node).is_some_and(|receiver| receiver.buffered() > 0)
-            || heard.topics.iter().any(|topic| self.subscribers.is_behind(topic));
+            || known.topics.iter().any(|topic| self.subscribers.is_behind(topic));
         if is_behind {
-            self.notify_unheard(node, GapReason::SlowSubscriber);
+            self.notify_possible_gap(node, GapReason::SlowSubscriber);
         }
-        self.heard.remove(&node);
+        self.known_publishers.remove(&node);
     }
 
     /// Notifies the subscribers of a publisher's topics that they may have missed messages.
-    pub(super) fn notify_unheard(&mut self, publisher: NodeId, why: GapReason) {
-        let Some(heard) = self.heard.get(&publisher) else { return };
+    pub(super) fn notify_possible_gap(&mut self, publisher: NodeId, reason: GapReason) {
+        let Some(known) = self.known_publishers.get(&publisher) else { return };
         let origin =
-            MessageOrigin { publisher, incarnation: heard.incarnation, flow: usual_flow() };
-        for topic in &heard.topics {
-            self.subscribers.missing(origin, &unknown_gap(topic.clone(), why));
+            MessageOrigin { publisher, incarnation: known.incarnation, flow: default_flow() };
+        for topic in &known.topics {
+            self.subscribers.notify_missing(origin, &unknown_gap(topic.clone(), reason));
         }
     }
 
     /// Notifies local subscribers of a topic that the previous actor may have lost messages.
     pub(super) fn notify_lost(&mut self, topic: Topic) {
-        let origin = self.local_origin(usual_flow());
-        self.subscribers.missing(origin, &unknown_gap(topic, GapReason::Restarted));
+        let origin = self.local_origin(default_flow());
+        self.subscribers.notify_missing(origin, &unknown_gap(topic, GapReason::Restarted));
     }
 }

@@ -29,7 +29,7 @@ const CRASHED_PATTERNS_MAX: usize = 1_024;
 
 /// Time for which the subscriptions of a crashed node are remembered: until its announcements
 /// expire.
-const CRASHED_FOR: Duration = Duration::from_secs(300);
+const CRASHED_TTL: Duration = Duration::from_secs(300);
 
 /// Time after which a node that has not come back is removed from all tables. Its announcements
 /// have long expired.
@@ -48,7 +48,7 @@ pub(super) struct CrashedSubscriber {
 
 impl PubSubState {
     /// Processes a new connection, and notifies the node of the subscriptions here.
-    pub(super) fn connected(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn on_connected(&mut self, now: Instant, node: NodeId) {
         if self.connected.len() < CONNECTED_MAX || self.connected.contains_key(&node) {
             *self.connected.entry(node).or_default() += 1;
         }
@@ -56,7 +56,7 @@ impl PubSubState {
         self.crashed.remove(&node);
         self.announce_to(node);
         // A pending hello to the node is sent at once.
-        if self.senders.get(&node).is_some_and(|sender| sender.state == SessionState::Greeting) {
+        if self.senders.get(&node).is_some_and(|sender| sender.state == SessionState::Handshaking) {
             self.timers.set(Timer::Retry(node), now);
         }
     }
@@ -71,7 +71,7 @@ impl PubSubState {
     }
 
     /// Processes the loss of a connection. The session continues over another one.
-    pub(super) fn disconnected(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn on_disconnected(&mut self, now: Instant, node: NodeId) {
         if let Some(count) = self.connected.get_mut(&node) {
             *count -= 1;
             if *count == 0 {
@@ -82,7 +82,7 @@ impl PubSubState {
         if let Some(sender) = self.senders.get_mut(&node)
             && sender.state == SessionState::Open
         {
-            sender.greet_again(now);
+            sender.restart_handshake(now);
             self.timers.set(Timer::Retry(node), now);
         }
     }
@@ -91,9 +91,9 @@ impl PubSubState {
     ///
     /// Its connections count until they end. After a quick restart, the new incarnation is connected
     /// before the previous one is reported as gone.
-    pub(super) fn gone(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn on_gone(&mut self, now: Instant, node: NodeId) {
         let prefixes = self.topics.prefixes_of(node);
-        self.departed(now, node, false);
+        self.on_departed(now, node, false);
         self.replicas.remove(node);
         self.remember_crashed(now, node);
         self.drop_sender(now, node);
@@ -110,7 +110,7 @@ impl PubSubState {
     /// Requests the interests of a node that is a member again. The node may have restarted before
     /// its previous incarnation was known to be dead. Messages that it has sent since then were
     /// discarded with that incarnation.
-    pub(super) fn returned(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn on_returned(&mut self, now: Instant, node: NodeId) {
         self.departed.remove(&node);
         self.crashed.remove(&node);
         for prefix in self.removed.remove(&node).unwrap_or_default() {
@@ -124,11 +124,11 @@ impl PubSubState {
 
     /// Restarts all sessions as a later incarnation. Subscribers discard messages of an earlier
     /// incarnation than the latest they know.
-    pub(super) fn exceeded(&mut self, now: Instant, incarnation: u64) {
+    pub(super) fn on_later_incarnation(&mut self, now: Instant, incarnation: u64) {
         self.incarnation.node = self.incarnation.node.max(incarnation);
         self.broadcasts.incarnation = self.incarnation;
         let nodes: Vec<NodeId> = self.senders.keys().copied().collect();
-        nodes.into_iter().for_each(|node| self.renew(now, node, None));
+        nodes.into_iter().for_each(|node| self.restart_session(now, node, None));
     }
 
     /// Remembers the interests of a node that has not left gracefully. While its announcements may
@@ -145,14 +145,14 @@ impl PubSubState {
                 announced.filter(|prefix| !sender.has_answered(std::slice::from_ref(prefix)));
             let unanswered = unanswered.take(CRASHED_PATTERNS_MAX).collect();
             self.crashed
-                .insert(node, CrashedSubscriber { until: now + CRASHED_FOR, patterns, unanswered });
+                .insert(node, CrashedSubscriber { until: now + CRASHED_TTL, patterns, unanswered });
         }
     }
 
     /// Records the departure of a node, and whether it was graceful.
-    pub(super) fn departed(&mut self, now: Instant, node: NodeId, has_left: bool) {
+    pub(super) fn on_departed(&mut self, now: Instant, node: NodeId, has_left: bool) {
         if has_left {
-            self.publisher_left(node);
+            self.on_publisher_left(node);
             self.take_over_jobs(node);
         }
         self.forget_later(now, node);
@@ -179,7 +179,7 @@ impl PubSubState {
         self.removed.remove(&node);
         self.absent.remove(&node);
         if !self.receivers.contains_key(&node) {
-            self.heard.remove(&node);
+            self.known_publishers.remove(&node);
             self.subscribers.forget_publisher(node);
         }
     }
@@ -190,9 +190,9 @@ impl PubSubState {
         for prefixes in prefixes.chunks(PREFIXES_MAX) {
             // Publishers that have requested a prefix get the interests themselves.
             let is_unaware = |node: &&NodeId| {
-                self.receivers
-                    .get(node)
-                    .is_none_or(|receiver| prefixes.iter().any(|prefix| !receiver.is_asked(prefix)))
+                self.receivers.get(node).is_none_or(|receiver| {
+                    prefixes.iter().any(|prefix| !receiver.is_requested(prefix))
+                })
             };
             let unaware: Vec<NodeId> = self.connected.keys().filter(is_unaware).copied().collect();
             for node in unaware {

@@ -1,4 +1,4 @@
-//! Publishing: the way of this node's messages to their subscribers.
+//! Publishing: the dispatch of this node's messages to their subscribers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use macula_core::topic::Topic;
 
 use super::super::super::message::{DeliveryOutcome, DropReason, GapReason, PublishOptions, Qos};
 use super::super::api::{PublishRequest, QueuedMessage, Weight};
-use super::super::broadcast::TopicDeliveryMode;
+use super::super::broadcast::{BroadcastKey, TopicDeliveryMode};
 use super::super::flow::QueuedDelivery;
 use super::super::ids::{FlowId, TopicId};
 use super::super::message::{
@@ -22,7 +22,7 @@ use super::super::topics::Recipients;
 use super::{PubSubState, Timer};
 
 /// Interval of the search for expired messages that wait.
-const EXPIRE_EVERY: Duration = Duration::from_millis(100);
+const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Recipients of one message: there are few, or the message is broadcast. A node may have several.
 type Targets = Vec<(NodeId, DeliveryTarget)>;
@@ -62,7 +62,7 @@ impl PubSubState {
             }
             if let Some(name) = last.as_ref().and_then(|(_, name)| name.clone()) {
                 let group = request.group.take();
-                let stored = self.store(now, (id, name), request);
+                let stored = self.store(now, id, name, request);
                 self.identity.sequence += u64::try_from(more.len()).unwrap_or_default();
                 // A message without weight is only stored, because the topic has no subscribers.
                 let run = MessageRun::new(stored, more.into());
@@ -90,7 +90,7 @@ impl PubSubState {
         topic.is_used = true;
         let (name, is_dormant) = (topic.name.clone(), topic.is_dormant);
         if is_dormant {
-            self.seek_again(now, id);
+            self.search_again(now, id);
         }
         Some(name)
     }
@@ -98,7 +98,8 @@ impl PubSubState {
     fn store(
         &mut self,
         now: Instant,
-        (topic_id, topic): (TopicId, Topic),
+        topic_id: TopicId,
+        topic: Topic,
         request: PublishRequest,
     ) -> Arc<StoredMessage> {
         let PublishRequest { payload, options, trace, .. } = request;
@@ -118,7 +119,7 @@ impl PubSubState {
             trace,
         });
         if retain || keep {
-            self.archive.lock().keep(&stored, retain, keep);
+            self.archive.lock().insert(&stored, retain, keep);
         }
         stored
     }
@@ -177,7 +178,7 @@ impl PubSubState {
             && let Some((run, weight)) = topic.parked.pop_front()
         {
             if run.stored.is_expired(now) {
-                self.expired(now, &run);
+                self.end_expired(now, &run);
                 self.release(id, weight);
             } else if let Some(left) = self.send_run(now, run, weight) {
                 if let Some(topic) = self.topics.get_mut(id) {
@@ -192,7 +193,7 @@ impl PubSubState {
     /// Schedules the search for expired messages.
     pub(super) fn expire_soon(&mut self, now: Instant) {
         if self.timers.get(Timer::Expire).is_none() {
-            self.timers.set(Timer::Expire, now + EXPIRE_EVERY);
+            self.timers.set(Timer::Expire, now + EXPIRE_INTERVAL);
         }
     }
 
@@ -207,7 +208,7 @@ impl PubSubState {
             self.expire_soon(now);
         }
         if !expired.is_empty() {
-            self.ended(expired.into_iter().map(|job| (job, DeliveryOutcome::Expired)));
+            self.end_deliveries(expired.into_iter().map(|job| (job, DeliveryOutcome::Expired)));
             self.capacity_freed(now);
         }
         for id in self.topics.parked.iter().copied().collect::<Vec<_>>() {
@@ -222,7 +223,7 @@ impl PubSubState {
                 self.expire_soon(now);
             }
             for (run, weight) in expired {
-                self.expired(now, &run);
+                self.end_expired(now, &run);
                 self.release(id, weight);
             }
         }
@@ -230,7 +231,7 @@ impl PubSubState {
 
     /// Ends a message that expired before any subscriber had capacity. Subscribers are notified of
     /// the gap.
-    fn expired(&mut self, now: Instant, run: &MessageRun) {
+    fn end_expired(&mut self, now: Instant, run: &MessageRun) {
         let id = run.stored.topic_id;
         self.report(id).accepted_and_ended(DeliveryOutcome::Expired, run.deliveries());
         self.count_published(now, run, run.count());
@@ -241,12 +242,13 @@ impl PubSubState {
     }
 
     /// Notifies the subscribers of a node that they miss messages.
-    fn notify_missing(&mut self, node: NodeId, run: &MessageRun, why: GapReason) {
+    fn notify_missing(&mut self, node: NodeId, run: &MessageRun, reason: GapReason) {
         let id = run.stored.flow();
         if node == self.identity.node {
-            self.subscribers.missing(self.local_origin(id), &MissingMessages::of(run, why));
+            self.subscribers
+                .notify_missing(self.local_origin(id), &MissingMessages::of(run, reason));
         } else if let Some(flow) = self.flow_to(node, id) {
-            flow.record_missing(run, why);
+            flow.record_missing(run, reason);
             self.deferred.senders.insert(node);
         }
     }
@@ -255,7 +257,8 @@ impl PubSubState {
     /// of queue groups.
     pub(super) fn has_capacity(
         &self,
-        (node, is_open): (NodeId, bool),
+        node: NodeId,
+        is_open: bool,
         flow: FlowId,
         recipients: &Recipients,
         group: Option<&str>,
@@ -286,7 +289,7 @@ impl PubSubState {
                     ),
                 };
                 let is_open = *is_open || is_draining;
-                self.has_capacity((*node, is_open), stored.flow(), recipients, Some(group))
+                self.has_capacity(*node, is_open, stored.flow(), recipients, Some(group))
                     .then_some((is_draining, load, (index + stored.sequence) % count, *node))
             });
         free.min().map(|(.., node)| node)
@@ -313,7 +316,7 @@ impl PubSubState {
         recipients: &Recipients,
     ) -> bool {
         targets.iter().any(|(node, _)| match self.senders.get(node) {
-            _ if *node == self.identity.node => self.subscribers.keep_up(&recipients.local),
+            _ if *node == self.identity.node => self.subscribers.keeps_up(&recipients.local),
             sender => sender.is_some_and(|sender| sender.has_credit(flow)),
         })
     }
@@ -325,19 +328,20 @@ impl PubSubState {
     fn dispatch(&mut self, now: Instant, run: &MessageRun) -> usize {
         let stored = &run.stored;
         let id = stored.topic_id;
-        let is_promised = stored.qos == Qos::AtLeastOnce;
-        if is_promised && !self.jobs.has_capacity(id) {
+        let is_at_least_once = stored.qos == Qos::AtLeastOnce;
+        if is_at_least_once && !self.jobs.has_capacity(id) {
             return 0;
         }
         let Some(topic) = self.topics.get(id) else { return run.count() };
         let recipients = Arc::clone(&topic.recipients);
-        if recipients.len() == 0 && (!is_promised || recipients.vacant.is_empty()) {
+        if recipients.len() == 0 && (!is_at_least_once || recipients.vacant.is_empty()) {
             let dropped = DeliveryOutcome::Dropped(DropReason::Unsubscribed);
             self.report(id).accepted_and_ended(dropped, run.deliveries());
             return run.count();
         }
         let is_sending = || self.senders.values().any(|sender| sender.is_sending(id));
-        let mode = self.broadcasts.mode(now, (id, stored.flow()), topic, is_sending);
+        let key = BroadcastKey { topic: id, flow: stored.flow() };
+        let mode = self.broadcasts.mode(now, key, topic, is_sending);
         if mode == TopicDeliveryMode::Waiting {
             return 0;
         }
@@ -345,10 +349,10 @@ impl PubSubState {
         let count = if is_broadcast { 1 } else { self.count_sent_as_one(run, &recipients) };
         let part = run.front(count);
         let mut targets = std::mem::take(&mut self.targets);
-        let is_sent = self.dispatch_to(now, &part, (&recipients, is_broadcast), &mut targets);
+        let is_sent = self.dispatch_to(now, &part, &recipients, is_broadcast, &mut targets);
         targets.clear();
         self.targets = targets;
-        if is_sent && is_promised {
+        if is_sent && is_at_least_once {
             for group in recipients.group_names() {
                 self.add_job(now, part.clone(), Arc::clone(group));
             }
@@ -360,7 +364,8 @@ impl PubSubState {
         &mut self,
         now: Instant,
         run: &MessageRun,
-        (recipients, is_broadcast): (&Recipients, bool),
+        recipients: &Recipients,
+        is_broadcast: bool,
         targets: &mut Targets,
     ) -> bool {
         let stored = &run.stored;
@@ -369,11 +374,11 @@ impl PubSubState {
         let is_direct =
             |node| node == local || broadcast.is_none_or(|broadcast| broadcast.is_direct(node));
         let mut slow = Vec::new();
-        for node in recipients.plain.iter().filter(|(node, _)| is_direct(*node)) {
-            if self.has_capacity(*node, flow, recipients, None) {
-                targets.push((node.0, DeliveryTarget::PLAIN));
+        for &(node, is_open) in recipients.plain.iter().filter(|(node, _)| is_direct(*node)) {
+            if self.has_capacity(node, is_open, flow, recipients, None) {
+                targets.push((node, DeliveryTarget::PLAIN));
             } else {
-                slow.push(node.0);
+                slow.push(node);
             }
         }
         let mut unserved = 0;
@@ -442,7 +447,8 @@ impl PubSubState {
     /// Puts an accepted delivery into the queue for a node.
     pub(super) fn queue(&mut self, now: Instant, node: NodeId, delivery: QueuedDelivery) {
         let Some(flow) = self.flow_to(node, delivery.run.stored.flow()) else {
-            return self.ended([(delivery, DeliveryOutcome::Dropped(DropReason::NodeGone))]);
+            return self
+                .end_deliveries([(delivery, DeliveryOutcome::Dropped(DropReason::NodeGone))]);
         };
         flow.push(delivery);
         if flow.has_one_more_batch() {

@@ -8,6 +8,7 @@ use macula_core::topic::Topic;
 
 use super::super::super::message::Qos;
 use super::super::api::{Output, ReceivedJob};
+use super::super::broadcast::ReceivedTreeMessage;
 use super::super::ids::{FlowId, PublisherIncarnation, SessionId};
 use super::super::message::{
     DeliveryFailure, FlowBatch, FlowEntry, RoutedMessage, SessionMessage, Window,
@@ -21,19 +22,28 @@ use super::{OTHER_REALM, PubSubState, SESSIONS_MAX, Timer};
 const REPORT_DELAY: Duration = Duration::from_millis(2);
 
 /// Delay before a report that could not be sent is repeated.
-const REPORT_AGAIN: Duration = Duration::from_millis(50);
+const REPORT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Delay between portions of a long list of interests.
-const MORE_AFTER: Duration = Duration::from_millis(20);
+const PORTION_DELAY: Duration = Duration::from_millis(20);
 
 /// Number of processed entries after which a report is sent at once.
 const REPORT_AT: usize = 512;
 
 /// Time without any message after which a publisher's session ends. Publishers probe far more often.
-const SILENT_FOR: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Time without a session after which subscribers are notified that they may have missed messages.
-const UNHEARD_FOR: Duration = Duration::from_secs(60);
+const GAP_NOTICE_DELAY: Duration = Duration::from_secs(60);
+
+/// Hello of a publisher of this realm.
+#[derive(Clone, Copy)]
+struct ReceivedHello {
+    session: SessionId,
+    incarnation: PublisherIncarnation,
+    is_new: bool,
+    wants_receipts: bool,
+}
 
 impl PubSubState {
     pub(super) fn receive(
@@ -46,12 +56,13 @@ impl PubSubState {
         let subscribers = &mut self.subscribers;
         match message {
             SessionMessage::Hello { realm, .. } if realm != self.identity.realm => {
-                self.out.push_back(Output::Misbehaved { peer: from, why: OTHER_REALM });
-                let why = OTHER_REALM.to_owned();
-                self.send(from, session, SessionMessage::Refused { why });
+                self.out.push_back(Output::Misbehaved { peer: from, reason: OTHER_REALM });
+                let reason = OTHER_REALM.to_owned();
+                self.send(from, session, SessionMessage::Refused { reason });
             }
             SessionMessage::Hello { incarnation, is_new, wants_receipts, .. } => {
-                self.greeted(now, from, (session, is_new), incarnation, wants_receipts);
+                let hello = ReceivedHello { session, incarnation, is_new, wants_receipts };
+                self.on_hello(now, from, hello);
             }
             SessionMessage::NewPrefixes { prefixes } => {
                 for prefix in prefixes {
@@ -60,21 +71,21 @@ impl PubSubState {
                 self.check_searches(now);
             }
             SessionMessage::TreeInvite(invite) => {
-                self.heard.entry(from).and_modify(|heard| heard.add(&invite.topic));
-                self.broadcasts.invited(now, from, invite, subscribers);
+                self.known_publishers.entry(from).and_modify(|known| known.add(&invite.topic));
+                self.broadcasts.on_invite(now, from, invite, subscribers);
             }
             SessionMessage::TreeMessage { tree, message, is_forbidden } => {
-                let message = (message, is_forbidden);
-                self.broadcasts.received(now, (from, tree), message, subscribers);
+                let received = ReceivedTreeMessage { from, tree, message, is_forbidden };
+                self.broadcasts.on_message(now, received, subscribers);
             }
             SessionMessage::TreeLeave { tree } => {
-                self.broadcasts.left(now, from, tree, subscribers);
+                self.broadcasts.on_leave(now, from, tree, subscribers);
             }
-            SessionMessage::TreeDecline { tree, why } => {
-                self.broadcasts.declined(now, from, tree, why);
+            SessionMessage::TreeDecline { tree, reason } => {
+                self.broadcasts.on_decline(now, from, tree, reason);
             }
             SessionMessage::Retained(message) => self.receive_retained(now, from, message),
-            SessionMessage::Ask { .. }
+            SessionMessage::InterestRequest { .. }
             | SessionMessage::Batch(_)
             | SessionMessage::Forbidden { .. }
             | SessionMessage::Confirm { .. }
@@ -99,13 +110,15 @@ impl PubSubState {
         let Some(receiver) = receiver.filter(|receiver| receiver.session == session) else {
             return self.send(from, session, SessionMessage::Reset);
         };
-        receiver.is_heard = true;
+        receiver.is_active = true;
         match message {
-            SessionMessage::Ask { prefixes } => self.asked(now, from, prefixes),
+            SessionMessage::InterestRequest { prefixes } => {
+                self.on_interest_request(now, from, prefixes);
+            }
             SessionMessage::Batch(batch) => self.receive_batch(now, from, batch),
             SessionMessage::Forbidden { patterns } => {
                 for pattern in &patterns {
-                    self.subscribers.refused(from, pattern);
+                    self.subscribers.on_refused(from, pattern);
                 }
             }
             SessionMessage::Confirm { flow, upto } => {
@@ -118,14 +131,8 @@ impl PubSubState {
     }
 
     /// Processes the hello of a publisher, which starts or resumes a session.
-    fn greeted(
-        &mut self,
-        now: Instant,
-        from: NodeId,
-        (session, is_new): (SessionId, bool),
-        incarnation: PublisherIncarnation,
-        wants_receipts: bool,
-    ) {
+    fn on_hello(&mut self, now: Instant, from: NodeId, hello: ReceivedHello) {
+        let ReceivedHello { session, incarnation, is_new, wants_receipts } = hello;
         let known = self.receivers.get(&from);
         if known.is_none_or(|receiver| receiver.session != session) {
             if !is_new || known.is_some_and(|receiver| receiver.incarnation > incarnation) {
@@ -136,16 +143,16 @@ impl PubSubState {
                 return;
             }
             self.broadcasts.end_all(from, Some(incarnation));
-            self.hear_publisher(from, incarnation);
+            self.record_publisher(from, incarnation);
             self.receivers.insert(from, ReceiverSession::new(session, incarnation, wants_receipts));
-            self.timers.clear(Timer::Unheard(from));
-            self.timers.set(Timer::Silent(from), now + SILENT_FOR);
+            self.timers.clear(Timer::GapNotice(from));
+            self.timers.set(Timer::Idle(from), now + IDLE_TIMEOUT);
             self.blocked.remove(&from);
         }
         // Replay requests may be lost with a connection.
         self.repeat_replays(from);
         let Some(receiver) = self.receivers.get_mut(&from) else { return };
-        receiver.is_heard = true;
+        receiver.is_active = true;
         receiver.resend_report();
         let (version, received) = (receiver.version, receiver.received());
         let incarnation = self.identity.incarnation;
@@ -167,9 +174,9 @@ impl PubSubState {
     }
 
     /// Ends the session of a publisher that has sent nothing since the last check.
-    pub(super) fn check_silence(&mut self, now: Instant, node: NodeId) {
-        if self.receivers.get_mut(&node).is_some_and(|of| std::mem::take(&mut of.is_heard)) {
-            self.timers.set(Timer::Silent(node), now + SILENT_FOR);
+    pub(super) fn check_idle(&mut self, now: Instant, node: NodeId) {
+        if self.receivers.get_mut(&node).is_some_and(|of| std::mem::take(&mut of.is_active)) {
+            self.timers.set(Timer::Idle(node), now + IDLE_TIMEOUT);
         } else {
             self.drop_receiver(now, node);
         }
@@ -178,21 +185,21 @@ impl PubSubState {
     pub(super) fn drop_receiver(&mut self, now: Instant, node: NodeId) {
         self.broadcasts.end_all(node, None);
         if self.receivers.remove(&node).is_some() {
-            self.timers.set(Timer::Unheard(node), now + UNHEARD_FOR);
+            self.timers.set(Timer::GapNotice(node), now + GAP_NOTICE_DELAY);
             self.forget_later(now, node);
         }
-        self.timers.clear(Timer::Silent(node));
+        self.timers.clear(Timer::Idle(node));
         self.blocked.remove(&node);
         self.timers.clear(Timer::Report(node));
     }
 
     /// Responds to a publisher's request for interests.
-    fn asked(&mut self, now: Instant, from: NodeId, prefixes: Vec<Arc<str>>) {
+    fn on_interest_request(&mut self, now: Instant, from: NodeId, prefixes: Vec<Arc<str>>) {
         let Some(receiver) = self.receivers.get_mut(&from) else { return };
-        let prefixes = receiver.to_be_answered(prefixes);
+        let prefixes = receiver.needing_response(prefixes);
         let (mut entries, mut replays) = (Vec::new(), Vec::new());
         for prefix in &prefixes {
-            receiver.ask(prefix);
+            receiver.add_requested(prefix);
             let interests = self.subscribers.interests_in(prefix);
             entries.extend(interests.map(|(interest, state)| (interest.clone(), state)));
             let incarnation = receiver.incarnation;
@@ -218,8 +225,8 @@ impl PubSubState {
             }
             BatchResult::Gap => self.report_soon(now, from, true),
             BatchResult::Overrun => {
-                let why = "sent more than its credit";
-                self.out.push_back(Output::Misbehaved { peer: from, why });
+                let reason = "sent more than its credit";
+                self.out.push_back(Output::Misbehaved { peer: from, reason });
             }
         }
     }
@@ -229,11 +236,11 @@ impl PubSubState {
         if at_once || unreported >= REPORT_AT {
             self.report_at_once(now, node);
         } else {
-            self.report_within(now, node, REPORT_DELAY);
+            self.report_after(now, node, REPORT_DELAY);
         }
     }
 
-    fn report_within(&mut self, now: Instant, node: NodeId, delay: Duration) {
+    fn report_after(&mut self, now: Instant, node: NodeId, delay: Duration) {
         if self.timers.get(Timer::Report(node)).is_none() {
             self.timers.set(Timer::Report(node), now + delay);
         }
@@ -253,7 +260,7 @@ impl PubSubState {
         let mut messages = receiver.next_messages();
         messages.extend(receiver.report(self.identity.incarnation));
         if receiver.has_more() {
-            self.timers.set(Timer::Report(node), now + MORE_AFTER);
+            self.timers.set(Timer::Report(node), now + PORTION_DELAY);
         }
         for mut message in messages {
             if let SessionMessage::Interest(update) = &mut message {
@@ -268,7 +275,7 @@ impl PubSubState {
         let receiver = self.receivers.get_mut(&to);
         if let Some(receiver) = receiver.filter(|receiver| receiver.session == session) {
             receiver.resend_report();
-            self.report_within(now, to, REPORT_AGAIN);
+            self.report_after(now, to, REPORT_RETRY_DELAY);
         }
     }
 
@@ -279,7 +286,7 @@ impl PubSubState {
         let receiver = self.receivers.get_mut(&to);
         if let Some(receiver) = receiver.filter(|receiver| receiver.session == session) {
             receiver.has_unsent = true;
-            self.report_within(now, to, REPORT_AGAIN);
+            self.report_after(now, to, REPORT_RETRY_DELAY);
         }
     }
 
@@ -298,7 +305,9 @@ impl PubSubState {
                     FlowEntry::Message(message) => {
                         last.take_if(|(topic, _)| *topic != message.topic);
                         let (_, recipients) = last.get_or_insert_with(|| {
-                            self.heard.entry(from).and_modify(|heard| heard.add(&message.topic));
+                            self.known_publishers
+                                .entry(from)
+                                .and_modify(|known| known.add(&message.topic));
                             (message.topic.clone(), self.subscribers.recipients(&message.topic))
                         });
                         if deliver_front(&mut self.subscribers, flow, origin, message, recipients) {
@@ -308,11 +317,11 @@ impl PubSubState {
                         break;
                     }
                     FlowEntry::Missing(missing) => {
-                        self.subscribers.missing(origin, &missing);
+                        self.subscribers.notify_missing(origin, &missing);
                         None
                     }
                     FlowEntry::Expired(missing) => {
-                        self.subscribers.missing(origin, &missing);
+                        self.subscribers.notify_missing(origin, &missing);
                         Some(DeliveryFailure::Expired)
                     }
                     FlowEntry::ReplayEnd(sub) => {
@@ -351,7 +360,7 @@ fn deliver_front(
         HandOff::Ended(failure) => flow.complete(failure),
         HandOff::Queued(ticket) if is_job => {
             flow.complete_job(ticket);
-            job.into_iter().for_each(|job| subscribers.keep_job(ticket, job));
+            job.into_iter().for_each(|job| subscribers.store_job(ticket, job));
         }
         HandOff::Queued(ticket) => flow.complete_many(1, Some(ticket)),
         HandOff::Waiting(message) => {

@@ -18,20 +18,20 @@ use super::{PubSubState, Timer};
 
 /// Delay before other replicas are notified of a new value. Several values of a topic in that time
 /// are one update.
-const ANNOUNCE_AFTER: Duration = Duration::from_millis(20);
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(20);
 
 /// Interval at which the clock is sent to connected nodes while retained values are published.
-const CLOCK_EVERY: Duration = Duration::from_secs(1);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum length of all values that answer one request. Replicas compare the rest when they
 /// connect again.
 const SENT_LEN_MAX: usize = 16 << 20;
 
 /// Interval of delivering collected values. A value waits between one and two intervals.
-const DELIVER_EVERY: Duration = Duration::from_millis(150);
+const DELIVER_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Interval at which a draining node offers the values that no other node has confirmed.
-const OFFER_EVERY: Duration = Duration::from_millis(200);
+const OFFER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum number of offers in a row that no node takes a value from: five seconds.
 const OFFERS_MAX: usize = 25;
@@ -58,7 +58,7 @@ impl PubSubState {
     fn value_changed(&mut self, now: Instant, topic: Topic, version: Version) {
         self.replicas.changed.insert(topic, version);
         if self.timers.get(Timer::AnnounceValues).is_none() {
-            self.timers.set(Timer::AnnounceValues, now + ANNOUNCE_AFTER);
+            self.timers.set(Timer::AnnounceValues, now + ANNOUNCE_DELAY);
         }
     }
 
@@ -87,7 +87,7 @@ impl PubSubState {
             for node in self.connected.keys().copied().collect::<Vec<_>>() {
                 self.announce_replica(node);
             }
-            self.timers.set(Timer::AnnounceClock, now + CLOCK_EVERY);
+            self.timers.set(Timer::AnnounceClock, now + CLOCK_INTERVAL);
         }
     }
 
@@ -223,7 +223,7 @@ impl PubSubState {
             version: Some(Box::new(version)),
             trace: None,
         });
-        self.archive.lock().keep(&stored, true, false);
+        self.archive.lock().insert(&stored, true, false);
         if own.is_none() {
             self.out.push_back(Output::Adopted { topic: topic.clone() });
             self.become_replica(now);
@@ -269,7 +269,7 @@ impl PubSubState {
             return self.replicas.offered.clear();
         }
         self.replicas.offers += 1;
-        self.timers.set(Timer::OfferValues, now + OFFER_EVERY);
+        self.timers.set(Timer::OfferValues, now + OFFER_INTERVAL);
         let offered = self.replicas.offered.iter().take(OFFERED_MAX);
         let versions: Vec<_> = offered.map(|(topic, version)| (topic.clone(), *version)).collect();
         let nodes = self.connected.keys().cycle().skip(offers * OFFERED_NODES).take(OFFERED_NODES);
@@ -281,7 +281,7 @@ impl PubSubState {
     /// Schedules the delivery of collected retained values.
     pub(super) fn deliver_collected_soon(&mut self, now: Instant) {
         if self.subscribers.is_collecting() && self.timers.get(Timer::DeliverCollected).is_none() {
-            self.timers.set(Timer::DeliverCollected, now + DELIVER_EVERY);
+            self.timers.set(Timer::DeliverCollected, now + DELIVER_INTERVAL);
         }
     }
 }

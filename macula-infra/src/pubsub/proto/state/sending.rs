@@ -19,10 +19,19 @@ use super::assigning::{VACANT_AFTER_DROP, VACANT_AFTER_NODE};
 use super::{PubSubState, SESSIONS_MAX, Timer};
 
 /// Timeout of a response, after which the request is repeated.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time without contact to a node after which its session ends and its messages are dropped.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fields of a [`SessionMessage::Welcome`].
+#[derive(Clone, Copy)]
+struct ReceivedWelcome<'a> {
+    incarnation: PublisherIncarnation,
+    window: Window,
+    version: u64,
+    received: &'a [u64],
+}
 
 impl PubSubState {
     /// Returns the session with a node, and starts one if necessary.
@@ -54,26 +63,26 @@ impl PubSubState {
     }
 
     /// Sends a node a hello, or repeats interest requests without a response.
-    pub(super) fn greet(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn advance_handshake(&mut self, now: Instant, node: NodeId) {
         let Some(sender) = self.senders.get_mut(&node) else { return };
         match sender.state {
             SessionState::Refused => {}
-            SessionState::Greeting if now >= sender.since + GIVE_UP_AFTER => {
+            SessionState::Handshaking if now >= sender.since + HANDSHAKE_TIMEOUT => {
                 self.drop_sender(now, node);
             }
-            SessionState::Greeting => {
-                let delay = sender.back_off().max(ANSWER_WITHIN);
+            SessionState::Handshaking => {
+                let delay = sender.back_off().max(RESPONSE_TIMEOUT);
                 let (session, is_new) = (sender.session, sender.subscriber.is_none());
                 self.timers.set(Timer::Retry(node), now + delay);
                 self.send_hello(node, session, is_new);
                 self.check_searches(now);
             }
-            SessionState::Open => self.ask(now, node),
+            SessionState::Open => self.send_interest_requests(now, node),
         }
     }
 
     /// Requests the interests in all prefixes without a response.
-    fn ask(&mut self, now: Instant, node: NodeId) {
+    fn send_interest_requests(&mut self, now: Instant, node: NodeId) {
         let sender = self.senders.get(&node);
         let Some(sender) = sender.filter(|sender| sender.state == SessionState::Open) else {
             return;
@@ -82,14 +91,14 @@ impl PubSubState {
         if unanswered.is_empty() {
             return self.timers.clear(Timer::Retry(node));
         }
-        self.timers.set(Timer::Retry(node), now + ANSWER_WITHIN);
+        self.timers.set(Timer::Retry(node), now + RESPONSE_TIMEOUT);
         for prefixes in unanswered {
-            self.send(node, session, SessionMessage::Ask { prefixes });
+            self.send(node, session, SessionMessage::InterestRequest { prefixes });
         }
     }
 
     /// Schedules the interest requests for prefixes under which a node was found.
-    pub(super) fn ask_soon(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn request_interests_soon(&mut self, now: Instant, node: NodeId) {
         if self.senders.get(&node).is_some_and(|sender| sender.state == SessionState::Open) {
             self.timers.set(Timer::Retry(node), now);
         }
@@ -102,8 +111,8 @@ impl PubSubState {
             return;
         }
         if sender.is_unacknowledged() {
-            sender.greet_again(now);
-            return self.greet(now, node);
+            sender.restart_handshake(now);
+            return self.advance_handshake(now, node);
         }
         let session = sender.session;
         self.send_hello(node, session, false);
@@ -117,11 +126,6 @@ impl PubSubState {
         if self.timers.get(Timer::Probe(node)).is_none_or(|before| at < before) {
             self.timers.set(Timer::Probe(node), at);
         }
-    }
-
-    /// Sends a node all queued messages that may be sent.
-    pub(super) fn send_batches(&mut self, now: Instant, node: NodeId) {
-        self.send_while(now, node, |_| true);
     }
 
     /// Sends a node batches of queued messages, as long as the condition holds.
@@ -142,7 +146,7 @@ impl PubSubState {
             self.send(node, session, SessionMessage::Batch(batch));
         }
         if !ended.is_empty() {
-            self.ended(ended);
+            self.end_deliveries(ended);
             self.capacity_freed(now);
         }
     }
@@ -151,49 +155,49 @@ impl PubSubState {
     pub(super) fn receive_response(&mut self, now: Instant, from: NodeId, message: SessionMessage) {
         match message {
             SessionMessage::Welcome { incarnation, window, version, received } => {
-                self.welcomed(now, from, (incarnation, window), (version, &received));
+                let welcome = ReceivedWelcome { incarnation, window, version, received: &received };
+                self.on_welcome(now, from, welcome);
             }
             SessionMessage::Interest(update) => self.update_interests(now, from, update),
-            SessionMessage::Replay(request) => self.replay_requested(now, from, request),
+            SessionMessage::Replay(request) => self.on_replay_request(now, from, request),
             SessionMessage::Report { incarnation, flows } => {
-                self.reported(now, from, incarnation, &flows);
+                self.on_report(now, from, incarnation, &flows);
             }
-            SessionMessage::Reset => self.renew(now, from, None),
-            SessionMessage::Refused { why } => {
-                tracing::warn!(peer = from.short(), why, "peer refused the messages of this node");
-                self.refused(now, from);
+            SessionMessage::Reset => self.restart_session(now, from, None),
+            SessionMessage::Refused { reason } => {
+                tracing::warn!(
+                    peer = from.short(),
+                    why = reason,
+                    "peer refused the messages of this node"
+                );
+                self.on_refused(now, from);
             }
             // The others are not responses.
             _ => {}
         }
     }
 
-    fn welcomed(
-        &mut self,
-        now: Instant,
-        node: NodeId,
-        (incarnation, window): (PublisherIncarnation, Window),
-        (version, received): (u64, &[u64]),
-    ) {
+    fn on_welcome(&mut self, now: Instant, node: NodeId, welcome: ReceivedWelcome<'_>) {
+        let ReceivedWelcome { incarnation, window, version, received } = welcome;
         let never_resends = planted!(
             self.identity.config.bug,
             crate::pubsub::proto::bug::PubSubDefect::NeverSendsAgain
         );
         let received = if never_resends { &[u64::MAX; FLOWS] } else { received };
         let Some(sender) = self.senders.get_mut(&node) else { return };
-        let was_lost = sender.state == SessionState::Greeting;
+        let was_lost = sender.state == SessionState::Handshaking;
         if !sender.open(incarnation, window, received) {
-            return self.renew(now, node, Some(incarnation));
+            return self.restart_session(now, node, Some(incarnation));
         }
         if sender.misses(version) {
-            sender.forget_answers();
+            sender.mark_unanswered();
         }
         if was_lost {
             // The refusals may have been lost.
             let (session, patterns) = (sender.session, sender.forbidden());
             self.forbid(node, session, patterns);
         }
-        self.ask(now, node);
+        self.send_interest_requests(now, node);
         self.timers.clear(Timer::Probe(node));
         self.probe_later(now, node);
         self.send_soon(now, node);
@@ -204,7 +208,7 @@ impl PubSubState {
     /// Starts a new session with a node that has restarted. `incarnation` is its new one, if known.
     /// Subscriptions outlive an actor, so the known interests stay valid until the node sends
     /// others.
-    pub(super) fn renew(
+    pub(super) fn restart_session(
         &mut self,
         now: Instant,
         node: NodeId,
@@ -229,13 +233,13 @@ impl PubSubState {
         let mut lost = Vec::new();
         for delivery in in_flight {
             // An at-least-once message may be delivered again.
-            let is_promised = delivery.run.stored.qos == Qos::AtLeastOnce || resends;
+            let is_at_least_once = delivery.run.stored.qos == Qos::AtLeastOnce || resends;
             let Some(flow) = sender.flow(delivery.run.stored.flow()).filter(|_| is_same_node)
             else {
                 lost.push(delivery);
                 continue;
             };
-            if is_promised {
+            if is_at_least_once {
                 flow.push(delivery);
                 continue;
             }
@@ -254,13 +258,13 @@ impl PubSubState {
         let outcome = DeliveryOutcome::Dropped(DropReason::NodeLost);
         if is_same_node {
             self.broadcasts.restart_node(node);
-            self.ended(lost.into_iter().map(|delivery| (delivery, outcome)));
+            self.end_deliveries(lost.into_iter().map(|delivery| (delivery, outcome)));
         } else {
             self.broadcasts.remove_node(now, node);
             self.remove_interests(now, node);
             self.reroute(now, lost, outcome);
         }
-        self.greet(now, node);
+        self.advance_handshake(now, node);
         self.capacity_freed(now);
     }
 
@@ -268,8 +272,8 @@ impl PubSubState {
     fn remove_interests(&mut self, now: Instant, node: NodeId) {
         let Some(sender) = self.senders.get_mut(&node) else { return };
         for (interest, state) in sender.take_interests() {
-            self.keep_vacant(now, &interest, VACANT_AFTER_NODE);
-            self.update_interest(now, node, &interest, (Some(state), None));
+            self.mark_vacant(now, &interest, VACANT_AFTER_NODE);
+            self.update_interest(now, node, &interest, Some(state), None);
         }
     }
 
@@ -279,7 +283,8 @@ impl PubSubState {
         now: Instant,
         node: NodeId,
         interest: &InterestKey,
-        (before, after): (Option<InterestState>, Option<InterestState>),
+        before: Option<InterestState>,
+        after: Option<InterestState>,
     ) {
         let interested = |state| Interested {
             node,
@@ -314,8 +319,8 @@ impl PubSubState {
         if is_complete {
             self.probe_later(now, node);
         } else {
-            sender.forget_answers();
-            self.ask_soon(now, node);
+            sender.mark_unanswered();
+            self.request_interests_soon(now, node);
         }
         self.forbid(node, session, forbidden);
         for (interest, before, after) in changes {
@@ -323,9 +328,9 @@ impl PubSubState {
                 // A draining node pauses its groups before its subscriptions end.
                 let is_paused = before == Some(InterestState::Paused);
                 let time = if is_paused { VACANT_AFTER_NODE } else { VACANT_AFTER_DROP };
-                self.keep_vacant(now, &interest, time);
+                self.mark_vacant(now, &interest, time);
             }
-            self.update_interest(now, node, &interest, (before, after));
+            self.update_interest(now, node, &interest, before, after);
         }
         for (id, age_ms) in new_topics {
             self.notify_absence(now, node, id, age_ms);
@@ -340,10 +345,10 @@ impl PubSubState {
 
     /// Queues a replay request, and requests the interests again if that of the subscription is
     /// missing.
-    fn replay_requested(&mut self, now: Instant, node: NodeId, request: ReplayRequest) {
+    fn on_replay_request(&mut self, now: Instant, node: NodeId, request: ReplayRequest) {
         let Some(sender) = self.senders.get_mut(&node) else { return };
         if sender.queue_replay(request) {
-            self.ask_soon(now, node);
+            self.request_interests_soon(now, node);
         }
         self.replay(now, node);
     }
@@ -366,12 +371,12 @@ impl PubSubState {
             && sender.take_dropped_replays()
         {
             // The other end repeats them after a hello. A session with traffic sends no probes.
-            sender.greet_again(now);
-            self.greet(now, node);
+            sender.restart_handshake(now);
+            self.advance_handshake(now, node);
         }
     }
 
-    fn reported(
+    fn on_report(
         &mut self,
         now: Instant,
         node: NodeId,
@@ -384,8 +389,8 @@ impl PubSubState {
         }
         let (session, mut ended) = (sender.session, Vec::new());
         if !sender.report(reports, &mut ended) {
-            let why = "reported messages that were not sent";
-            self.out.push_back(Output::Misbehaved { peer: node, why });
+            let reason = "reported messages that were not sent";
+            self.out.push_back(Output::Misbehaved { peer: node, reason });
         }
         self.timers.clear(Timer::Probe(node));
         self.probe_later(now, node);
@@ -403,7 +408,7 @@ impl PubSubState {
         self.replay(now, node);
     }
 
-    fn refused(&mut self, now: Instant, node: NodeId) {
+    fn on_refused(&mut self, now: Instant, node: NodeId) {
         self.broadcasts.remove_node(now, node);
         self.remove_interests(now, node);
         let Some(sender) = self.senders.get_mut(&node) else { return };
@@ -416,7 +421,7 @@ impl PubSubState {
     }
 
     /// Processes a message that could not be sent.
-    pub(super) fn unsent(
+    pub(super) fn on_unsent(
         &mut self,
         now: Instant,
         to: NodeId,
@@ -436,7 +441,7 @@ impl PubSubState {
                 });
                 let Some(sender) = sender else { return };
                 if sender.state == SessionState::Open {
-                    sender.greet_again(now);
+                    sender.restart_handshake(now);
                 }
                 let delay = sender.back_off();
                 self.timers.set(Timer::Retry(to), now + delay);
@@ -445,7 +450,7 @@ impl PubSubState {
         }
     }
 
-    /// Ends the session with a node for good.
+    /// Ends the session with a node, without starting another.
     pub(super) fn drop_sender(&mut self, now: Instant, node: NodeId) {
         self.mark_absence(now, node);
         self.forget_later(now, node);

@@ -27,15 +27,15 @@ impl PubSubState {
         // two.
         self.emit_changes(now);
         let Some(request) = self.subscribers.replay_request(id) else { return };
-        let mut asked = Vec::new();
+        let mut publishers = Vec::new();
         for (node, receiver) in &mut self.receivers {
-            if receiver.is_asked(pattern.prefix()) && receiver.replaying.insert(id) {
+            if receiver.is_requested(pattern.prefix()) && receiver.replaying.insert(id) {
                 receiver.queue_changes();
                 receiver.queue_replay(request.clone());
-                asked.push(*node);
+                publishers.push(*node);
             }
         }
-        for node in asked {
+        for node in publishers {
             self.notify_publisher(now, node);
         }
     }
@@ -127,8 +127,8 @@ impl PubSubState {
     ) {
         let prefix = interest.pattern.prefix();
         for (node, receiver) in &mut self.receivers {
-            if receiver.is_asked(prefix) {
-                receiver.changed(interest, state);
+            if receiver.is_requested(prefix) {
+                receiver.record_change(interest, state);
                 self.deferred.receivers.insert(*node);
             }
         }
@@ -136,7 +136,7 @@ impl PubSubState {
         let new = self.subscribers.take_new_prefixes().into_iter().take(free);
         self.deferred.prefixes.extend(new);
         if state == InterestState::Gone {
-            self.keep_vacant(now, interest, VACANT_AFTER_DROP);
+            self.mark_vacant(now, interest, VACANT_AFTER_DROP);
         }
         self.interest_changed(now, &interest.pattern);
         self.flush_soon(now);

@@ -46,8 +46,8 @@ pub(super) struct AwaitedMessages {
 impl LocalSubscription {
     /// Returns the ticket for new messages, if the subscriber has to report their end.
     pub(super) fn ticket_for(&self, origin: MessageOrigin, next: Ticket) -> Option<Ticket> {
-        let is_promised = |qos| qos == Qos::AtLeastOnce;
-        (is_promised(origin.flow.qos()) && is_promised(self.spec.qos)).then_some(next)
+        let is_at_least_once = |qos| qos == Qos::AtLeastOnce;
+        (is_at_least_once(origin.flow.qos()) && is_at_least_once(self.spec.qos)).then_some(next)
     }
 }
 
@@ -121,7 +121,7 @@ impl Subscribers {
     }
 
     /// Keeps a copy of a queued job until its settlement, in case its publisher stops.
-    pub(crate) fn keep_job(&mut self, ticket: Ticket, job: ReceivedJob) {
+    pub(crate) fn store_job(&mut self, ticket: Ticket, job: ReceivedJob) {
         self.unfinished.jobs.insert(ticket, (job, false));
     }
 

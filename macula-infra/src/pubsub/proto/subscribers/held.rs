@@ -179,7 +179,7 @@ mod tests {
                 other => panic!("{other:?}"),
             };
             let read: Vec<_> = runs.flat_map(EventRun::into_events).map(number).collect();
-            self.subscribers.consumed(ID, SubscriberCapacity { messages: read.len(), bytes: 0 });
+            self.subscribers.on_consumed(ID, SubscriberCapacity { messages: read.len(), bytes: 0 });
             read
         }
     }

@@ -27,7 +27,7 @@ struct CollectedValue {
     version: Version,
     origin: MessageOrigin,
     message: RoutedMessage,
-    /// The value has waited for one interval.
+    /// Set once the value has waited for one interval.
     is_old: bool,
 }
 

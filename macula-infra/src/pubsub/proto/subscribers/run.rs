@@ -11,7 +11,7 @@ use super::{
 
 impl Subscribers {
     /// Returns `true` if a subscription is not short of capacity, so that its reader keeps up.
-    pub(crate) fn keep_up(&self, recipients: &LocalRecipients) -> bool {
+    pub(crate) fn keeps_up(&self, recipients: &LocalRecipients) -> bool {
         let ids = recipients.plain.iter().chain(recipients.groups.values().flatten());
         ids.filter_map(|id| self.subs.get(id)).any(|sub| !sub.is_short)
     }

@@ -30,7 +30,7 @@ fn archive_evicts_oldest_message_only_beyond_each_limit() {
     ] {
         let mut archive = Archive::new(limits);
         for (topic, sequence) in topics.into_iter().zip(1..) {
-            archive.keep(&Arc::new(stored(topic, sequence, 72)), false, true);
+            archive.insert(&Arc::new(stored(topic, sequence, 72)), false, true);
         }
         assert_eq!((sequences(&archive), archive.len()), (vec![2, 3], 2 * LEN), "{limits:?}");
     }
@@ -42,7 +42,7 @@ fn archive_distinguishes_values_deletions_and_kept_messages() {
     for (len, retain, has_messages) in [(1, true, true), (0, true, false), (1, false, true)] {
         let mut archive = Archive::new(ArchiveLimits::default());
         let message = StoredMessage { version: Some(Box::new(version)), ..stored("a", 1, len) };
-        archive.keep(&Arc::new(message), retain, !retain);
+        archive.insert(&Arc::new(message), retain, !retain);
         assert_eq!((archive.has_retained(), archive.has_messages(&topic)), (retain, has_messages));
         assert_eq!(archive.version(&topic), retain.then_some(version));
     }

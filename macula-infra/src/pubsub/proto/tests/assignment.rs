@@ -43,7 +43,7 @@ fn jobs_beyond_window_wait_for_further_member_or_stop_of_publisher() {
     assert_eq!(node.take_sequences(peer(1)), [1, 2]);
     set_members(&mut node, InterestState::Open, 2);
     assert_eq!(node.take_sequences(peer(1)), [3, 4]);
-    node.tell(Input::Leave);
+    node.input(Input::Leave);
     assert_eq!(node.take_sequences(peer(1)), [5, 6]);
 }
 
@@ -51,7 +51,7 @@ fn jobs_beyond_window_wait_for_further_member_or_stop_of_publisher() {
 fn jobs_skip_paused_and_disconnected_members() {
     let mut node = with_members(3);
     node.pause(peer(1), WORKERS);
-    node.tell(Input::Disconnected { node: peer(2) });
+    node.input(Input::Disconnected { node: peer(2) });
     node.publish(2, PublishOptions::at_least_once());
     assert_eq!(node.take_sequences(peer(3)), [1, 2]);
 }
@@ -61,7 +61,7 @@ fn jobs_skip_local_member_only_during_drain() {
     for (is_draining, local) in [(false, 2), (true, 0)] {
         let mut node = with_members(1);
         node.subscribe_to_feed(WORKERS, 9);
-        node.tell(Input::Draining { is_draining });
+        node.input(Input::Draining { is_draining });
         node.publish(4, PublishOptions::at_least_once());
         assert_eq!((node.events.len(), node.take_sequences(peer(1)).len()), (local, 2));
     }
@@ -101,7 +101,7 @@ fn job_becomes_dead_letter_after_seventeen_lost_members() {
     node.publish(1, PublishOptions::at_least_once());
     for _ in 0..17 {
         assert_eq!(node.others, []);
-        node.tell(Input::Gone { node: peer(1) });
+        node.input(Input::Gone { node: peer(1) });
         node.add_subscriber(peer(1), WORKERS, 9);
     }
     assert!(matches!(node.others[..], [Output::DeadLetter(_)]));
@@ -127,7 +127,7 @@ fn vacant_local_group_counts_only_for_at_least_once_messages() {
     let mut node = Scripted::new();
     node.subscribe_to_feed(WORKERS, 9);
     node.wait(ms(1));
-    node.tell(Input::Unsubscribe { id: SubId(1) });
+    node.input(Input::Unsubscribe { id: SubId(1) });
     node.wait(ms(9_999));
     let audience = node.audience.unwrap();
     assert_eq!([Qos::AtMostOnce, Qos::AtLeastOnce].map(|qos| audience.count_for(qos)), [0, 1]);

@@ -129,7 +129,7 @@ fn broadcast_drops_messages_forged_by_tree_member() {
     let promised = PublishOptions::at_least_once();
     assert!(audience.world.publish(PUBLISHER, "feed", promised));
     audience.world.run(ms(2_000));
-    audience.world.offences = Some(Vec::new());
+    audience.world.violations = Some(Vec::new());
     let forger = Address(3);
     let id = audience.world.sim.machine(forger).unwrap().broadcasts().memberships()[0];
     let forged = Bytes::from([2_u64.to_be_bytes().as_slice(), b"lies"].concat());
@@ -151,8 +151,8 @@ fn broadcast_drops_messages_forged_by_tree_member() {
     }
     audience.world.run(ms(100));
     assert!(victims.iter().all(|victim| numbers(&audience, *victim) == [1]));
-    let why = "forwarded a broadcast that its publisher has not signed";
-    assert_eq!(audience.world.offences, Some(vec![why; victims.len() * 4]));
+    let reason = "forwarded a broadcast that its publisher has not signed";
+    assert_eq!(audience.world.violations, Some(vec![reason; victims.len() * 4]));
     // The true one comes all the same.
     assert!(audience.world.publish(PUBLISHER, "feed", promised));
     audience.world.run(ms(5_000));

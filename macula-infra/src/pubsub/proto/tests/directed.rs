@@ -69,9 +69,9 @@ fn subscriptions_receive_only_matching_topics() {
 fn uncertainty(world: &mut World, address: Address, topic: &str) -> Option<SubscriberUncertainty> {
     let id = world.open(address, topic);
     world.run(ms(2_000));
-    world.sim.input(address, |_| Input::Seek { id });
+    world.sim.input(address, |_| Input::Search { id });
     world.run(ms(2_000));
-    world.records.borrow()[&address].doubts.get(&id).copied().flatten()
+    world.records.borrow()[&address].uncertainties.get(&id).copied().flatten()
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn subscriber_that_crashes_before_its_first_response_is_reported_as_dead() {
     world.run(ms(100));
     world.sim.input(ONE, |_| Input::Gone { node: two });
     world.run(ms(3_000));
-    let uncertainty = world.records.borrow()[&ONE].doubts.get(&id).copied();
+    let uncertainty = world.records.borrow()[&ONE].uncertainties.get(&id).copied();
     assert_eq!(uncertainty, Some(Some(SubscriberUncertainty::Dead { node: two })));
 }
 
@@ -198,8 +198,12 @@ fn subscriber_receives_messages_after_publisher_raises_incarnation() {
     world.run(ms(1_000));
     assert!(world.publish(ONE, "a", PublishOptions::default()));
     world.run(ms(100));
-    let lives: Vec<u64> = world.seen(TWO, subscription).iter().map(|seen| seen.life).collect();
-    assert!(lives.len() == 2 && lives[0] < 1_000 && lives[1] == 1_000, "{lives:?}");
+    let incarnations: Vec<u64> =
+        world.seen(TWO, subscription).iter().map(|seen| seen.life).collect();
+    assert!(
+        incarnations.len() == 2 && incarnations[0] < 1_000 && incarnations[1] == 1_000,
+        "{incarnations:?}"
+    );
 }
 
 #[test]

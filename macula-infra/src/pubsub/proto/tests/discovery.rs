@@ -12,7 +12,7 @@ use crate::pubsub::message::{PublishOptions, Replay, SubscriberUncertainty};
 /// Returns a node that has just opened the feed, with this result of each lookup.
 fn searching(directory: Option<Vec<NodeId>>) -> Scripted {
     let mut node = Scripted::new();
-    node.tell(Input::Close { id: FEED });
+    node.input(Input::Close { id: FEED });
     (node.directory, node.audience, node.lookups) = (directory, None, 0);
     node.open(FEED, "feed");
     node
@@ -95,19 +95,19 @@ fn open_session_requests_prefix_of_new_topic_until_it_closes() {
     node.open(TopicId(2), "other");
     node.receive(peer(1), new_prefix("other"));
     assert_eq!(node.take_sent(peer(1)), [ask(&["other"])]);
-    node.tell(Input::Close { id: TopicId(2) });
+    node.input(Input::Close { id: TopicId(2) });
     node.wait_silently(peer(1), 5_000);
 }
 
 #[test]
 fn crashed_subscriber_makes_audience_uncertain_for_five_minutes() {
     let mut node = Scripted::with_subscriber(None, 9);
-    node.tell(Input::Gone { node: peer(1) });
+    node.input(Input::Gone { node: peer(1) });
     for (after, uncertainty) in
         [(299_999, Some(SubscriberUncertainty::Dead { node: peer(1) })), (1, None)]
     {
         node.wait(ms(after));
-        node.tell(Input::Seek { id: FEED });
+        node.input(Input::Search { id: FEED });
         assert_eq!(node.audience, audience(0, uncertainty));
     }
 }
@@ -115,17 +115,17 @@ fn crashed_subscriber_makes_audience_uncertain_for_five_minutes() {
 #[test]
 fn node_that_has_left_is_ignored_in_directory() {
     let mut node = Scripted::with_subscriber(None, 9);
-    node.tell(Input::Left { node: peer(1) });
-    node.tell(Input::Gone { node: peer(1) });
-    node.tell(Input::Found { prefix: "feed".into(), nodes: Some(vec![peer(1)]) });
+    node.input(Input::Left { node: peer(1) });
+    node.input(Input::Gone { node: peer(1) });
+    node.input(Input::Found { prefix: "feed".into(), nodes: Some(vec![peer(1)]) });
     assert_eq!((node.audience, node.state.sessions()), (audience(0, None), (0, 0)));
 }
 
 #[test]
 fn returned_subscriber_is_greeted_without_lookup() {
     let mut node = Scripted::with_subscriber(None, 9);
-    node.tell(Input::Gone { node: peer(1) });
-    node.tell(Input::Returned { node: peer(1) });
+    node.input(Input::Gone { node: peer(1) });
+    node.input(Input::Returned { node: peer(1) });
     assert_eq!(node.take_sent(peer(1)), [hello(true)]);
 }
 
@@ -133,7 +133,7 @@ fn returned_subscriber_is_greeted_without_lookup() {
 fn crashed_node_is_forgotten_after_one_hour() {
     let mut node = Scripted::with_subscriber(None, 9);
     node.hello(peer(1), FIRST);
-    node.tell(Input::Gone { node: peer(1) });
+    node.input(Input::Gone { node: peer(1) });
     node.wait(ms(3_599_999));
     assert_ne!(node.state.peer_entries(), 0);
     node.wait(ms(1));
@@ -157,7 +157,7 @@ fn new_connection_gets_prefixes_unless_node_has_session() {
     node.subscribe_to_feed(None, 9);
     node.add_publisher(peer(2));
     for (to, sent) in [(peer(1), vec![new_prefix("feed")]), (peer(2), Vec::new())] {
-        node.tell(Input::Connected { node: to });
+        node.input(Input::Connected { node: to });
         assert_eq!(node.take_sent(to), sent);
     }
 }
@@ -166,9 +166,9 @@ fn new_connection_gets_prefixes_unless_node_has_session() {
 fn new_prefix_is_announced_until_last_connection_ends() {
     let mut node = Scripted::new();
     node.add_publisher(peer(1));
-    (0..2).for_each(|_| node.tell(Input::Connected { node: peer(1) }));
+    (0..2).for_each(|_| node.input(Input::Connected { node: peer(1) }));
     for (id, prefix) in [(1, "a"), (2, "b")] {
-        node.tell(Input::Disconnected { node: peer(1) });
+        node.input(Input::Disconnected { node: peer(1) });
         node.subscribe(id, interest(prefix, None), 9, Replay::default());
     }
     assert_eq!(node.take_sent(peer(1)), [new_prefix("a")]);

@@ -36,7 +36,7 @@ fn messages_of_one_input_keep_their_topics() {
     node.subscribe(1, interest("*", None), 9, Replay::default());
     let weight = Weight { messages: 1, cost: 1 };
     let queued = |topic| QueuedMessage { topic, request: <_>::default(), more: Vec::new(), weight };
-    node.tell(Input::Publish { messages: [FEED, TopicId(2)].map(queued).into() });
+    node.input(Input::Publish { messages: [FEED, TopicId(2)].map(queued).into() });
     let [Event::Message(first), Event::Message(second)] = &node.events[..] else {
         panic!("{:?}", node.events)
     };

@@ -20,7 +20,7 @@ fn ticket(index: u64) -> Ticket {
 fn finish_first(node: &mut Scripted) {
     let queue = ReceiptQueue::default();
     queue.push(ReaderReceipt { sub: SubId(1), ticket: ticket(0), count: 1, failure: None }, || ());
-    node.tell(Input::Receipts { queue });
+    node.input(Input::Receipts { queue });
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn drain_waits_only_for_earlier_messages() {
     let mut node = Scripted::new();
     node.subscribe_to_feed(None, 9);
     node.publish(1, PublishOptions::at_least_once());
-    node.tell(DRAIN);
+    node.input(DRAIN);
     node.publish(1, PublishOptions::at_least_once());
     node.wait(ms(5_000));
     assert!(node.state.holds_drain());
@@ -58,7 +58,7 @@ fn drain_waits_at_most_one_second_for_confirmation_of_receipts() {
         node.subscribe_to_feed(None, 9);
         node.add_publisher(peer(1));
         node.batch(peer(1), vec![routed("feed", 1, DeliveryTarget::PLAIN)]);
-        node.tell(DRAIN);
+        node.input(DRAIN);
         finish_first(&mut node);
         node.wait(ms(999));
         assert!(node.state.holds_drain());
@@ -78,7 +78,7 @@ fn drain_recalls_queued_jobs_of_local_and_remote_publishers() {
     node.publish(1, PublishOptions::at_least_once());
     node.add_publisher(peer(1));
     node.batch(peer(1), vec![routed("feed", 1, for_workers())]);
-    node.tell(DRAIN);
+    node.input(DRAIN);
     assert_eq!(
         node.others,
         [Output::Recall { from: SubId(1), tickets: vec![ticket(0), ticket(1)] }]
@@ -91,7 +91,7 @@ fn draining_node_refuses_jobs_and_takes_other_messages() {
     node.subscribe_to_feed(WORKERS, 9);
     node.subscribe(2, interest("feed", None), 9, Replay::default());
     node.add_publisher(peer(1));
-    node.tell(DRAIN);
+    node.input(DRAIN);
     node.batch(
         peer(1),
         vec![routed("feed", 1, for_workers()), routed("feed", 2, DeliveryTarget::PLAIN)],
@@ -104,12 +104,12 @@ fn stop_waits_for_delivery_only_while_session_is_open() {
     for is_reported in [true, false] {
         let mut node = Scripted::with_subscriber(None, 9);
         node.publish(1, PublishOptions::at_least_once());
-        node.tell(Input::Leave);
+        node.input(Input::Leave);
         assert!(!node.state.has_handed_over());
         if is_reported {
             node.reported(peer(1), flow_report(1, 1));
         } else {
-            node.tell(Input::Disconnected { node: peer(1) });
+            node.input(Input::Disconnected { node: peer(1) });
         }
         assert!(node.state.has_handed_over());
     }

@@ -106,7 +106,7 @@ fn progress_without_mark_counts_skipped_messages_by_age_of_subscription() {
     let (start, mut progress) = (TokioClock.now(), TopicProgress::default());
     for at in [start, start + ms(10_000)] {
         progress.skipped.increment();
-        progress.sought(at);
+        progress.on_search(at);
     }
     for (age, missed) in
         [(3_999, None), (4_000, Some((0, 0))), (9_999, Some((0, 0))), (10_000, Some((0, 2)))]

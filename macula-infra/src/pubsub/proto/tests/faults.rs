@@ -21,7 +21,7 @@ const PATTERNS: [&str; 3] = ["**", "a.**", "*.e.f"];
 /// Nodes whose actors are killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kills {
-    Nobody,
+    None,
     Subscribers,
     Anybody,
 }
@@ -85,9 +85,9 @@ fn simulate(seed: u64, scenario: Scenario) -> Outcome {
         for publisher in PUBLISHERS {
             for _ in 0..entropy.gen_range(40) {
                 let topic = TOPICS[usize::try_from(entropy.gen_range(4)).unwrap()];
-                let is_promised = entropy.gen_bool(0.5);
+                let is_at_least_once = entropy.gen_bool(0.5);
                 let options = PublishOptions {
-                    qos: if is_promised { Qos::AtLeastOnce } else { Qos::AtMostOnce },
+                    qos: if is_at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce },
                     priority: Priority::ALL[usize::try_from(entropy.gen_range(4)).unwrap()],
                     expiry: entropy.gen_bool(0.1).then_some(ms(30)),
                     ..PublishOptions::default()
@@ -110,7 +110,7 @@ fn simulate(seed: u64, scenario: Scenario) -> Outcome {
             let (one, other) = (pick(&mut entropy, &PUBLISHERS), pick(&mut entropy, &SUBSCRIBERS));
             world.reconnect(one, other);
         }
-        if scenario.kills != Kills::Nobody && entropy.gen_bool(0.02) {
+        if scenario.kills != Kills::None && entropy.gen_bool(0.02) {
             let all = [PUBLISHERS.as_slice(), &SUBSCRIBERS].concat();
             let is_spared = scenario.kills == Kills::Subscribers;
             let victim = pick(&mut entropy, if is_spared { &SUBSCRIBERS } else { &all });
@@ -156,8 +156,8 @@ fn check(outcome: &Outcome, scenario: Scenario) -> Result<(), String> {
     if let Some(message) = duplicates.iter().find(|message| message.qos == Qos::AtMostOnce) {
         return Err(format!("{message:?} was sent again, and is not promised"));
     }
-    let nobody = scenario.kills == Kills::Nobody;
-    if let (true, Some(message)) = (nobody, duplicates.first()) {
+    let has_no_kills = scenario.kills == Kills::None;
+    if let (true, Some(message)) = (has_no_kills, duplicates.first()) {
         return Err(format!("{message:?} was sent again, and nobody was killed"));
     }
     for (address, messages) in &seen {
@@ -194,11 +194,11 @@ fn check(outcome: &Outcome, scenario: Scenario) -> Result<(), String> {
         if got < report.delivered || got > report.delivered + unknown {
             return Err(format!("{publisher:?}: {got} were got, and counted are {report:?}"));
         }
-        if nobody && (unknown > 0 || got != report.delivered) {
+        if has_no_kills && (unknown > 0 || got != report.delivered) {
             return Err(format!("{publisher:?}: nobody was killed, and {report:?}"));
         }
         let of = published.iter().filter(|((by, _), _)| *by == publisher);
-        if nobody && of.map(|(_, count)| count).sum::<u64>() < 1_000 {
+        if has_no_kills && of.map(|(_, count)| count).sum::<u64>() < 1_000 {
             return Err(format!("{publisher:?} has published only {published:?}"));
         }
     }
@@ -218,7 +218,7 @@ fn check_gaps(Outcome { world, published }: &Outcome, scenario: Scenario) -> Res
         let all = published.iter().filter(|((_, topic), _)| is_for(topic));
         let all: u64 = all.map(|(_, count)| count).sum();
         let got = u64::try_from(sub.seen.len()).unwrap();
-        let is_exact = scenario.kills == Kills::Nobody && got + sub.gaps != all;
+        let is_exact = scenario.kills == Kills::None && got + sub.gaps != all;
         if is_exact || got + sub.gaps < all {
             let missed = &sub.missed;
             return Err(format!("{address:?} has got {got} of {all}, and was told of {missed:?}"));
@@ -229,13 +229,13 @@ fn check_gaps(Outcome { world, published }: &Outcome, scenario: Scenario) -> Res
 
 fn run(seed: u64, scenario: Scenario) -> Result<(), String> {
     let outcome = simulate(seed, scenario);
-    check(&outcome, scenario).map_err(|why| format!("seed {seed}: {why}"))
+    check(&outcome, scenario).map_err(|reason| format!("seed {seed}: {reason}"))
 }
 
 #[test]
 fn messages_are_delivered_once_over_unstable_connections() {
     for seed in macula_core::sim::seeds(4) {
-        run(seed, Scenario { kills: Kills::Nobody, bug: None }).unwrap();
+        run(seed, Scenario { kills: Kills::None, bug: None }).unwrap();
     }
 }
 
@@ -265,12 +265,12 @@ fn simulation_detects_resend_of_possibly_delivered_message() {
 
 #[test]
 fn simulation_detects_missing_resend() {
-    assert!(is_found(PubSubDefect::NeverSendsAgain, Kills::Nobody));
+    assert!(is_found(PubSubDefect::NeverSendsAgain, Kills::None));
 }
 
 #[test]
 fn simulation_detects_uncounted_drop() {
-    assert!(is_found(PubSubDefect::ForgetsTheSlow, Kills::Nobody));
+    assert!(is_found(PubSubDefect::ForgetsTheSlow, Kills::None));
 }
 
 #[test]

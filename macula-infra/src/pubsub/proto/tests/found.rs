@@ -28,20 +28,20 @@ const PREFIX: &str = "feed";
 const TTL: Duration = Duration::from_secs(300);
 
 /// Purpose of a DHT command.
-enum Why {
+enum CommandPurpose {
     /// A subscriber looks how many there are.
     Count(Address, Arc<str>),
     /// The publisher looks for subscribers.
     Find(Arc<str>),
     /// A subscriber is announced.
-    Said,
+    Announce,
 }
 
 struct Town {
     mesh: Mesh,
     shards: BTreeMap<Address, (PrefixShards, u8)>,
     topics: TopicTable,
-    commands: BTreeMap<CommandId, Why>,
+    commands: BTreeMap<CommandId, CommandPurpose>,
     found: BTreeSet<NodeId>,
     /// Number of lookups that the publisher has made since it started searching.
     searches: usize,
@@ -79,7 +79,7 @@ impl Town {
         };
         let command = Command::Provide { provider, ttl: TTL, quorum: Quorum::Majority };
         let id = self.mesh.command(at, command);
-        self.commands.insert(id, Why::Said);
+        self.commands.insert(id, CommandPurpose::Announce);
     }
 
     /// All come within a second.
@@ -88,21 +88,21 @@ impl Town {
         for address in self.shards.keys().copied().collect::<Vec<_>>() {
             self.provide(address, 0);
             let (shards, _) = self.shards.get_mut(&address).unwrap();
-            shards.announced(now, PREFIX.into(), Some(0));
+            shards.on_announced(now, PREFIX.into(), Some(0));
         }
     }
 
-    fn find(&mut self, at: Address, key_of: &Arc<str>, max: usize, why: Why) {
+    fn find(&mut self, at: Address, key_of: &Arc<str>, max: usize, purpose: CommandPurpose) {
         let id = self.mesh.command(at, Command::Find { key: key(key_of), max });
-        self.commands.insert(id, why);
+        self.commands.insert(id, purpose);
     }
 
     /// The publisher looks, as it does twice in a minute.
-    fn seek(&mut self) {
+    fn search(&mut self) {
         let now = self.now();
-        for at in self.topics.seek(TopicId(1), now) {
+        for at in self.topics.search(TopicId(1), now) {
             self.searches += 1;
-            self.find(Address(0), &at, 1_024, Why::Find(Arc::clone(&at)));
+            self.find(Address(0), &at, 1_024, CommandPurpose::Find(Arc::clone(&at)));
         }
     }
 
@@ -118,11 +118,16 @@ impl Town {
                 }
             }
             for (address, at) in due {
-                self.find(address, &at, CROWDED_AT, Why::Count(address, Arc::clone(&at)));
+                self.find(
+                    address,
+                    &at,
+                    CROWDED_AT,
+                    CommandPurpose::Count(address, Arc::clone(&at)),
+                );
             }
             let done = std::mem::take(&mut self.mesh.done);
             for (id, answers) in done {
-                let Some(why) = self.commands.remove(&id) else { continue };
+                let Some(purpose) = self.commands.remove(&id) else { continue };
                 let nodes =
                     answers.into_iter().next().and_then(Result::ok).map(|answer| match answer {
                         DhtQueryResult::Providers(found) => {
@@ -130,20 +135,25 @@ impl Town {
                         }
                         _ => Vec::new(),
                     });
-                self.done(now, why, nodes);
+                self.done(now, purpose, nodes);
             }
         }
     }
 
-    fn done(&mut self, now: Instant, why: Why, nodes: Option<Vec<NodeId>>) {
+    fn done(&mut self, now: Instant, purpose: CommandPurpose, nodes: Option<Vec<NodeId>>) {
         let count = nodes.as_ref().map(Vec::len);
-        match why {
-            Why::Said => {}
-            Why::Count(address, at) => {
+        match purpose {
+            CommandPurpose::Announce => {}
+            CommandPurpose::Count(address, at) => {
                 let (shards, depth) = self.shards.get_mut(&address).unwrap();
-                match shards.found(now, &at, count) {
+                match shards.on_found(now, &at, count) {
                     Some(Output::Find { prefix: at, max }) => {
-                        self.find(address, &at, max, Why::Count(address, Arc::clone(&at)));
+                        self.find(
+                            address,
+                            &at,
+                            max,
+                            CommandPurpose::Count(address, Arc::clone(&at)),
+                        );
                     }
                     Some(Output::Announce { depth: to, .. }) => {
                         let before = std::mem::replace(depth, to);
@@ -154,11 +164,11 @@ impl Town {
                     _ => {}
                 }
             }
-            Why::Find(at) => {
+            CommandPurpose::Find(at) => {
                 self.found.extend(nodes.unwrap_or_default());
-                for at in self.topics.found(now, &at, count) {
+                for at in self.topics.on_found(now, &at, count) {
                     self.searches += 1;
-                    self.find(Address(0), &at, 1_024, Why::Find(Arc::clone(&at)));
+                    self.find(Address(0), &at, 1_024, CommandPurpose::Find(Arc::clone(&at)));
                 }
             }
         }
@@ -173,7 +183,7 @@ fn publisher_finds_all_subscribers_of_popular_topic() {
     let all = usize::try_from(subscribers).unwrap();
     let mut rounds = 0;
     while town.found.len() < all && rounds < 20 {
-        town.seek();
+        town.search();
         town.run(Duration::from_secs(30));
         rounds += 1;
         println!("{}: {} of {all} found in {} searches", rounds, town.found.len(), town.searches);
@@ -182,7 +192,7 @@ fn publisher_finds_all_subscribers_of_popular_topic() {
     // Once all know that they are many, one look finds nearly all.
     town.run(Duration::from_secs(60));
     (town.found, town.searches) = (BTreeSet::new(), 0);
-    town.seek();
+    town.search();
     town.run(Duration::from_secs(30));
     let (found, searches) = (town.found.len(), town.searches);
     println!("one look finds {found} of {all} in {searches} searches");

@@ -199,7 +199,7 @@ fn publisher_of_earlier_release_gets_outcome_of_job_when_member_is_done() {
     let target = DeliveryTarget { groups: vec!["workers".into()], ..DeliveryTarget::default() };
     (0..2).for_each(|_| sending.push(QueuedDelivery::new(Arc::clone(&stored), target.clone())));
     let window = Window { messages: 10, bytes: 10_000 };
-    receiving.take(sending.batch(now, (window, 10), &mut Vec::new()).unwrap(), window);
+    receiving.take(sending.batch(now, window, 10, &mut Vec::new()).unwrap(), window);
     for ticket in [Ticket(1), Ticket(2)] {
         receiving.next().unwrap();
         receiving.complete_job(ticket);

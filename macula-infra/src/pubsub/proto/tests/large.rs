@@ -159,7 +159,7 @@ fn partitioned_member_gets_all_at_least_once_messages_afterwards() {
 #[test]
 fn node_at_broadcast_limit_receives_messages_directly() {
     let mut audience = audience(6, Faults::NONE);
-    let stranger = Address(100);
+    let outsider = Address(100);
     for number in 0..u64::try_from(TREES_MAX).unwrap() {
         let invite = TreeInvite {
             number: number * 8,
@@ -170,9 +170,9 @@ fn node_at_broadcast_limit_receives_messages_directly() {
             contacts: Vec::new(),
             is_forbidden: false,
         };
-        audience.world.receive(ONE, stranger, SessionMessage::TreeInvite(invite));
+        audience.world.receive(ONE, outsider, SessionMessage::TreeInvite(invite));
     }
-    audience.world.sim.crash(stranger);
+    audience.world.sim.crash(outsider);
     for options in [promised(), PublishOptions::default()] {
         for _ in 0..20 {
             assert!(audience.world.publish(PUBLISHER, "feed", options));
@@ -187,8 +187,8 @@ fn node_at_broadcast_limit_receives_messages_directly() {
         assert_eq!(numbers(&audience, *address), (1..=40).collect::<Vec<_>>(), "{address:?}");
     }
     // Leaving a tree frees capacity, but direct delivery lasts until the topic is closed.
-    let tree = TreeId { publisher: node(stranger), number: 0 };
-    audience.world.receive(ONE, stranger, SessionMessage::TreeLeave { tree });
+    let tree = TreeId { publisher: node(outsider), number: 0 };
+    audience.world.receive(ONE, outsider, SessionMessage::TreeLeave { tree });
     let sent = audience.world.sim.take_seen();
     assert!(!sent.iter().any(|seen| matches!(seen.what, Output::Misbehaved { .. })));
 }

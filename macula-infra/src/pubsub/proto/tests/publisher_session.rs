@@ -20,9 +20,9 @@ fn publisher(group: Option<&str>, credit: u32, messages: u32) -> Scripted {
 #[test]
 fn publisher_ends_messages_and_stays_silent_after_refusal() {
     let mut node = publisher(None, 1, 3);
-    node.tell(Input::Disconnected { node: peer(1) });
+    node.input(Input::Disconnected { node: peer(1) });
     assert_eq!(node.take_sequences(peer(1)), [1]);
-    node.receive(peer(1), SessionMessage::Refused { why: "another realm".to_owned() });
+    node.receive(peer(1), SessionMessage::Refused { reason: "another realm".to_owned() });
     assert_eq!(node.report.dropped, [(DropReason::NodeLost, 1), (DropReason::Forbidden, 2)].into());
     assert_eq!(node.audience.unwrap().count, 0);
     node.wait(ms(120_000));
@@ -45,7 +45,7 @@ fn publisher_rejects_report_of_messages_that_were_not_sent() {
     for (received, done) in [(3, 2), (1, 2)] {
         let mut node = publisher(None, 9, 2);
         node.reported(peer(1), flow_report(received, done));
-        assert_eq!(node.offences, [(peer(1), "reported messages that were not sent")]);
+        assert_eq!(node.violations, [(peer(1), "reported messages that were not sent")]);
         assert_eq!(node.report.pending(), 2);
     }
 }
@@ -62,7 +62,7 @@ fn publisher_resends_only_missing_end_of_run() {
 fn publisher_holds_messages_until_next_welcome_after_failed_send() {
     let mut node = publisher(None, 9, 1);
     let (to, session) = (peer(1), node.sessions[&peer(1)]);
-    node.tell(Input::Unsent { to, session, kind: UnsentMessage::Publisher });
+    node.input(Input::Unsent { to, session, kind: UnsentMessage::Publisher });
     node.publish(1, PublishOptions::at_least_once());
     assert_eq!(node.take_sequences(to), [1]);
     node.wait(ms(100));
@@ -100,7 +100,7 @@ fn closed_topic_drops_job_that_waits_for_retry() {
     let mut node = publisher(Some("workers"), 9, 1);
     node.fail(0, DeliveryFailure::Failed(5));
     assert_eq!(node.report.pending(), 1);
-    node.tell(Input::Close { id: FEED });
+    node.input(Input::Close { id: FEED });
     node.assert_dropped(DropReason::Unsubscribed, 1);
 }
 
@@ -110,7 +110,7 @@ fn closed_topic_drops_parked_and_later_messages() {
     node.add_subscriber(peer(1), None, 0);
     node.publish_long(5, 40_000, PublishOptions::at_least_once());
     assert_eq!(node.freed, 2, "the queue of the session exceeds its bytes");
-    node.tell(Input::Close { id: FEED });
+    node.input(Input::Close { id: FEED });
     node.assert_dropped(DropReason::SlowSubscriber, 3);
     node.publish(4, PublishOptions::at_least_once());
     assert_eq!((node.report.dropped[&DropReason::Unsubscribed], node.freed), (4, 9));
@@ -120,9 +120,9 @@ fn closed_topic_drops_parked_and_later_messages() {
 fn closed_topic_forgets_messages_that_absent_subscriber_missed() {
     for closes in [false, true] {
         let mut node = publisher(None, 9, 1);
-        node.tell(Input::Gone { node: peer(1) });
+        node.input(Input::Gone { node: peer(1) });
         if closes {
-            node.tell(Input::Close { id: FEED });
+            node.input(Input::Close { id: FEED });
             node.open(FEED, "feed");
         }
         node.add_subscriber(peer(1), None, 0);
@@ -146,9 +146,9 @@ fn open_topic_keeps_its_name_and_id() {
 #[test]
 fn publisher_names_dead_node_that_directory_still_lists() {
     let mut node = Scripted::new();
-    node.tell(Input::Gone { node: peer(1) });
-    node.tell(Input::Found { prefix: "feed".into(), nodes: Some(vec![peer(1)]) });
-    node.tell(Input::Seek { id: FEED });
+    node.input(Input::Gone { node: peer(1) });
+    node.input(Input::Found { prefix: "feed".into(), nodes: Some(vec![peer(1)]) });
+    node.input(Input::Search { id: FEED });
     assert_eq!(
         node.audience.unwrap().uncertainty,
         Some(SubscriberUncertainty::Dead { node: peer(1) })
@@ -162,7 +162,7 @@ fn publisher_limits_vacant_groups() {
         InterestEntry::new(interest("jobs", Some(&number.to_string())), InterestState::Open)
     };
     node.interests(peer(1), 2, (0..4_100).map(entry).collect());
-    node.tell(Input::Gone { node: peer(1) });
+    node.input(Input::Gone { node: peer(1) });
     node.open(TopicId(2), "jobs");
     assert_eq!(node.audience.unwrap().vacant, 4_096);
 }
@@ -195,7 +195,7 @@ fn at_least_once_message_waits_for_slowest_local_subscription() {
     node.subscribe(2, interest("feed", None), 9, Replay::default());
     node.publish(2, PublishOptions::at_least_once());
     assert_eq!(node.delivered(), [1, 1].map(Ok));
-    node.tell(Input::Consumed {
+    node.input(Input::Consumed {
         id: SubId(1),
         freed: SubscriberCapacity { messages: 1, bytes: 5 },
     });

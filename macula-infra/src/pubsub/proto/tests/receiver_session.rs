@@ -183,8 +183,8 @@ fn receiver_reports_changed_flows_once_and_all_flows_on_request() {
 #[test]
 fn receiver_follows_only_requested_prefixes() {
     let mut receiver = session();
-    receiver.ask(&"a".into());
-    assert!(receiver.is_asked("a") && !receiver.is_asked("b"));
+    receiver.add_requested(&"a".into());
+    assert!(receiver.is_requested("a") && !receiver.is_requested("b"));
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn receiver_sends_ended_interests_last() {
     let mut receiver = session();
     let entries = [("b", Open), ("a", Gone)]
         .map(|(pattern, state)| InterestEntry::new(interest(pattern, None), state));
-    entries.iter().for_each(|entry| receiver.changed(&entry.key(), entry.state));
+    entries.iter().for_each(|entry| receiver.record_change(&entry.key(), entry.state));
     assert!(receiver.has_more());
     assert_eq!(updates(&mut receiver), [entries]);
     assert!(!receiver.has_more());
@@ -202,9 +202,9 @@ fn receiver_sends_ended_interests_last() {
 fn receiver_sends_only_last_state_of_interest_after_backlog() {
     let (mut receiver, key) = (session(), interest("a", None));
     (0..16).for_each(|sub| receiver.queue_replay(replay(sub)));
-    receiver.changed(&key, Paused);
+    receiver.record_change(&key, Paused);
     assert!(updates(&mut receiver).is_empty());
-    receiver.changed(&key, Open);
+    receiver.record_change(&key, Open);
     assert_eq!(updates(&mut receiver), [[InterestEntry::new(key, Open)]]);
 }
 

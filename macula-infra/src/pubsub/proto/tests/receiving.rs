@@ -55,7 +55,7 @@ fn unsent_report_is_repeated_only_in_its_session() {
     for (session, positions) in [(SessionId(1), vec![(1, 1)]), (SessionId(7), Vec::new())] {
         let mut node = receiving(9, 1);
         node.take_sent(peer(1));
-        node.tell(Input::Unsent { to: peer(1), session, kind: UnsentMessage::Subscriber });
+        node.input(Input::Unsent { to: peer(1), session, kind: UnsentMessage::Subscriber });
         node.wait_silently(peer(1), 50);
         assert_eq!(take_positions(&mut node), positions);
     }
@@ -140,7 +140,7 @@ fn new_session_causes_gap_for_each_topic_only_after_restart_of_publisher() {
 fn stop_of_publisher_causes_gap_only_if_subscription_is_behind() {
     for (messages, reasons) in [(2, Vec::new()), (3, vec![GapReason::SlowSubscriber])] {
         let mut node = receiving(4, messages);
-        node.tell(Input::Left { node: peer(1) });
+        node.input(Input::Left { node: peer(1) });
         node.hello(peer(1), SECOND);
         assert_eq!(gap_reasons(&node), reasons);
     }

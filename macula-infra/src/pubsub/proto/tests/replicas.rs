@@ -44,7 +44,7 @@ fn replica(peers: u32) -> Scripted {
     let mut node = Scripted::new();
     retain(&mut node);
     for other in (1..=peers).map(peer) {
-        node.tell(Input::Connected { node: other });
+        node.input(Input::Connected { node: other });
         assert_eq!(node.take_sent(other), [announce(at(5))]);
     }
     node
@@ -108,7 +108,7 @@ fn draining_replica_offers_value_to_two_other_nodes_each_time() {
     let mut node = replica(6);
     let mut peers: Vec<_> = (1..=6).map(peer).collect();
     peers.sort();
-    node.tell(Input::Draining { is_draining: true });
+    node.input(Input::Draining { is_draining: true });
     for pair in peers.chunks(2) {
         for other in &peers {
             let offer = pair.contains(other).then(|| have("feed", at(5), true));
@@ -122,7 +122,7 @@ fn draining_replica_offers_value_to_two_other_nodes_each_time() {
 fn draining_replica_waits_until_staying_node_has_its_version() {
     for (version, is_offer, holds) in [(4, false, true), (5, true, true), (5, false, false)] {
         let mut node = replica(1);
-        node.tell(Input::Draining { is_draining: true });
+        node.input(Input::Draining { is_draining: true });
         node.receive(peer(1), have("feed", at(version), is_offer));
         assert_eq!(node.state.holds_drain(), holds, "version {version}, offer: {is_offer}");
     }

@@ -79,9 +79,9 @@ pub(super) fn for_workers() -> DeliveryTarget {
 }
 
 /// Returns the gap notice for consecutive messages of the feed.
-pub(super) fn missing(from: u64, to: u64, why: GapReason) -> FlowEntry {
+pub(super) fn missing(from: u64, to: u64, reason: GapReason) -> FlowEntry {
     let (topic, count) = ("feed".parse().unwrap(), to - from + 1);
-    FlowEntry::Missing(MissingMessages { topic, from, to, count, why })
+    FlowEntry::Missing(MissingMessages { topic, from, to, count, reason })
 }
 
 pub(super) fn hello(is_new: bool) -> SessionMessage {
@@ -89,7 +89,7 @@ pub(super) fn hello(is_new: bool) -> SessionMessage {
 }
 
 pub(super) fn ask(prefixes: &[&str]) -> SessionMessage {
-    SessionMessage::Ask { prefixes: prefixes.iter().copied().map(Arc::from).collect() }
+    SessionMessage::InterestRequest { prefixes: prefixes.iter().copied().map(Arc::from).collect() }
 }
 
 pub(in crate::pubsub::proto) fn stored(topic: &str, sequence: u64, len: usize) -> StoredMessage {
@@ -121,7 +121,7 @@ pub(super) struct Scripted {
     pub(super) freed_cost: u32,
     pub(super) audience: Option<TopicAudience>,
     pub(super) events: Vec<Event>,
-    pub(super) offences: Vec<(NodeId, &'static str)>,
+    pub(super) violations: Vec<(NodeId, &'static str)>,
     pub(super) others: Vec<Output>,
 }
 
@@ -143,7 +143,7 @@ impl Scripted {
         };
         let archive = Arc::new(Mutex::new(Archive::new(config.kept)));
         let state = PubSubState::new(identity, archive, SeededRng::from_seed(1));
-        let (sessions, sent, report, freed, audience, events, offences, others) = <_>::default();
+        let (sessions, sent, report, freed, audience, events, violations, others) = <_>::default();
         let mut node = Self {
             state,
             now,
@@ -156,7 +156,7 @@ impl Scripted {
             freed_cost: 0,
             audience,
             events,
-            offences,
+            violations,
             others,
         };
         node.open(FEED, "feed");
@@ -171,7 +171,7 @@ impl Scripted {
     }
 
     pub(super) fn open(&mut self, id: TopicId, topic: &str) {
-        self.tell(Input::Open { id, topic: topic.parse().unwrap(), skipped: <_>::default() });
+        self.input(Input::Open { id, topic: topic.parse().unwrap(), skipped: <_>::default() });
     }
 
     /// Passes an input without running the timers that are due.
@@ -179,7 +179,7 @@ impl Scripted {
         self.state.handle(self.now, input);
     }
 
-    pub(super) fn tell(&mut self, input: Input) {
+    pub(super) fn input(&mut self, input: Input) {
         self.handle(input);
         self.wait(Duration::ZERO);
     }
@@ -228,14 +228,14 @@ impl Scripted {
             Output::Deliver { events, .. } => {
                 self.events.extend(events.into_iter().flat_map(EventRun::into_events));
             }
-            Output::Misbehaved { peer, why } => self.offences.push((peer, why)),
+            Output::Misbehaved { peer, reason } => self.violations.push((peer, reason)),
             other => self.others.push(other),
         }
     }
 
     pub(super) fn receive(&mut self, from: NodeId, message: SessionMessage) {
         let session = self.sessions.get(&from).copied().unwrap_or(SessionId(1));
-        self.tell(Input::Received { from, session, message, permit: None });
+        self.input(Input::Received { from, session, message, permit: None });
     }
 
     pub(super) fn hello(&mut self, from: NodeId, incarnation: PublisherIncarnation) {
@@ -300,7 +300,7 @@ impl Scripted {
     /// Reads one message of subscription 1.
     pub(super) fn consume(&mut self, bytes: usize) {
         let freed = SubscriberCapacity { messages: 1, bytes };
-        self.tell(Input::Consumed { id: SubId(1), freed });
+        self.input(Input::Consumed { id: SubId(1), freed });
     }
 
     pub(super) fn subscribe(
@@ -321,7 +321,7 @@ impl Scripted {
             replayed: BTreeMap::new(),
             gaps: Vec::new(),
         });
-        self.tell(Input::Subscribe { id: SubId(id), spec });
+        self.input(Input::Subscribe { id: SubId(id), spec });
     }
 
     /// Publishes short messages to the feed.
@@ -334,7 +334,7 @@ impl Scripted {
         let more = (1..count).map(|_| payload.clone()).collect();
         let request = PublishRequest { payload, options, ..<_>::default() };
         let weight = Weight { messages: count.into(), cost: count };
-        self.tell(Input::Publish {
+        self.input(Input::Publish {
             messages: vec![QueuedMessage { topic: FEED, request, more, weight }],
         });
     }

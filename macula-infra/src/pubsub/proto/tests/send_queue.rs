@@ -65,8 +65,9 @@ impl SendingFlow {
     }
 
     fn batch(&mut self) -> Option<Vec<FlowEntry>> {
-        let limits = (self.window, self.entries_max);
-        self.queue.batch(self.now, limits, &mut self.ended).map(|batch| batch.entries)
+        self.queue
+            .batch(self.now, self.window, self.entries_max, &mut self.ended)
+            .map(|batch| batch.entries)
     }
 
     /// Sends all that may be sent, and returns the sequence numbers of each batch.
@@ -82,7 +83,7 @@ impl SendingFlow {
     fn report(&mut self, report: &FlowReport) -> Vec<(u64, usize, Option<DeliveryFailure>)> {
         let mut ended = Vec::new();
         assert!(self.queue.report(report, &mut ended));
-        ended.iter().map(|(of, why)| (of.run.stored.sequence, of.run.count(), *why)).collect()
+        ended.iter().map(|(of, reason)| (of.run.stored.sequence, of.run.count(), *reason)).collect()
     }
 
     #[track_caller]

@@ -56,7 +56,7 @@ fn sender_accepts_run_as_far_as_queue_has_capacity() {
 fn sender_has_credit_only_while_open_and_within_window() {
     let (mut sender, window) = (session(), Window { messages: 1, ..UNLIMITED });
     assert!(sender.open(FIRST, window, &[]) && sender.has_credit(flow()));
-    sender.greet_again(sender.since);
+    sender.restart_handshake(sender.since);
     assert!(!sender.has_credit(flow()));
     sender.flow(flow()).unwrap().push(delivery(0, 1, 100));
     assert!(sender.open(FIRST, window, &[]) && !sender.has_credit(flow()));
@@ -112,11 +112,11 @@ fn sender_counts_one_member_of_group_unless_node_reports_otherwise() {
 #[test]
 fn sender_requests_prefix_until_answered_or_forgotten() {
     let (mut sender, prefixes) = (session(), ["a", "b"].map(Arc::<str>::from));
-    assert!(prefixes.iter().all(|prefix| sender.ask(prefix)));
+    assert!(prefixes.iter().all(|prefix| sender.request_prefix(prefix)));
     update(&mut sender, 1, &["a"], entry("a", Open));
     assert_eq!(sender.unanswered(), [&prefixes[1..]]);
     assert!(sender.is_settled(&prefixes[..1]) && !sender.is_settled(&prefixes));
-    sender.forget_answers();
+    sender.mark_unanswered();
     sender.forget("b");
     assert_eq!(sender.unanswered(), [&prefixes[..1]]);
     sender.state = SessionState::Refused;
@@ -126,7 +126,7 @@ fn sender_requests_prefix_until_answered_or_forgotten() {
 #[test]
 fn sender_stops_waiting_for_interests_after_second_unanswered_hello() {
     let (mut sender, prefixes) = (session(), [Arc::<str>::from("a")]);
-    sender.ask(&prefixes[0]);
+    sender.request_prefix(&prefixes[0]);
     assert_eq!((sender.back_off(), sender.is_settled(&prefixes)), (ms(100), false));
     assert_eq!((sender.back_off(), sender.is_settled(&prefixes)), (ms(200), true));
 }
@@ -150,12 +150,12 @@ fn sender_remembers_forbidden_patterns_until_restart() {
 
 #[test]
 fn sender_requests_interests_again_for_replay_of_unknown_pattern() {
-    for (known, asks_again) in [("a.*", false), ("a.**", false), ("a.*.b", true), ("a", true)] {
+    for (known, requests_again) in [("a.*", false), ("a.**", false), ("a.*.b", true), ("a", true)] {
         let mut sender = session();
-        sender.ask(&"a".into());
+        sender.request_prefix(&"a".into());
         update(&mut sender, 1, &["a"], entry(known, Open));
-        assert_eq!(sender.queue_replay(replay(1)), asks_again, "{known}");
-        assert_eq!(sender.next_replay().is_none(), asks_again, "{known}");
+        assert_eq!(sender.queue_replay(replay(1)), requests_again, "{known}");
+        assert_eq!(sender.next_replay().is_none(), requests_again, "{known}");
     }
 }
 

@@ -74,7 +74,11 @@ fn publisher_probes_half_a_second_after_first_unacknowledged_message() {
 #[test]
 fn publisher_ignores_failed_send_of_other_session() {
     let mut node = Scripted::with_subscriber(None, 9);
-    node.tell(Input::Unsent { to: peer(1), session: SessionId(7), kind: UnsentMessage::Publisher });
+    node.input(Input::Unsent {
+        to: peer(1),
+        session: SessionId(7),
+        kind: UnsentMessage::Publisher,
+    });
     node.publish(1, PublishOptions::default());
     assert_eq!(node.take_sequences(peer(1)), [1]);
 }
@@ -106,7 +110,7 @@ fn publisher_repeats_forbidden_patterns_only_after_lost_connection() {
     assert!(node.take_sent(peer(1)).contains(&refusal));
     node.welcome(peer(1), FIRST, 9);
     assert!(!node.take_sent(peer(1)).contains(&refusal));
-    node.tell(Input::Disconnected { node: peer(1) });
+    node.input(Input::Disconnected { node: peer(1) });
     node.welcome(peer(1), FIRST, 9);
     assert_eq!(node.take_sent(peer(1))[..2], [hello(false), refusal]);
 }
@@ -181,11 +185,11 @@ fn absent_subscriber_gets_gap_unless_it_has_left_or_restarted() {
         let mut node = Scripted::with_subscriber(None, 9);
         node.publish(1, PublishOptions::default());
         if has_left {
-            node.tell(Input::Left { node: peer(1) });
+            node.input(Input::Left { node: peer(1) });
         }
-        node.tell(Input::Gone { node: peer(1) });
+        node.input(Input::Gone { node: peer(1) });
         node.publish(2, PublishOptions::default());
-        node.tell(Input::Connected { node: peer(1) });
+        node.input(Input::Connected { node: peer(1) });
         assert_eq!(resubscribe(&mut node, incarnation, open("feed")), entries);
     }
 }
@@ -194,10 +198,10 @@ fn absent_subscriber_gets_gap_unless_it_has_left_or_restarted() {
 fn absent_subscriber_gets_gap_after_session_with_only_other_topics() {
     let mut node = Scripted::with_subscriber(None, 9);
     node.open(TopicId(2), "feed.other");
-    node.tell(Input::Gone { node: peer(1) });
+    node.input(Input::Gone { node: peer(1) });
     node.publish(2, PublishOptions::default());
     assert_eq!(resubscribe(&mut node, FIRST, open("feed.other")), []);
-    node.tell(Input::Gone { node: peer(1) });
+    node.input(Input::Gone { node: peer(1) });
     assert_eq!(resubscribe(&mut node, FIRST, open("feed")), [missing(1, 2, GapReason::OutOfReach)]);
 }
 

@@ -34,7 +34,7 @@ fn subscriber_rejects_batch_beyond_its_credit() {
     assert_eq!(node.events, []);
     node.batch(peer(1), entries().take(BATCH_ENTRIES_MAX + 1).collect());
     assert_eq!(node.events.len(), BATCH_ENTRIES_MAX + 1);
-    assert_eq!(node.offences, [(peer(1), "sent more than its credit")]);
+    assert_eq!(node.violations, [(peer(1), "sent more than its credit")]);
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn subscriber_at_session_limit_welcomes_publisher_after_bye_of_another() {
 #[test]
 fn node_limits_remembered_departures() {
     let mut node = Scripted::new();
-    many_nodes(4_100).for_each(|left| node.tell(Input::Left { node: left }));
+    many_nodes(4_100).for_each(|left| node.input(Input::Left { node: left }));
     assert_eq!(node.state.peer_entries(), 4_096);
 }
 
@@ -74,11 +74,11 @@ fn draining_member_passes_on_job_of_stopped_publisher_only_for_single_group() {
         node.subscribe(1, interest("feed", Some("a")), 9, Replay::default());
         node.hello(peer(1), FIRST);
         node.batch(peer(1), vec![routed("feed", 1, DeliveryTarget { groups, ..<_>::default() })]);
-        node.tell(Input::Draining { is_draining: true });
+        node.input(Input::Draining { is_draining: true });
         node.others.clear();
-        node.tell(Input::Left { node: peer(1) });
+        node.input(Input::Left { node: peer(1) });
         assert!(matches!(node.others[..], [Output::Recall { from: SubId(1), .. }]));
-        node.tell(Input::Unsubscribe { id: SubId(1) });
+        node.input(Input::Unsubscribe { id: SubId(1) });
         assert_eq!(
             node.others.iter().filter(|of| matches!(of, Output::Orphan(_))).count(),
             orphans
@@ -157,7 +157,7 @@ fn replica_compares_values_again_after_failed_send() {
         node.take_sent(peer(1)).len()
     };
     assert_eq!((responses(&mut node), responses(&mut node)), (1, 0));
-    node.tell(Input::Unsent {
+    node.input(Input::Unsent {
         to: peer(1),
         session: SessionId::NONE,
         kind: UnsentMessage::Retained,
@@ -168,8 +168,8 @@ fn replica_compares_values_again_after_failed_send() {
 #[test]
 fn drain_ends_after_five_seconds_when_no_peer_takes_retained_values() {
     let mut node = retaining(5);
-    node.tell(Input::Connected { node: peer(1) });
-    node.tell(Input::Draining { is_draining: true });
+    node.input(Input::Connected { node: peer(1) });
+    node.input(Input::Draining { is_draining: true });
     node.wait(ms(4_999));
     assert!(node.state.holds_drain());
     node.wait(ms(1));

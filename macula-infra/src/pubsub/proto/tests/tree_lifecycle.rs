@@ -63,7 +63,7 @@ fn broadcast_begins_after_direct_messages_have_arrived() {
 #[test]
 fn closed_topic_dismisses_members_and_frees_its_tree() {
     let (mut node, tree) = broadcasting(PublishOptions::at_least_once());
-    node.tell(Input::Close { id: FEED });
+    node.input(Input::Close { id: FEED });
     for member in [peer(1), peer(2)] {
         assert_eq!(node.take_sent(member).pop(), Some(SessionMessage::TreeLeave { tree }));
     }
@@ -76,7 +76,7 @@ fn closed_topic_dismisses_members_and_frees_its_tree() {
 #[test]
 fn broadcast_ignores_decline_of_node_that_is_no_member() {
     let (mut node, tree) = broadcasting(PublishOptions::at_least_once());
-    node.receive(peer(3), SessionMessage::TreeDecline { tree, why: TreeDecline::Forbidden });
+    node.receive(peer(3), SessionMessage::TreeDecline { tree, reason: TreeDecline::Forbidden });
     node.add_subscriber(peer(3), None, 9);
     assert!(node.state.broadcasts().get(FEED, flow()).unwrap().has_member(peer(3)));
 }
@@ -92,7 +92,7 @@ fn full_member_gets_directly_only_messages_that_are_stored_and_unexpired() {
         node.publish(341, PublishOptions::default());
     }
     node.wait(ms(10));
-    node.receive(peer(1), SessionMessage::TreeDecline { tree, why: TreeDecline::Full });
+    node.receive(peer(1), SessionMessage::TreeDecline { tree, reason: TreeDecline::Full });
     node.assert_dropped(DropReason::OutOfReach, 1);
     assert_eq!(node.report.expired, 1);
     assert_eq!(node.take_sequences(peer(1)), (3..=1_025).collect::<Vec<_>>());
@@ -125,7 +125,10 @@ fn member_reports_gap_for_broadcast_without_sequence_number() {
     let (mut node, id) = invited(1);
     gossip(&mut node, id, 1, b"short");
     assert_eq!(node.delivered(), [Err(1)]);
-    assert_eq!(node.offences, [(peer(1), "broadcast malformed messages, or more than its limit")]);
+    assert_eq!(
+        node.violations,
+        [(peer(1), "broadcast malformed messages, or more than its limit")]
+    );
 }
 
 #[test]
@@ -136,7 +139,7 @@ fn member_waits_for_full_subscription_while_another_awaits_replay() {
         gossip(&mut node, id, sequence, &sequence.to_be_bytes());
     }
     assert_eq!(node.delivered(), [1, 2, 3, 4].map(Ok));
-    node.tell(Input::Consumed {
+    node.input(Input::Consumed {
         id: SubId(1),
         freed: SubscriberCapacity { messages: 1, bytes: 0 },
     });

@@ -68,7 +68,7 @@ pub(super) struct NodeRecord {
     skipped: BTreeMap<TopicId, SkippedCounter>,
     pub(super) dead_letters: Vec<DeadLetter>,
     is_draining: bool,
-    pub(super) doubts: BTreeMap<TopicId, Option<SubscriberUncertainty>>,
+    pub(super) uncertainties: BTreeMap<TopicId, Option<SubscriberUncertainty>>,
     pub(super) report: DeliveryReport,
     pub(super) waiting: u64,
 }
@@ -87,7 +87,7 @@ impl NodeRecord {
             skipped: BTreeMap::new(),
             dead_letters: Vec::new(),
             is_draining: false,
-            doubts: BTreeMap::new(),
+            uncertainties: BTreeMap::new(),
             report: DeliveryReport::default(),
             waiting: 0,
         }
@@ -155,7 +155,7 @@ pub(super) struct World {
     ids: u64,
     bug: Rc<RefCell<Option<PubSubDefect>>>,
     /// Reported protocol violations, if the test expects some.
-    pub(super) offences: Option<Vec<&'static str>>,
+    pub(super) violations: Option<Vec<&'static str>>,
     /// Set if all directory lookups fail.
     pub(super) is_directory_silent: bool,
     /// Start of the virtual time.
@@ -217,7 +217,7 @@ impl World {
         };
         let sim = Sim::new(seed, nodes, faults, make);
         let start = started.get().unwrap();
-        Self { sim, records, ids: 1, bug, offences: None, is_directory_silent: false, start }
+        Self { sim, records, ids: 1, bug, violations: None, is_directory_silent: false, start }
     }
 
     pub(super) fn inject(&mut self, bug: PubSubDefect) {
@@ -415,7 +415,7 @@ impl World {
             Some(0) if is_kept => Weight::default(),
             Some(0) => {
                 self.records.borrow()[&address].skipped[&id].increment();
-                self.sim.input(address, |_| Input::Seek { id });
+                self.sim.input(address, |_| Input::Search { id });
                 return false;
             }
             None => return false,
@@ -498,7 +498,7 @@ impl World {
             Output::Orphan(job) => panic!("no publisher has left with {job:?}"),
             Output::DeadLetter(letter) => record.dead_letters.push(*letter),
             Output::Subscribers { topic, audience } => {
-                record.doubts.insert(topic, audience.uncertainty);
+                record.uncertainties.insert(topic, audience.uncertainty);
                 record.known.insert(topic, audience.count);
                 record.vacant.insert(topic, audience.vacant);
             }
@@ -517,9 +517,9 @@ impl World {
                     sub.spec.gaps = gaps;
                 }
             }
-            Output::Misbehaved { why, .. } => match &mut self.offences {
-                Some(offences) => offences.push(why),
-                None => panic!("somebody misbehaves: {why}"),
+            Output::Misbehaved { reason, .. } => match &mut self.violations {
+                Some(violations) => violations.push(reason),
+                None => panic!("somebody misbehaves: {reason}"),
             },
         }
         Vec::new()

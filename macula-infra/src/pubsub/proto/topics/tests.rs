@@ -23,8 +23,8 @@ fn texts(keys: &[Arc<str>]) -> Vec<&str> {
 fn seeking() -> (TopicTable, Instant) {
     let (mut table, now) = (TopicTable::default(), TokioClock.now());
     assert!(table.open(ID, "a".parse().unwrap()));
-    assert_eq!(texts(&table.seek(ID, now)), ["", "a"]);
-    table.found(now, "", Some(0));
+    assert_eq!(texts(&table.search(ID, now)), ["", "a"]);
+    table.on_found(now, "", Some(0));
     (table, now)
 }
 
@@ -67,10 +67,10 @@ fn topic_table_collects_nodes_of_all_prefixes_and_returns_new_ones() {
 fn lookup_is_repeated_sooner_after_empty_result_and_never_while_pending() {
     let (mut table, now) = seeking();
     table.add_nodes("a", [node(1)]);
-    table.found(now, "a", Some(1));
+    table.on_found(now, "a", Some(1));
     for (at_ms, sought) in [(999, vec![]), (1_000, vec![""]), (14_999, vec![]), (15_000, vec!["a"])]
     {
-        assert_eq!(texts(&table.seek(ID, now + Duration::from_millis(at_ms))), sought);
+        assert_eq!(texts(&table.search(ID, now + Duration::from_millis(at_ms))), sought);
     }
 }
 
@@ -78,10 +78,10 @@ fn lookup_is_repeated_sooner_after_empty_result_and_never_while_pending() {
 fn crowded_prefix_is_answered_once_lookups_of_both_halves_succeed() {
     for last in [Some(0), None] {
         let (mut table, now) = seeking();
-        assert_eq!(texts(&table.found(now, "a", Some(SPLIT_AT))), ["a~0", "a~1"]);
-        assert!(table.found(now, "a~0", Some(SPLIT_AT - 1)).is_empty());
+        assert_eq!(texts(&table.on_found(now, "a", Some(SPLIT_AT))), ["a~0", "a~1"]);
+        assert!(table.on_found(now, "a~0", Some(SPLIT_AT - 1)).is_empty());
         assert!(!table.is_answered(ID));
-        table.found(now, "a~1", last);
+        table.on_found(now, "a~1", last);
         assert_eq!(table.is_answered(ID), last.is_some());
     }
 }
@@ -89,7 +89,7 @@ fn crowded_prefix_is_answered_once_lookups_of_both_halves_succeed() {
 #[test]
 fn lookup_result_is_outdated_at_end_of_its_validity() {
     let (mut table, now) = seeking();
-    table.found(now, "a", Some(0));
+    table.on_found(now, "a", Some(0));
     for (age, is_answered) in [(FOUND_TTL - Duration::from_millis(1), true), (FOUND_TTL, false)] {
         table.outdate(ID, now + age);
         assert_eq!(table.is_answered(ID), is_answered);

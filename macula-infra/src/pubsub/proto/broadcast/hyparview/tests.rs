@@ -140,7 +140,7 @@ fn view_adds_unknown_sender_of_heartbeat_unless_full() {
 #[test]
 fn view_removes_neighbour_after_silence() {
     let mut view = ScriptedView::new(2);
-    view.state.received(view.start + ms(1), node(2));
+    view.state.record_activity(view.start + ms(1), node(2));
     for (at_ms, active) in [(4_500, vec![1, 2]), (4_501, vec![2]), (4_502, vec![])] {
         view.heartbeat(at_ms);
         assert_eq!(view.active(), active);

@@ -147,9 +147,9 @@ pub(super) struct PublisherProgress {
     pub(super) proven: u64,
     pub(super) acked: u64,
     /// Set if the member acknowledges processed messages, and not received ones.
-    pub(super) is_begun: bool,
+    pub(super) has_begun: bool,
     /// Set for at-least-once messages.
-    pub(super) is_promised: bool,
+    pub(super) is_at_least_once: bool,
     /// First message for this node.
     pub(super) from: u64,
     pub(super) done: u64,
@@ -163,7 +163,7 @@ pub(super) struct PublisherProgress {
 impl PublisherProgress {
     /// Returns the last sequence number to acknowledge.
     pub(super) const fn upto(&self) -> u64 {
-        if self.is_begun { self.done } else { self.have }
+        if self.has_begun { self.done } else { self.have }
     }
 
     pub(super) fn has(&self, sequence: u64) -> bool {

@@ -78,16 +78,16 @@ impl sim::MachineAdapter for Mesh {
     }
 }
 
-fn begin(seed: u64, count: u32, faults: Faults, never_asks: bool) -> Sim<Mesh> {
-    let make = move |birth: NodeStart<Plumtree>| {
-        let NodeStart { address, moment, mut entropy, .. } = birth;
+fn begin(seed: u64, count: u32, faults: Faults, never_requests: bool) -> Sim<Mesh> {
+    let make = move |node_start: NodeStart<Plumtree>| {
+        let NodeStart { address, moment, mut entropy, .. } = node_start;
         // A new node knows three others.
         let contact = |entropy: &mut SeededRng| {
             node(Address(u32::try_from(entropy.gen_range(u64::from(count))).unwrap()))
         };
         let contacts = (0..3).map(|_| contact(&mut entropy)).collect();
         let mut tree = Plumtree::new(node(address), origin(), entropy);
-        tree.never_asks = never_asks;
+        tree.never_requests = never_requests;
         tree.handle(moment.now, Input::Join(contacts));
         tree
     };
@@ -119,12 +119,12 @@ struct Shown {
 }
 
 /// Publishes to an audience of which a tenth crashes and comes back meanwhile.
-fn broadcast(seed: u64, count: u32, messages: u64, never_asks: bool) -> Shown {
-    let mut sim = begin(seed, count, lossy(), never_asks);
-    let mut dice = SeededRng::from_seed(seed ^ 0xfeed);
+fn broadcast(seed: u64, count: u32, messages: u64, never_requests: bool) -> Shown {
+    let mut sim = begin(seed, count, lossy(), never_requests);
+    let mut rng = SeededRng::from_seed(seed ^ 0xfeed);
     sim.run_until(ms(15_000)).unwrap();
     sim.take_seen();
-    let mut lives: BTreeMap<Address, u64> = BTreeMap::new();
+    let mut crashed_at: BTreeMap<Address, u64> = BTreeMap::new();
     let mut down: Vec<Address> = Vec::new();
     let crashes = u64::from(count) / 10;
     let mut got: BTreeMap<Address, Vec<u64>> = BTreeMap::new();
@@ -150,9 +150,9 @@ fn broadcast(seed: u64, count: u32, messages: u64, never_asks: bool) -> Shown {
             sim.start(address);
         }
         let due = crashes * (number + 1) / messages;
-        while u64::try_from(lives.len()).unwrap() < due {
-            let victim = Address(1 + u32::try_from(dice.gen_range(u64::from(count - 1))).unwrap());
-            if lives.insert(victim, number).is_none() {
+        while u64::try_from(crashed_at.len()).unwrap() < due {
+            let victim = Address(1 + u32::try_from(rng.gen_range(u64::from(count - 1))).unwrap());
+            if crashed_at.insert(victim, number).is_none() {
                 sim.crash(victim);
                 down.push(victim);
             }
@@ -167,7 +167,7 @@ fn broadcast(seed: u64, count: u32, messages: u64, never_asks: bool) -> Shown {
         look(&mut sim, &mut acks);
     }
     let all: Vec<u64> = (1..=messages).collect();
-    let stayed = (1..count).map(Address).filter(|address| !lives.contains_key(address));
+    let stayed = (1..count).map(Address).filter(|address| !crashed_at.contains_key(address));
     let (mut whole, mut there) = (0, 0);
     for address in stayed {
         there += 1;
@@ -176,7 +176,7 @@ fn broadcast(seed: u64, count: u32, messages: u64, never_asks: bool) -> Shown {
     let has_all = |address: &&Address| {
         sim.machine(**address).is_some_and(|tree| tree.progress.have == messages)
     };
-    let returned = u64::try_from(lives.keys().filter(has_all).count()).unwrap();
+    let returned = u64::try_from(crashed_at.keys().filter(has_all).count()).unwrap();
     let payloads = |address: Address| sim.machine(address).map_or(0, |tree| tree.sent_payloads);
     let most = (0..count).map(|number| payloads(Address(number))).max().unwrap_or_default();
     let acked = acks.values().filter(|upto| **upto == messages).count();
@@ -185,7 +185,7 @@ fn broadcast(seed: u64, count: u32, messages: u64, never_asks: bool) -> Shown {
         sent: payloads(PUBLISHER) / messages,
         most: most / messages,
         returned,
-        crashed: u64::try_from(lives.len()).unwrap(),
+        crashed: u64::try_from(crashed_at.len()).unwrap(),
         acked: u64::try_from(acked).unwrap(),
     }
 }
@@ -264,11 +264,11 @@ fn active_views_are_small_and_connected() {
 }
 
 /// Creates a node that knows of a publisher's messages, but does not receive them.
-fn waits(is_promised: bool) -> (Plumtree, Instant) {
+fn waits(is_at_least_once: bool) -> (Plumtree, Instant) {
     let now = TokioClock.now();
     let mut tree = Plumtree::new(node(Address(1)), origin(), SeededRng::from_seed(9));
     tree.handle(now, Input::Join(vec![node(Address(2))]));
-    tree.handle(now, Input::Begin { from: 1, is_promised });
+    tree.handle(now, Input::Begin { from: 1, is_at_least_once });
     let have = || PlumtreeMessage::Have { messages: vec![(origin(), 1), (origin(), 2)] };
     for from in [PUBLISHER, Address(2)].map(node) {
         tree.handle(now, Input::Received { from, message: have() });
@@ -326,8 +326,8 @@ fn missing_at_most_once_message_is_reported_as_gap() {
 
 #[test]
 fn false_announcements_do_not_affect_published_messages() {
-    for is_promised in [false, true] {
-        let (mut tree, now) = waits(is_promised);
+    for is_at_least_once in [false, true] {
+        let (mut tree, now) = waits(is_at_least_once);
         let say = |tree: &mut Plumtree, at, message| {
             tree.handle(at, Input::Received { from: node(Address(2)), message });
         };

@@ -13,10 +13,10 @@ use super::super::super::subscribers::{MessageOrigin, Settlement, Subscribers};
 use super::super::message::{PlumtreeMessage, TreeDecline, TreeId, TreeInvite};
 use super::super::plumtree::{self, Plumtree};
 use super::super::receiver::BroadcastReceiver;
-use super::{BroadcastOutput, Broadcasts, TREES_LEN_MAX, TREES_MAX, Timer};
+use super::{BroadcastOutput, Broadcasts, ReceivedTreeMessage, TREES_LEN_MAX, TREES_MAX, Timer};
 
 /// Interval of the search for expired messages that wait for local subscribers.
-const EXPIRE_EVERY: Duration = Duration::from_millis(100);
+const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
 /// Greatest sequence number to which a publisher may advance a member. No tree gets this far, and
 /// a member can add to such a number without an overflow.
 const SKIP_TO_MAX: u64 = u64::MAX / 2;
@@ -25,7 +25,7 @@ const SKIPS_TOO_FAR: &str = "sent a broadcast sequence number beyond the limit";
 
 impl Broadcasts {
     /// Processes the invitation to a broadcast.
-    pub(crate) fn invited(
+    pub(crate) fn on_invite(
         &mut self,
         now: Instant,
         from: NodeId,
@@ -39,16 +39,16 @@ impl Broadcasts {
             return;
         }
         if first > SKIP_TO_MAX {
-            return self.emit(Output::Misbehaved { peer: from, why: SKIPS_TOO_FAR });
+            return self.emit(Output::Misbehaved { peer: from, reason: SKIPS_TOO_FAR });
         }
         if is_forbidden {
             // The rules may have changed since the node became a member.
             self.end(id);
-            let why = TreeDecline::Forbidden;
-            return self.send(from, SessionMessage::TreeDecline { tree: id, why });
+            let reason = TreeDecline::Forbidden;
+            return self.send(from, SessionMessage::TreeDecline { tree: id, reason });
         }
-        let is_promised = id.flow().qos() == Qos::AtLeastOnce;
-        let begin = plumtree::Input::Begin { from: first, is_promised };
+        let is_at_least_once = id.flow().qos() == Qos::AtLeastOnce;
+        let begin = plumtree::Input::Begin { from: first, is_at_least_once };
         if let Some(receiver) = self.receivers.get_mut(&id) {
             // The publisher repeats an invitation if it does not know that this node is a member,
             // or has removed it meanwhile.
@@ -66,8 +66,8 @@ impl Broadcasts {
         }
         self.end_all(from, Some(incarnation));
         if self.receivers.len() >= TREES_MAX {
-            let why = TreeDecline::Full;
-            return self.send(from, SessionMessage::TreeDecline { tree: id, why });
+            let reason = TreeDecline::Full;
+            return self.send(from, SessionMessage::TreeDecline { tree: id, reason });
         }
         let mut tree = Plumtree::new(self.local, id.origin(), self.entropy.split());
         tree.handle(now, begin);
@@ -75,9 +75,14 @@ impl Broadcasts {
         if lost > 0 {
             let origin = MessageOrigin { publisher: from, incarnation, flow: id.flow() };
             // The sequence numbers of the lost messages are unknown.
-            let (topic, why) = (topic.clone(), GapReason::Restarted);
-            let missing = MissingMessages { topic, from: 1, to: lost, count: lost, why };
-            subscribers.missing(origin, &missing);
+            let missing = MissingMessages {
+                topic: topic.clone(),
+                from: 1,
+                to: lost,
+                count: lost,
+                reason: GapReason::Restarted,
+            };
+            subscribers.notify_missing(origin, &missing);
         }
         self.emit(Output::Tree { id, topic: Some(topic.clone()) });
         let receiver = BroadcastReceiver::new(id, incarnation, topic, tree, first);
@@ -105,17 +110,17 @@ impl Broadcasts {
     }
 
     /// Processes a message from a tree member, or from a node that claims to be one.
-    pub(crate) fn received(
+    pub(crate) fn on_message(
         &mut self,
         now: Instant,
-        (from, id): (NodeId, TreeId),
-        (message, is_forbidden): (PlumtreeMessage, bool),
+        received: ReceivedTreeMessage,
         subscribers: &mut Subscribers,
     ) {
+        let ReceivedTreeMessage { from, tree: id, message, is_forbidden } = received;
         // Tree members store only messages of the tree's publisher.
         let Some(message) = message.only(id.origin()) else { return };
         if matches!(message, PlumtreeMessage::LowWatermark { oldest, .. } if oldest > SKIP_TO_MAX) {
-            return self.emit(Output::Misbehaved { peer: from, why: SKIPS_TOO_FAR });
+            return self.emit(Output::Misbehaved { peer: from, reason: SKIPS_TOO_FAR });
         }
         if self.exceeds_limit(id, &message) {
             return;
@@ -138,8 +143,8 @@ impl Broadcasts {
             tree.handle(now, plumtree::Input::Gone(from));
         }
         if !is_signed {
-            let why = "forwarded a broadcast that its publisher has not signed";
-            self.emit(Output::Misbehaved { peer: from, why });
+            let reason = "forwarded a broadcast that its publisher has not signed";
+            self.emit(Output::Misbehaved { peer: from, reason });
         }
         self.drive(now, id, subscribers);
     }
@@ -154,7 +159,7 @@ impl Broadcasts {
             return true;
         }
         self.receivers.get_mut(&id).is_some_and(|receiver| {
-            receiver.verifier.verify(id, (*sequence, *left_ms), payload, proof)
+            receiver.verifier.verify(id, *sequence, *left_ms, payload, proof)
         })
     }
 
@@ -167,7 +172,7 @@ impl Broadcasts {
     }
 
     /// Processes the end of a membership in a broadcast: that of the sender, or of this node.
-    pub(crate) fn left(
+    pub(crate) fn on_leave(
         &mut self,
         now: Instant,
         from: NodeId,
@@ -175,8 +180,8 @@ impl Broadcasts {
         subscribers: &mut Subscribers,
     ) {
         if id.publisher == self.local {
-            if let Some(of) = self.numbers.get(&id.number).copied() {
-                self.restart_member(of, from);
+            if let Some(key) = self.numbers.get(&id.number).copied() {
+                self.restart_member(key, from);
             }
         } else if id.publisher == from {
             self.end(id);
@@ -232,7 +237,7 @@ impl Broadcasts {
             self.stalled.remove(&id);
         }
         if expires == Some(true) && self.timers.get(Timer::Expire).is_none() {
-            self.timers.set(Timer::Expire, now + EXPIRE_EVERY);
+            self.timers.set(Timer::Expire, now + EXPIRE_INTERVAL);
         }
         if self.len >= TREES_LEN_MAX {
             // The publisher has the messages as long as one member may need them.
@@ -241,6 +246,6 @@ impl Broadcasts {
         let due = receiver.tree.poll_timeout();
         let len = receiver.tree.stored_len() + receiver.waiting_len;
         let before = std::mem::replace(&mut receiver.stored_len, len);
-        self.update(id, (before, len), due);
+        self.update(id, before, len, due);
     }
 }

@@ -16,10 +16,12 @@ use super::super::message::{TreeDecline, TreeId};
 use super::super::plumtree::{self, Plumtree};
 use super::super::sender::BroadcastSender;
 use super::super::signature::BATCH_MAX;
-use super::{BroadcastOutput, Broadcasts, TREES_LEN_MAX, TREES_MAX, Timer, TopicDeliveryMode};
+use super::{
+    BroadcastKey, BroadcastOutput, Broadcasts, TREES_LEN_MAX, TREES_MAX, Timer, TopicDeliveryMode,
+};
 
 /// Interval of inviting tree members that have not responded.
-const INVITE_EVERY: Duration = Duration::from_secs(1);
+const INVITE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Broadcasts {
     /// Returns how a topic's messages are delivered, and starts a broadcast if the topic has too
@@ -28,7 +30,7 @@ impl Broadcasts {
     pub(crate) fn mode(
         &mut self,
         now: Instant,
-        (id, flow): (TopicId, FlowId),
+        key: BroadcastKey,
         topic: &TopicState,
         is_sending: impl FnOnce() -> bool,
     ) -> TopicDeliveryMode {
@@ -36,88 +38,89 @@ impl Broadcasts {
         if self.senders.is_empty() && subscribers.len() <= self.direct_max {
             return TopicDeliveryMode::Direct;
         }
-        if !self.senders.contains_key(&(id, flow)) {
+        if !self.senders.contains_key(&key) {
             let others = subscribers.iter().filter(|(node, _)| *node != self.local).count();
-            let is_broadcast = self.senders.keys().any(|(topic, _)| *topic == id);
+            let is_broadcast = self.senders.keys().any(|other| other.topic == key.topic);
             if (others <= self.direct_max && !is_broadcast) || self.senders.len() >= TREES_MAX {
                 return TopicDeliveryMode::Direct;
             }
             if is_sending() {
                 return TopicDeliveryMode::Waiting;
             }
-            self.start(now, (id, flow), topic);
+            self.start(now, key, topic);
         }
         // Beyond the limit of all broadcasts, only one without messages in flight has capacity.
-        let has_capacity = self.senders.get(&(id, flow)).is_some_and(|sender| {
+        let has_capacity = self.senders.get(&key).is_some_and(|sender| {
             let is_idle = sender.acked() == sender.published;
             (self.len < TREES_LEN_MAX || is_idle) && sender.has_capacity()
         });
         if has_capacity { TopicDeliveryMode::Broadcast } else { TopicDeliveryMode::Waiting }
     }
 
-    fn start(&mut self, now: Instant, (topic_id, flow): (TopicId, FlowId), topic: &TopicState) {
-        let id = TreeId::new(self.local, self.entropy.next_u64(), flow);
+    fn start(&mut self, now: Instant, key: BroadcastKey, topic: &TopicState) {
+        let id = TreeId::new(self.local, self.entropy.next_u64(), key.flow);
         let mut tree = Plumtree::new(self.local, id.origin(), self.entropy.split());
         tree.handle(now, plumtree::Input::Join(Vec::new()));
         let sender = BroadcastSender::new(id, topic.name.clone(), tree);
-        self.senders.insert((topic_id, flow), sender);
-        self.numbers.insert(id.number, (topic_id, flow));
+        self.senders.insert(key, sender);
+        self.numbers.insert(id.number, key);
         self.emit(Output::Tree { id, topic: Some(topic.name.clone()) });
-        self.timers.set(Timer::Invite(topic_id, flow), now + INVITE_EVERY);
-        self.update_members(now, topic_id, topic);
-        self.drive_sender((topic_id, flow));
+        self.timers.set(Timer::Invite(key), now + INVITE_INTERVAL);
+        self.update_members(now, key.topic, topic);
+        self.drive_sender(key);
     }
 
     /// Broadcasts a message, and returns the number of its deliveries.
     pub(crate) fn publish(&mut self, now: Instant, stored: &StoredMessage) -> u64 {
-        let of = (stored.topic_id, stored.flow());
-        let Some(sender) = self.senders.get_mut(&of) else { return 0 };
+        let key = BroadcastKey { topic: stored.topic_id, flow: stored.flow() };
+        let Some(sender) = self.senders.get_mut(&key) else { return 0 };
         let mut payload = BytesMut::with_capacity(stored.payload.len() + 8);
         payload.put_u64(stored.sequence);
         payload.extend_from_slice(&stored.payload);
         sender.publish(payload.freeze(), stored.until);
         let members = u64::try_from(sender.members.len()).unwrap_or(u64::MAX);
         let is_full = sender.unsigned.len() >= BATCH_MAX;
-        self.unsigned.insert(of);
+        self.unsigned.insert(key);
         if is_full {
-            self.sign(now, of);
+            self.sign(now, key);
         }
         members
     }
 
     /// Signs and sends the messages that were published in this turn.
     pub(crate) fn sign_all(&mut self, now: Instant) {
-        while let Some(of) = self.unsigned.first().copied() {
-            self.sign(now, of);
+        while let Some(key) = self.unsigned.first().copied() {
+            self.sign(now, key);
         }
     }
 
-    fn sign(&mut self, now: Instant, of: (TopicId, FlowId)) {
-        self.unsigned.remove(&of);
-        if let Some(sender) = self.senders.get_mut(&of) {
+    fn sign(&mut self, now: Instant, key: BroadcastKey) {
+        self.unsigned.remove(&key);
+        if let Some(sender) = self.senders.get_mut(&key) {
             sender.sign(now, &self.key);
-            self.drive_sender(of);
+            self.drive_sender(key);
         }
     }
 
     /// Updates the tree members of a topic: invites new subscribers, and removes former ones.
     pub(crate) fn update_members(&mut self, now: Instant, id: TopicId, topic: &TopicState) {
         for flow in FlowId::all() {
-            let Some(sender) = self.senders.get_mut(&(id, flow)) else { continue };
+            let key = BroadcastKey { topic: id, flow };
+            let Some(sender) = self.senders.get_mut(&key) else { continue };
             let subscribers = topic.recipients.plain.iter().map(|(node, _)| *node);
             let subscribers = subscribers.filter(|node| *node != self.local).collect();
             let (former, new) = sender.update_members(&subscribers);
             for node in former {
-                self.remove_member(now, (id, flow), node, DropReason::Unsubscribed);
+                self.remove_member(now, key, node, DropReason::Unsubscribed);
             }
             for node in new {
-                self.invite((id, flow), node);
+                self.invite(key, node);
             }
         }
     }
 
-    fn invite(&mut self, of: (TopicId, FlowId), node: NodeId) {
-        let sender = self.senders.get(&of);
+    fn invite(&mut self, key: BroadcastKey, node: NodeId) {
+        let sender = self.senders.get(&key);
         let invite =
             sender.and_then(|sender| sender.invite(node, self.incarnation, &mut self.entropy));
         if let Some(invite) = invite {
@@ -126,111 +129,111 @@ impl Broadcasts {
     }
 
     /// Removes a tree member. Messages that it has not acknowledged count as dropped.
-    fn remove_member(
-        &mut self,
-        now: Instant,
-        of: (TopicId, FlowId),
-        node: NodeId,
-        why: DropReason,
-    ) {
-        let Some(sender) = self.senders.get_mut(&of) else { return };
+    fn remove_member(&mut self, now: Instant, key: BroadcastKey, node: NodeId, reason: DropReason) {
+        let Some(sender) = self.senders.get_mut(&key) else { return };
         let Some(member) = sender.members.remove(&node) else { return };
         sender.tree.handle(now, plumtree::Input::Gone(node));
         let mut report = DeliveryReport::default();
-        report.ended(DeliveryOutcome::Dropped(why), sender.published - member.acked);
+        report.ended(DeliveryOutcome::Dropped(reason), sender.published - member.acked);
         let tree = sender.id;
         self.send(node, SessionMessage::TreeLeave { tree });
-        self.out.push_back(BroadcastOutput::Report(of.0, report));
-        self.drive_sender(of);
+        self.out.push_back(BroadcastOutput::Report(key.topic, report));
+        self.drive_sender(key);
     }
 
     /// Returns the numbers of messages that a node has not acknowledged, by topic.
     pub(crate) fn unacknowledged(&self, node: NodeId) -> impl Iterator<Item = (TopicId, u64)> {
-        self.senders.iter().filter_map(move |((topic, _), sender)| {
+        self.senders.iter().filter_map(move |(key, sender)| {
             let member = sender.members.get(&node)?;
-            Some((*topic, sender.published - member.acked + member.lost))
+            Some((key.topic, sender.published - member.acked + member.lost))
         })
     }
 
     /// Removes a node that is lost or has restarted from all broadcasts.
     pub(crate) fn remove_node(&mut self, now: Instant, node: NodeId) {
-        for of in self.senders.keys().copied().collect::<Vec<_>>() {
-            self.remove_member(now, of, node, DropReason::NodeLost);
+        for key in self.senders.keys().copied().collect::<Vec<_>>() {
+            self.remove_member(now, key, node, DropReason::NodeLost);
         }
     }
 
     /// Invites a node whose actor has restarted to all its broadcasts again.
     pub(crate) fn restart_node(&mut self, node: NodeId) {
-        for of in self.senders.keys().copied().collect::<Vec<_>>() {
-            self.restart_member(of, node);
+        for key in self.senders.keys().copied().collect::<Vec<_>>() {
+            self.restart_member(key, node);
         }
     }
 
     /// Invites a member again that has lost its state. It gets unacknowledged at-least-once
     /// messages again. Other messages may have been delivered, so it gets only new ones.
-    pub(super) fn restart_member(&mut self, of: (TopicId, FlowId), node: NodeId) {
-        let Some(sender) = self.senders.get_mut(&of) else { return };
+    pub(super) fn restart_member(&mut self, key: BroadcastKey, node: NodeId) {
+        let Some(sender) = self.senders.get_mut(&key) else { return };
         let Some(member) = sender.members.get_mut(&node) else { return };
         let unknown = sender.published - member.acked;
-        match of.1.qos() {
+        match key.flow.qos() {
             Qos::AtLeastOnce => member.restart_after(member.acked),
             Qos::AtMostOnce => {
                 member.restart_after(sender.published);
                 member.lost += unknown;
                 let mut report = DeliveryReport::default();
                 report.ended(DeliveryOutcome::Dropped(DropReason::NodeLost), unknown);
-                self.out.push_back(BroadcastOutput::Report(of.0, report));
+                self.out.push_back(BroadcastOutput::Report(key.topic, report));
             }
         }
-        self.invite(of, node);
+        self.invite(key, node);
     }
 
     /// Ends the broadcasts of a closed topic.
     pub(crate) fn close(&mut self, now: Instant, topic: TopicId) {
         for flow in FlowId::all() {
-            let of = (topic, flow);
-            let Some(sender) = self.senders.get(&of) else { continue };
+            let key = BroadcastKey { topic, flow };
+            let Some(sender) = self.senders.get(&key) else { continue };
             for node in sender.members.keys().copied().collect::<Vec<_>>() {
-                self.remove_member(now, of, node, DropReason::Unsubscribed);
+                self.remove_member(now, key, node, DropReason::Unsubscribed);
             }
-            let Some(BroadcastSender { id, stored_len, .. }) = self.senders.remove(&of) else {
+            let Some(BroadcastSender { id, stored_len, .. }) = self.senders.remove(&key) else {
                 continue;
             };
             self.len -= stored_len;
             self.numbers.remove(&id.number);
             self.emit(Output::Tree { id, topic: None });
-            self.timers.clear(Timer::Invite(topic, flow));
+            self.timers.clear(Timer::Invite(key));
             self.timers.clear(Timer::Tree(id));
         }
     }
 
     /// Processes the refusal of an invitation.
-    pub(crate) fn declined(&mut self, now: Instant, from: NodeId, id: TreeId, why: TreeDecline) {
-        let of = self.numbers.get(&id.number).filter(|_| id.publisher == self.local).copied();
-        let Some(of) = of else { return };
-        let Some(sender) = self.senders.get_mut(&of) else { return };
+    pub(crate) fn on_decline(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        id: TreeId,
+        reason: TreeDecline,
+    ) {
+        let key = self.numbers.get(&id.number).filter(|_| id.publisher == self.local).copied();
+        let Some(key) = key else { return };
+        let Some(sender) = self.senders.get_mut(&key) else { return };
         if !sender.has_member(from) {
             return;
         }
-        match why {
+        match reason {
             TreeDecline::Forbidden => {
                 sender.declined.insert(from);
-                self.remove_member(now, of, from, DropReason::Forbidden);
+                self.remove_member(now, key, from, DropReason::Forbidden);
             }
-            TreeDecline::Full => self.send_directly(now, of, from),
+            TreeDecline::Full => self.send_directly(now, key, from),
         }
     }
 
     /// Switches a node that cannot join another tree to direct delivery, including the messages
     /// since its invitation.
-    fn send_directly(&mut self, now: Instant, of: (TopicId, FlowId), node: NodeId) {
-        let Some(sender) = self.senders.get_mut(&of) else { return };
+    fn send_directly(&mut self, now: Instant, key: BroadcastKey, node: NodeId) {
+        let Some(sender) = self.senders.get_mut(&key) else { return };
         let Some(member) = sender.members.remove(&node) else { return };
         sender.direct.insert(node);
         sender.tree.handle(now, plumtree::Input::Gone(node));
         let mut report = DeliveryReport::default();
-        for place in member.acked + 1..=sender.published {
-            let stored = sender.tree.stored(place);
+        for position in member.acked + 1..=sender.published {
+            let stored = sender.tree.stored(position);
             if stored.as_ref().is_some_and(|(_, until)| until.is_some_and(|until| until <= now)) {
                 report.ended(DeliveryOutcome::Expired, 1);
                 continue;
@@ -243,12 +246,12 @@ impl Broadcasts {
                 continue;
             };
             let stored = StoredMessage {
-                topic_id: of.0,
+                topic_id: key.topic,
                 topic: sender.topic.clone(),
                 payload,
                 sequence,
-                qos: of.1.qos(),
-                priority: of.1.priority(),
+                qos: key.flow.qos(),
+                priority: key.flow.priority(),
                 until,
                 at: now,
                 version: None,
@@ -256,22 +259,22 @@ impl Broadcasts {
             };
             self.out.push_back(BroadcastOutput::Direct(node, stored));
         }
-        self.out.push_back(BroadcastOutput::Report(of.0, report));
-        self.drive_sender(of);
+        self.out.push_back(BroadcastOutput::Report(key.topic, report));
+        self.drive_sender(key);
     }
 
     /// Invites members again that have not responded.
-    pub(super) fn invite_silent(&mut self, now: Instant, of: (TopicId, FlowId)) {
-        let Some(sender) = self.senders.get(&of) else { return };
-        self.timers.set(Timer::Invite(of.0, of.1), now + INVITE_EVERY);
+    pub(super) fn invite_silent(&mut self, now: Instant, key: BroadcastKey) {
+        let Some(sender) = self.senders.get(&key) else { return };
+        self.timers.set(Timer::Invite(key), now + INVITE_INTERVAL);
         for node in sender.silent_members() {
-            self.invite(of, node);
+            self.invite(key, node);
         }
     }
 
     /// Carries out the outputs of a tree of this node.
-    pub(super) fn drive_sender(&mut self, of: (TopicId, FlowId)) {
-        let Some(sender) = self.senders.get_mut(&of) else { return };
+    pub(super) fn drive_sender(&mut self, key: BroadcastKey) {
+        let Some(sender) = self.senders.get_mut(&key) else { return };
         while let Some(output) = sender.tree.poll_output() {
             match output {
                 plumtree::Output::Send { to, message } => {
@@ -283,7 +286,7 @@ impl Broadcasts {
                     let Some(member) = sender.members.get_mut(&by) else { continue };
                     let report = member.acknowledge(from, upto, failed);
                     if report != DeliveryReport::default() {
-                        self.out.push_back(BroadcastOutput::Report(of.0, report));
+                        self.out.push_back(BroadcastOutput::Report(key.topic, report));
                     }
                 }
                 // A publisher receives nothing in its own tree.
@@ -297,6 +300,6 @@ impl Broadcasts {
         let (id, due) = (sender.id, sender.tree.poll_timeout());
         let len = sender.tree.stored_len();
         let before = std::mem::replace(&mut sender.stored_len, len);
-        self.update(id, (before, len), due);
+        self.update(id, before, len, due);
     }
 }

@@ -14,7 +14,7 @@ use super::super::super::message::SessionMessage;
 use super::super::super::subscribers::Subscribers;
 use super::super::message::{PlumtreeMessage, TreeId, TreeInvite};
 use super::super::tests::{key, ms, node, number_of, subscription, topic};
-use super::{BroadcastOutput, Broadcasts, TREES_LEN_MAX};
+use super::{BroadcastOutput, Broadcasts, ReceivedTreeMessage, TREES_LEN_MAX};
 use crate::pubsub::message::DeliveryReport;
 
 /// Output of the broadcasts, with nodes as numbers.
@@ -70,17 +70,14 @@ impl TreeHost {
     }
 
     fn receive(&mut self, from: usize, id: TreeId, message: PlumtreeMessage) -> Vec<TreeEffect> {
-        self.broadcasts.received(
-            self.now,
-            (node(from), id),
-            (message, false),
-            &mut self.subscribers,
-        );
+        let received =
+            ReceivedTreeMessage { from: node(from), tree: id, message, is_forbidden: false };
+        self.broadcasts.on_message(self.now, received, &mut self.subscribers);
         self.effects()
     }
 
     fn receive_leave(&mut self, from: usize, id: TreeId) -> Vec<TreeEffect> {
-        self.broadcasts.left(self.now, node(from), id, &mut self.subscribers);
+        self.broadcasts.on_leave(self.now, node(from), id, &mut self.subscribers);
         self.effects()
     }
 

@@ -19,7 +19,7 @@ use crate::pubsub::message::{DeliveryOutcome, Qos};
 fn member() -> (BroadcastReceiver, Instant) {
     let (id, now) = (tree_id(Qos::AtLeastOnce), TokioClock.now());
     let mut tree = Plumtree::new(node(1), id.origin(), SeededRng::from_seed(1));
-    tree.handle(now, Input::Begin { from: 1, is_promised: true });
+    tree.handle(now, Input::Begin { from: 1, is_at_least_once: true });
     (BroadcastReceiver::new(id, <_>::default(), topic(), tree, 1), now)
 }
 

@@ -99,7 +99,7 @@ fn idle_members_take_turns_also_between_attempts_of_one_job() {
                 panic!("no member got the job")
             };
             table.subs.give_back(to, Some(DeliveryFailure::Failed(9)));
-            table.subs.consumed(to, capacity(1, 0));
+            table.subs.on_consumed(to, capacity(1, 0));
             to.0
         });
         members.sort_unstable();
@@ -114,7 +114,7 @@ fn job_goes_to_least_busy_member_that_has_capacity() {
     table.deliver(job(2));
     assert_eq!(table.sequences(ONE), [1, 2]);
     assert_eq!(table.subs.backlog(&table.recipients(), "g"), 2);
-    table.subs.consumed(TWO, capacity(2, 0));
+    table.subs.on_consumed(TWO, capacity(2, 0));
     table.deliver(job(3));
     assert_eq!(table.sequences(TWO), [3]);
     table.subs.give_back(ONE, None);
@@ -128,7 +128,7 @@ fn job_is_orphaned_only_by_its_own_publisher() {
     assert_eq!(table.deliver(job(1)), HandOff::Queued(FIRST_TICKET));
     let RoutedMessage { topic, payload, .. } = job(1);
     let copy = ReceivedJob { topic, payload, priority: Priority::Normal, group: "g".into() };
-    table.subs.keep_job(FIRST_TICKET, copy);
+    table.subs.store_job(FIRST_TICKET, copy);
     for (stopped, is_orphan) in [(peer(2), false), (peer(1), true)] {
         table.subs.orphan_jobs(stopped);
         assert_eq!(table.subs.is_orphan(FIRST_TICKET), is_orphan);
@@ -138,7 +138,7 @@ fn job_is_orphaned_only_by_its_own_publisher() {
 #[test]
 fn pending_gap_is_delivered_after_read_or_restart_of_actor() {
     let mut table = SubscriptionTable::new(vec![with_free(0, None)]);
-    table.subs.missing(table.origin, &expired("feed", 4));
+    table.subs.notify_missing(table.origin, &expired("feed", 4));
     let Some(Output::PendingGaps { gaps, .. }) = table.subs.poll_output() else {
         panic!("no gap is pending")
     };
@@ -146,7 +146,7 @@ fn pending_gap_is_delivered_after_read_or_restart_of_actor() {
         Output::Deliver { to: ONE, events: vec![EventRun::from(Event::Gap(gaps[0].clone()))] },
         Output::PendingGaps { to: ONE, gaps: Vec::new() },
     ];
-    table.subs.consumed(ONE, capacity(1, 0));
+    table.subs.on_consumed(ONE, capacity(1, 0));
     assert_eq!(table.outputs(), expected);
     let mut restarted =
         SubscriptionTable::new(vec![SubscriptionSpec { gaps, ..spec("feed", None) }]);
@@ -157,7 +157,9 @@ fn pending_gap_is_delivered_after_read_or_restart_of_actor() {
 fn pending_gaps_beyond_limit_keep_their_total_count() {
     let mut table =
         SubscriptionTable::new(vec![SubscriptionSpec { free: capacity(0, 0), ..spec("*", None) }]);
-    (0..70).for_each(|number| table.subs.missing(table.origin, &expired(&format!("t{number}"), 1)));
+    (0..70).for_each(|number| {
+        table.subs.notify_missing(table.origin, &expired(&format!("t{number}"), 1));
+    });
     let Some(Output::PendingGaps { gaps, .. }) = table.subs.poll_output() else {
         panic!("no gap is pending")
     };

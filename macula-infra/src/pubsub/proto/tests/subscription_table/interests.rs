@@ -41,9 +41,9 @@ fn interest_of_group_is_sent_for_each_change_of_members() {
 fn interest_is_paused_only_while_all_subscriptions_are_short() {
     let (mut table, topic) =
         (SubscriptionTable::new(vec![with_free(3, None)]), "feed".parse().unwrap());
-    assert_eq!((table.changes(), table.subs.keep_up(&table.recipients())), (vec![Paused], false));
+    assert_eq!((table.changes(), table.subs.keeps_up(&table.recipients())), (vec![Paused], false));
     table.subs.add(TWO, with_free(4, None));
-    assert_eq!((table.changes(), table.subs.keep_up(&table.recipients())), (vec![Open], true));
+    assert_eq!((table.changes(), table.subs.keeps_up(&table.recipients())), (vec![Open], true));
     assert!(table.subs.is_behind(&topic));
     table.subs.remove(ONE);
     assert_eq!((table.changes(), table.subs.is_behind(&topic)), (vec![], false));
@@ -60,9 +60,9 @@ fn interest_pauses_below_half_of_capacity_and_resumes_at_three_quarters() {
         assert_eq!(table.changes(), [Open]);
         table.deliver(plain(5, 1, 1));
         assert_eq!(table.changes(), [Paused]);
-        table.subs.consumed(ONE, capacity(2, 2));
+        table.subs.on_consumed(ONE, capacity(2, 2));
         assert_eq!(table.changes(), []);
-        table.subs.consumed(ONE, capacity(1, 1));
+        table.subs.on_consumed(ONE, capacity(1, 1));
         assert_eq!(table.changes(), [Open]);
         table.deliver_run(&plain(6, 3, 1));
         assert_eq!(table.changes(), [Paused]);
@@ -102,7 +102,7 @@ fn new_patterns_of_crowded_prefix_are_covered_until_publisher_refuses_cover() {
     assert_eq!(subs.poll_change(), Some((interest("a.*.job", Some("g")), Open)));
     subs.add(SubId(2_002), spec("a.*.new", None));
     assert_eq!(subs.poll_change(), Some((cover.clone(), Open)));
-    subs.refused(table.origin.publisher, &cover.pattern);
+    subs.on_refused(table.origin.publisher, &cover.pattern);
     assert_eq!(subs.poll_change(), Some((interest("a.*.new", None), Open)));
     assert_eq!((subs.poll_change(), subs.poll_output()), (Some((cover, Gone)), None));
     subs.add(SubId(2_003), spec("a.*.later", None));
@@ -117,6 +117,6 @@ fn subscription_is_notified_of_limited_refusals() {
         free,
         ..spec("feed", None)
     }]);
-    publishers(65).into_iter().for_each(|publisher| table.subs.refused(publisher, &pattern));
+    publishers(65).into_iter().for_each(|publisher| table.subs.on_refused(publisher, &pattern));
     assert_eq!(table.runs(ONE).len(), 64);
 }

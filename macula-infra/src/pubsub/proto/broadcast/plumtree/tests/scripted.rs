@@ -36,7 +36,7 @@ impl ScriptedTree {
 
     fn member(qos: Qos, neighbours: &[usize]) -> Self {
         let mut member = Self::new(1, neighbours);
-        member.input(Input::Begin { from: 1, is_promised: qos == Qos::AtLeastOnce });
+        member.input(Input::Begin { from: 1, is_at_least_once: qos == Qos::AtLeastOnce });
         member
     }
 
@@ -299,7 +299,7 @@ fn member_resets_failures_only_for_later_first_message() {
         let mut member = ScriptedTree::member(Qos::AtLeastOnce, &[]);
         member.input(Input::Join(Vec::new()));
         member.input(Input::Done { upto: 3, failed: expired(2) });
-        member.input(Input::Begin { from, is_promised: true });
+        member.input(Input::Begin { from, is_at_least_once: true });
         assert_eq!(member.run_until(1_000)[0].1, send(0, ack(from, 3, failed)));
     }
 }

@@ -9,12 +9,13 @@ use super::super::super::message::{
 use super::super::super::signature::{Leaf, sign};
 use super::super::super::tests::ReadEvent::{Gap, Message};
 use super::super::super::tests::{SUB, content, key, node, read, tree_id, unsigned};
+use super::super::ReceivedTreeMessage;
 use super::TreeEffect::{self, Ended, Misbehaved, Sent, Started};
 use super::{TreeHost, invitation, leave};
 use crate::pubsub::message::{GapReason, Qos};
 
 fn invite(host: &mut TreeHost, from: usize, invite: TreeInvite) -> Vec<TreeEffect> {
-    host.broadcasts.invited(host.now, node(from), invite, &mut host.subscribers);
+    host.broadcasts.on_invite(host.now, node(from), invite, &mut host.subscribers);
     host.effects()
 }
 
@@ -114,12 +115,13 @@ fn member_removes_neighbours_that_forge_lack_permission_or_leave() {
     }
     let message = signed(id, 1, None);
     assert_eq!(host.receive(2, id, unsigned(1, None, content(1, 10))), [Misbehaved(2)]);
-    host.broadcasts.received(
-        host.now,
-        (node(3), id),
-        (message.clone(), true),
-        &mut host.subscribers,
-    );
+    let forbidden = ReceivedTreeMessage {
+        from: node(3),
+        tree: id,
+        message: message.clone(),
+        is_forbidden: true,
+    };
+    host.broadcasts.on_message(host.now, forbidden, &mut host.subscribers);
     assert_eq!(host.receive_leave(4, id), []);
     assert_eq!(read(&mut host.subscribers), []);
     assert_eq!(

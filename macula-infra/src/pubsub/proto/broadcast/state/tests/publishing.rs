@@ -13,6 +13,7 @@ use super::super::super::message::{
 };
 use super::super::super::signature::SignatureVerifier;
 use super::super::super::tests::{content, flow, ms, node, topic};
+use super::super::BroadcastKey;
 use super::super::TopicDeliveryMode::{self, Broadcast, Direct, Waiting};
 use super::TreeEffect::{self, Redirected, Reported, Sent, Started};
 use super::{TreeHost, invitation, leave};
@@ -31,7 +32,12 @@ fn audience(nodes: &[usize]) -> TopicState {
 }
 
 fn mode(host: &mut TreeHost, topic: TopicId, qos: Qos, nodes: &[usize]) -> TopicDeliveryMode {
-    host.broadcasts.mode(host.now, (topic, flow(qos)), &audience(nodes), || false)
+    host.broadcasts.mode(
+        host.now,
+        BroadcastKey { topic, flow: flow(qos) },
+        &audience(nodes),
+        || false,
+    )
 }
 
 /// Starts a broadcast to nodes 1 and 2.
@@ -86,16 +92,16 @@ fn ended(delivered: u64, expired: u64) -> TreeEffect {
     Reported(DeliveryReport { delivered, expired, ..DeliveryReport::default() })
 }
 
-fn dropped(why: DropReason, count: u64) -> TreeEffect {
-    Reported(DeliveryReport { dropped: [(why, count)].into(), ..DeliveryReport::default() })
+fn dropped(reason: DropReason, count: u64) -> TreeEffect {
+    Reported(DeliveryReport { dropped: [(reason, count)].into(), ..DeliveryReport::default() })
 }
 
 #[test]
 fn broadcast_starts_beyond_direct_limit_once_direct_messages_have_arrived() {
     let mut host = TreeHost::new(0);
     assert_eq!(mode(&mut host, TOPIC, AtLeastOnce, &[0, 1]), Direct);
-    let of = (TOPIC, flow(AtLeastOnce));
-    assert_eq!(host.broadcasts.mode(host.now, of, &audience(&[1, 2]), || true), Waiting);
+    let key = BroadcastKey { topic: TOPIC, flow: flow(AtLeastOnce) };
+    assert_eq!(host.broadcasts.mode(host.now, key, &audience(&[1, 2]), || true), Waiting);
     assert_eq!(host.effects(), []);
     assert_eq!(mode(&mut host, TOPIC, AtLeastOnce, &[1, 2]), Broadcast);
 }
@@ -152,7 +158,7 @@ fn publisher_signs_and_sends_batch_when_full_or_at_end_of_turn() {
             panic!("{message:?}")
         };
         assert_eq!((*sequence, payload), (expected, &content(expected, 10)));
-        assert!(verifier.verify(id, (*sequence, *left_ms), payload, proof));
+        assert!(verifier.verify(id, *sequence, *left_ms, payload, proof));
     }
 }
 
@@ -216,7 +222,7 @@ fn restarted_member_is_notified_of_all_lost_at_most_once_messages() {
 fn member_with_too_many_trees_gets_unexpired_messages_directly() {
     let (mut host, id) = publisher(AtLeastOnce);
     publish(&mut host, id, 1..=3);
-    host.broadcasts.declined(host.now + ms(1_000), node(1), id, TreeDecline::Full);
+    host.broadcasts.on_decline(host.now + ms(1_000), node(1), id, TreeDecline::Full);
     assert_eq!(host.effects(), [Redirected(1, 2), Redirected(1, 3), ended(0, 1)]);
     let sender = host.broadcasts.get(TOPIC, id.flow()).unwrap();
     assert!(sender.is_direct(node(1)) && !sender.has_member(node(1)));
@@ -225,9 +231,9 @@ fn member_with_too_many_trees_gets_unexpired_messages_directly() {
 
 #[test]
 fn node_that_declined_is_invited_again_only_after_new_subscription() {
-    for why in [TreeDecline::Full, TreeDecline::Forbidden] {
+    for reason in [TreeDecline::Full, TreeDecline::Forbidden] {
         let (mut host, id) = publisher(AtLeastOnce);
-        host.broadcasts.declined(host.now, node(1), id, why);
+        host.broadcasts.on_decline(host.now, node(1), id, reason);
         host.effects();
         assert_eq!(update_members(&mut host, &[1, 2]), []);
         assert_eq!(update_members(&mut host, &[2]), []);

@@ -33,10 +33,10 @@ use crate::transport::lane::Lane;
 const INBOX_LEN_MAX: usize = 65_536;
 
 /// Interval at which the routing table is saved for the actor's next incarnation.
-const SAVE_EVERY: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval at which this node's wall clock is checked for adjustments.
-const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum pause of the process after which it issues its providers again.
 const PAUSE_MIN: Duration = Duration::from_secs(60);
@@ -128,7 +128,7 @@ async fn follow_clock(dht: Dht) {
     let mut last = read();
     loop {
         let slept_at = TokioClock.now();
-        tokio::time::sleep(CLOCK_CHECK_EVERY).await;
+        tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
         let read = read();
         if read.now >= slept_at + PAUSE_MIN {
             dht.actor().send(Input::Resumed);
@@ -142,7 +142,7 @@ async fn follow_clock(dht: Dht) {
             let side = if read.since_epoch > expected { "forward" } else { "back" };
             tracing::info!("this node's clock was set {side} by {} s", by.as_secs());
         }
-        dht.actor().send(Input::Calendar(read.since_epoch));
+        dht.actor().send(Input::WallClock(read.since_epoch));
         last = read;
     }
 }
@@ -201,7 +201,7 @@ impl Effects<Kademlia> for DhtEffects {
                 Ok(provider) => inbox.push_unbounded(Input::Signed { key, provider }),
                 Err(error) => tracing::error!(%error, "failed to sign provider record"),
             },
-            Output::Done { id, answer } => self.dht.done(id, answer),
+            Output::Done { id, result } => self.dht.done(id, result),
             Output::Refused { peer, side, refusal } => {
                 tracing::debug!(peer = peer.short(), ?side, %refusal, "DHT operation refused");
                 let is_denied = matches!(refusal, DhtRejectReason::Forbidden { .. });
@@ -223,7 +223,7 @@ impl Effects<Kademlia> for DhtEffects {
     fn observe(&mut self, node: &Kademlia) {
         let now = TokioClock.now();
         let stats = node.stats();
-        let is_due = now.saturating_duration_since(self.saved_at) >= SAVE_EVERY;
+        let is_due = now.saturating_duration_since(self.saved_at) >= SAVE_INTERVAL;
         if is_due || self.entries != stats.table.entries {
             (self.saved_at, self.entries) = (now, stats.table.entries);
             self.dht.save(node.table().save(now));
@@ -238,7 +238,7 @@ const fn offence_label(offence: DhtPenaltyReason) -> &'static str {
     match offence {
         DhtPenaltyReason::Flood => "flood",
         DhtPenaltyReason::Malformed => "malformed",
-        DhtPenaltyReason::WrongAnswer => "wrong_answer",
+        DhtPenaltyReason::WrongResponse => "wrong_answer",
         DhtPenaltyReason::Forged => "forged",
         DhtPenaltyReason::Stale => "stale",
     }

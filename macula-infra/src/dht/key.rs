@@ -151,7 +151,7 @@ impl Debug for Distance {
     }
 }
 
-/// Thirty-two bytes as one string of bytes, and not as thirty-two numbers.
+/// Serialization of 32 bytes as one byte string, and not as 32 numbers.
 mod bytes {
     use serde::{Deserialize as _, Deserializer, Serializer};
     use serde_bytes::ByteArray;

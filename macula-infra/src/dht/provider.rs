@@ -110,7 +110,7 @@ impl DhtProviderRecord {
     ///
     /// [`SignError`], if the key is another node's or the provider far too long.
     pub fn sign(&self, keypair: &Keypair) -> Result<SignedProviderEnvelope, SignError> {
-        signed::seal(self, keypair)
+        signed::sign(self, keypair)
     }
 }
 

@@ -80,7 +80,7 @@ impl Record {
     ///
     /// [`SignError`], if the key is another node's or the record far too long.
     pub fn sign(&self, keypair: &Keypair) -> Result<SignedRecordEnvelope, SignError> {
-        signed::seal(self, keypair)
+        signed::sign(self, keypair)
     }
 }
 

@@ -35,10 +35,10 @@ pub(super) const REQUEST: MessageKind = MessageKind(FIRST_KIND);
 pub(super) const REPLY: MessageKind = MessageKind(FIRST_KIND + 1);
 
 /// Interval at which the wall clock of each peer is compared with this node's.
-const COMPARE_EVERY: Duration = Duration::from_secs(5);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for receiving a long body.
-const LONG_WITHIN: Duration = Duration::from_secs(10);
+const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the input for a request that was not sent.
 pub(super) const fn undelivered(id: RequestId) -> Input {
@@ -117,7 +117,7 @@ impl DhtConnection {
     fn compare_clocks(&self, peer: NodeId, body: &[u8]) {
         let now = TokioClock.now();
         let mut compared_at = self.compared_at.lock();
-        if compared_at.is_some_and(|at| now.saturating_duration_since(at) < COMPARE_EVERY) {
+        if compared_at.is_some_and(|at| now.saturating_duration_since(at) < COMPARE_INTERVAL) {
             return;
         }
         if let Some(theirs) = wire::sent_at(body) {
@@ -166,8 +166,8 @@ impl ConnectionHandler for DhtConnection {
                 return;
             }
             let Ok(BulkHeader { len }) = from_body(&about.body, link.limits()) else { return };
-            let (len, memory) = ((len, BODY_LEN_MAX), (MemoryPurpose::Message, LONG_WITHIN));
-            let read = tokio::time::timeout(LONG_WITHIN, body.read(len, link.memory(), memory));
+            let (len, memory) = ((len, BODY_LEN_MAX), (MemoryPurpose::Message, BULK_TIMEOUT));
+            let read = tokio::time::timeout(BULK_TIMEOUT, body.read(len, link.memory(), memory));
             if let Ok(Ok((body, _permit))) = read.await {
                 self.received(&link, about.kind, about.id, &body);
             }

@@ -27,7 +27,7 @@ pub(super) const SIGNED_LEN_MAX: usize = 1 << 20;
 const BODY_EXTRA_LEN_MAX: usize = 512;
 
 /// Size of the author and the signature besides a body, in bytes.
-const SEAL_LEN: usize = 96;
+const SIGNATURE_OVERHEAD_LEN: usize = 96;
 
 /// Content that an author signs under a name.
 pub trait SignableContent: Debug + Clone + PartialEq + Eq + Sized {
@@ -77,7 +77,7 @@ pub(super) fn key_of<T: SignableContent>(content: &T) -> KademliaId {
 }
 
 /// Signs a statement with its author's key.
-pub(super) fn seal<T: SignableContent>(
+pub(super) fn sign<T: SignableContent>(
     content: &T,
     keypair: &Keypair,
 ) -> Result<Signed<T>, SignError> {
@@ -250,7 +250,7 @@ impl<T: SignableContent> Signed<T> {
         let entry = ValidatorInput { name, author: content.author(), content: content.content() };
         rules.validators.validate(space, &entry).map_err(ContentRejected::Invalid)?;
         rules.validators.check_author(space, &entry).map_err(ContentRejected::Forbidden)?;
-        let (digest, len) = (digest(body), body.len() + SEAL_LEN);
+        let (digest, len) = (digest(body), body.len() + SIGNATURE_OVERHEAD_LEN);
         Ok(Verified { content, key: belongs, kept_until, digest, len, signed: self.clone() })
     }
 

@@ -37,7 +37,7 @@ pub const NETWORK: Faults = Faults {
 };
 
 /// Timeout of a lookup, in virtual time.
-const LOOKUP_WITHIN: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a join wave, as a divisor of the number of joined nodes.
 const JOIN_PART: usize = 4;
@@ -160,19 +160,19 @@ impl DhtSimMesh {
         };
         let (accomplices, all) = (pick(true), Arc::new(Oracle::new(peers.iter().cloned())));
         let bootstrap = peers.first().cloned().unwrap_or_else(|| peer_at(&mut ids, Address(0)));
-        let (settings, enemies) = (Arc::new(plan.settings.clone()), hostile.clone());
-        let sim = Sim::new(plan.seed, plan.nodes, plan.faults, move |mut birth| {
-            let at = usize::try_from(birth.address.0).unwrap_or(usize::MAX);
+        let (settings, hostile_nodes) = (Arc::new(plan.settings.clone()), hostile.clone());
+        let sim = Sim::new(plan.seed, plan.nodes, plan.faults, move |mut node_start| {
+            let at = usize::try_from(node_start.address.0).unwrap_or(usize::MAX);
             // A node that starts after a crash has a new id.
-            let first = (birth.incarnation == 1).then(|| peers.get(at).cloned()).flatten();
-            let own = first.unwrap_or_else(|| peer_at(&mut birth.entropy, birth.address));
-            let behaviour = match (enemies.contains(&birth.address), at % 4) {
+            let first = (node_start.incarnation == 1).then(|| peers.get(at).cloned()).flatten();
+            let own = first.unwrap_or_else(|| peer_at(&mut node_start.entropy, node_start.address));
+            let behaviour = match (hostile_nodes.contains(&node_start.address), at % 4) {
                 (false, _) => Behaviour::Honest,
                 (true, 0) => Behaviour::Scatters(Arc::clone(&all)),
                 (true, _) => Behaviour::Colludes(Arc::clone(&accomplices)),
             };
             let settings = Arc::clone(&settings);
-            DhtSimPeer::new(birth.moment.now, own, settings, behaviour, birth.entropy)
+            DhtSimPeer::new(node_start.moment.now, own, settings, behaviour, node_start.entropy)
         });
         Self { sim, bootstrap, hostile, entropy }
     }
@@ -192,8 +192,8 @@ impl DhtSimMesh {
             }
             joined += wave.len();
             // The first few nodes only need a connection; the others take longer.
-            let lasts = if wave.len() > 1 { JOIN_WAVE } else { Duration::from_secs(1) };
-            let pause = lasts / u32::try_from(wave.len()).unwrap_or(u32::MAX);
+            let duration = if wave.len() > 1 { JOIN_WAVE } else { Duration::from_secs(1) };
+            let pause = duration / u32::try_from(wave.len()).unwrap_or(u32::MAX);
             for address in wave {
                 let via = self.bootstrap.clone();
                 self.sim.input(address, |_| Input::Join(via));
@@ -207,8 +207,8 @@ impl DhtSimMesh {
     /// # Errors
     ///
     /// [`ContractViolation`] of a node.
-    pub fn run(&mut self, lasts: Duration) -> Result<(), ContractViolation> {
-        self.sim.run_until(self.sim.now() + lasts)
+    pub fn run(&mut self, duration: Duration) -> Result<(), ContractViolation> {
+        self.sim.run_until(self.sim.now() + duration)
     }
 
     /// Replaces a fraction of the nodes, one after the other, over some time. Each crashes, and
@@ -217,11 +217,11 @@ impl DhtSimMesh {
     /// # Errors
     ///
     /// [`ContractViolation`] of a node.
-    pub fn churn(&mut self, part: f64, lasts: Duration) -> Result<(), ContractViolation> {
+    pub fn churn(&mut self, part: f64, duration: Duration) -> Result<(), ContractViolation> {
         let all = self.honest();
         let chosen: Vec<Address> =
             all.into_iter().skip(1).filter(|_| self.entropy.gen_bool(part)).collect();
-        let pause = lasts / u32::try_from(chosen.len().max(1)).unwrap_or(u32::MAX);
+        let pause = duration / u32::try_from(chosen.len().max(1)).unwrap_or(u32::MAX);
         for address in self.shuffled(chosen) {
             self.sim.crash(address);
             self.sim.start(address);
@@ -237,11 +237,11 @@ impl DhtSimMesh {
     /// # Errors
     ///
     /// [`ContractViolation`] of a node.
-    pub fn part(&mut self, lasts: Duration) -> Result<(), ContractViolation> {
+    pub fn part(&mut self, duration: Duration) -> Result<(), ContractViolation> {
         let mut half = self.sim.addresses();
         half.retain(|_| self.entropy.gen_bool(0.5));
         self.sim.partition(&[&half]);
-        self.run(lasts)?;
+        self.run(duration)?;
         self.sim.heal_partition();
         Ok(())
     }
@@ -258,7 +258,7 @@ impl DhtSimMesh {
     ) -> Result<Option<DhtSimLookupResult>, ContractViolation> {
         self.sim.take_seen();
         self.sim.input(from, |_| Input::Lookup(key));
-        let end = self.sim.now() + LOOKUP_WITHIN;
+        let end = self.sim.now() + LOOKUP_TIMEOUT;
         while self.sim.now() < end {
             self.run(Duration::from_millis(10))?;
             if let Some(seen) = self.sim.take_seen().pop() {

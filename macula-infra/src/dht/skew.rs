@@ -8,7 +8,7 @@ use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 
 /// Minimum interval between warnings about the same node.
-const WARN_EVERY: Duration = Duration::from_secs(600);
+const WARN_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum number of nodes warned about in that time. If this node's own clock is wrong, all others
 /// differ.
@@ -59,7 +59,7 @@ impl SkewWatch {
         }
         drop(differing);
         let mut warned = warned.lock();
-        warned.retain(|_, at| now.saturating_duration_since(*at) < WARN_EVERY);
+        warned.retain(|_, at| now.saturating_duration_since(*at) < WARN_INTERVAL);
         if warned.len() >= WARNED_MAX || warned.contains_key(&peer) {
             return None;
         }
@@ -85,7 +85,7 @@ mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::identity::{Keypair, NodeId};
 
-    use super::{SkewWatch, WARN_EVERY, WARNED_MAX};
+    use super::{SkewWatch, WARN_INTERVAL, WARNED_MAX};
 
     const NOON: Duration = Duration::from_secs(1_800_000_000);
 
@@ -99,11 +99,11 @@ mod tests {
         let compare = |theirs, ours| {
             SkewWatch::new(300 * second).compare(now, node(1), theirs, ours).unwrap_or_default()
         };
-        let told = compare(NOON + 600 * second, NOON);
+        let warning = compare(NOON + 600 * second, NOON);
         let name = node(1).short();
         let expected =
             format!("the clock of node {name} is 600 s ahead of this node's (limit 300 s)");
-        assert!(told.starts_with(&expected), "{told}");
+        assert!(warning.starts_with(&expected), "{warning}");
         assert!(compare(NOON, NOON + 600 * second).contains("600 s behind this node's"));
         assert_eq!(compare(NOON + 300 * second, NOON), "");
     }
@@ -124,6 +124,6 @@ mod tests {
         assert!(warns(now, 0) && !warns(now, 0));
         let warned = (1..=20).filter(|number| warns(now, *number)).count();
         assert_eq!(warned, WARNED_MAX - 1);
-        assert!(warns(now + WARN_EVERY, 0));
+        assert!(warns(now + WARN_INTERVAL, 0));
     }
 }

@@ -20,13 +20,13 @@ pub(crate) const PROCEDURE: &str = "rpc/";
 pub(crate) const RELAY: &str = "macula.relay";
 
 impl StoreAccess for Authorizer {
-    fn judge(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
+    fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
         let name = String::from_utf8_lossy(name);
         let Some(resource) = resource(space, &name) else { return Verdict::Allowed };
         match Self::judge(self, node, Action::Store, resource) {
-            Verdict::Denied(why) => {
+            Verdict::Denied(reason) => {
                 let node = node.short();
-                Verdict::Denied(format!("{node} may not store under {name:?}: {why}"))
+                Verdict::Denied(format!("{node} may not store under {name:?}: {reason}"))
             }
             verdict => verdict,
         }

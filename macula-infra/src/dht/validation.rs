@@ -97,7 +97,7 @@ pub trait Validator: Debug + Send + Sync {
 /// Access rules for what nodes may store.
 pub(crate) trait StoreAccess: Debug + Send + Sync {
     /// Decides whether a node may store under a name. The node need not be connected.
-    fn judge(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict;
+    fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict;
 }
 
 /// The validators of the key spaces that every node knows.
@@ -212,8 +212,8 @@ impl Validators {
         space: &str,
         entry: &ValidatorInput<'_>,
     ) -> Result<(), String> {
-        match self.judge(entry.author, space, entry.name) {
-            Verdict::Denied(why) => Err(why),
+        match self.verdict(entry.author, space, entry.name) {
+            Verdict::Denied(reason) => Err(reason),
             Verdict::Allowed | Verdict::Unknown => Ok(()),
         }
     }
@@ -230,19 +230,19 @@ impl Validators {
         entry: &ValidatorInput<'_>,
         sender: NodeId,
     ) -> Result<(), String> {
-        if !matches!(self.judge(entry.author, space, entry.name), Verdict::Unknown) {
+        if !matches!(self.verdict(entry.author, space, entry.name), Verdict::Unknown) {
             return Ok(());
         }
-        match self.judge(sender, space, entry.name) {
+        match self.verdict(sender, space, entry.name) {
             Verdict::Allowed => Ok(()),
-            Verdict::Denied(why) => Err(why),
+            Verdict::Denied(reason) => Err(reason),
             Verdict::Unknown => Err("the roles of the author are unknown".to_owned()),
         }
     }
 
-    fn judge(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
+    fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
         let access = self.access.as_ref();
-        access.map_or(Verdict::Allowed, |access| access.judge(node, space, name))
+        access.map_or(Verdict::Allowed, |access| access.verdict(node, space, name))
     }
 }
 

@@ -12,8 +12,8 @@ use super::peer::KeyedContact;
 #[derive(Debug, Clone)]
 pub(super) struct RoutingEntry {
     pub(super) peer: KeyedContact,
-    /// The network under which it counts. It is with the entry, since all of a table are counted
-    /// often, and peers lie far apart in memory.
+    /// Network prefix of the peer. The entry holds a copy, because prefixes are counted often, and
+    /// peers lie far apart in memory.
     pub(super) prefix: Option<NetworkPrefix>,
     pub(super) last_seen: Instant,
     /// Number of consecutive failures.
@@ -55,12 +55,12 @@ impl KBucketState {
         self.entries.insert(at, entry);
     }
 
-    /// Takes an entry out.
+    /// Removes an entry.
     pub(super) fn remove(&mut self, peer: &KeyedContact) -> Option<RoutingEntry> {
         self.position(peer).map(|at| self.entries.remove(at))
     }
 
-    /// Takes a peer out of the replacement cache.
+    /// Removes a peer from the replacement cache.
     pub(super) fn uncache(&mut self, peer: &KeyedContact) {
         if let Some(at) = position(&self.cache, peer) {
             self.cache.remove(at);
@@ -69,7 +69,12 @@ impl KBucketState {
 
     /// Adds a peer to the replacement cache, and evicts the least recently seen one if necessary.
     /// Returns true if the peer was added.
-    pub(super) fn keep(&mut self, entry: RoutingEntry, cache_len: usize, limits: &Limits) -> bool {
+    pub(super) fn add_replacement(
+        &mut self,
+        entry: RoutingEntry,
+        cache_len: usize,
+        limits: &Limits,
+    ) -> bool {
         self.uncache(&entry.peer);
         let full = |prefix| count(&self.cache, prefix) >= limits.bucket_max;
         if entry.prefix.is_some_and(full) {
@@ -84,7 +89,7 @@ impl KBucketState {
         true
     }
 
-    /// The entry that has failed too often and was seen longest ago.
+    /// Returns the index of the least recently seen entry that has failed too often.
     pub(super) fn stale_entry(&self, failures_max: u8) -> Option<usize> {
         self.entries.iter().position(|entry| entry.failures >= failures_max)
     }
@@ -105,7 +110,7 @@ impl KBucketState {
         (most > share).then_some(at)
     }
 
-    /// The memory that its lists hold, in bytes.
+    /// Returns the heap memory of the bucket, in bytes.
     pub(super) const fn heap_len(&self) -> usize {
         (self.entries.capacity() + self.cache.capacity()) * size_of::<RoutingEntry>()
     }

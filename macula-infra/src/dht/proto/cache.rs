@@ -51,7 +51,7 @@ pub enum CachedAnswer<V> {
     Known(Option<V>),
     /// A search for the key is in progress: wait for it.
     Joined,
-    /// No search is in progress: start one, and [report](Cache::found) its result.
+    /// No search is in progress: start one, and [report](Cache::complete_search) its result.
     Search,
     /// Too many searches are in progress, or too many callers wait for this one.
     Busy,
@@ -85,7 +85,7 @@ struct CachedResult<V> {
 #[derive(Debug)]
 struct SingleFlightSearch<W> {
     waiters: Vec<W>,
-    begun: Instant,
+    started_at: Instant,
     /// True if the result must not be cached.
     forgotten: bool,
 }
@@ -143,7 +143,7 @@ impl<K: Clone + Ord, V: Clone, W> Cache<K, V, W> {
             Entry::Vacant(_) if is_full => CachedAnswer::Busy,
             Entry::Vacant(search) => {
                 let waiters = vec![waiter];
-                search.insert(SingleFlightSearch { waiters, begun: now, forgotten: false });
+                search.insert(SingleFlightSearch { waiters, started_at: now, forgotten: false });
                 CachedAnswer::Search
             }
             Entry::Occupied(mut search) => {
@@ -152,26 +152,26 @@ impl<K: Clone + Ord, V: Clone, W> Cache<K, V, W> {
                     return CachedAnswer::Busy;
                 }
                 search.waiters.push(waiter);
-                if now.saturating_duration_since(search.begun) < self.config.search_max {
+                if now.saturating_duration_since(search.started_at) < self.config.search_max {
                     return CachedAnswer::Joined;
                 }
-                search.begun = now;
+                search.started_at = now;
                 CachedAnswer::Search
             }
         }
     }
 
     /// Ends a search. Returns its waiters in order of arrival.
-    pub fn found(&mut self, now: Instant, key: K, found: SearchOutcome<V>) -> Vec<W> {
+    pub fn complete_search(&mut self, now: Instant, key: K, found: SearchOutcome<V>) -> Vec<W> {
         let search = self.searches.remove(&key);
         if !search.as_ref().is_some_and(|search| search.forgotten) {
-            self.keep(now, key, found);
+            self.insert(now, key, found);
         }
         search.map_or_else(Vec::new, |search| search.waiters)
     }
 
     /// Adds the result of a search that bypassed the cache, or a value that this node has written.
-    pub fn keep(&mut self, now: Instant, key: K, found: SearchOutcome<V>) {
+    pub fn insert(&mut self, now: Instant, key: K, found: SearchOutcome<V>) {
         let (value, len, ttl) = match found {
             SearchOutcome::Value { value, len, ttl } => {
                 (Some(value), len, ttl.min(self.config.ttl))

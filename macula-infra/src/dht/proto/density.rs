@@ -143,7 +143,7 @@ fn as_f64(count: usize) -> f64 {
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// A number of nodes, rounded up, without a lossy cast.
+/// Rounds a number of nodes up, without a lossy cast.
 fn count(nodes: f64) -> usize {
     let whole = std::time::Duration::try_from_secs_f64(nodes.max(0.0).ceil());
     whole.map_or(usize::MAX, |whole| usize::try_from(whole.as_secs()).unwrap_or(usize::MAX))

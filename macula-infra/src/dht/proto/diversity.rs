@@ -10,8 +10,8 @@ use macula_core::settings::{InvalidValue, Settings as _};
 
 use super::peer::KeyedContact;
 
-/// The network that an address is in: the first 24 bits (IPv4) or 48 bits (IPv6), which is about
-/// what one customer of a provider has.
+/// Network of an address: the first 24 bits (IPv4) or 48 bits (IPv6). An internet provider assigns
+/// about that range to one customer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetworkPrefix {
     /// The first 24 bits.

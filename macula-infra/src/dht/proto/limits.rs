@@ -66,7 +66,7 @@ pub enum DhtPenaltyReason {
     /// The peer sent data that cannot be decoded.
     Malformed,
     /// The peer's response does not match the request.
-    WrongAnswer,
+    WrongResponse,
     /// The peer sent a record or provider with an invalid signature, or one that belongs under
     /// another key.
     Forged,
@@ -76,7 +76,7 @@ pub enum DhtPenaltyReason {
 }
 
 impl DhtPenaltyReason {
-    /// Returns true if no honest node does so. A node that was unreachable may return stale
+    /// Returns true if no honest node commits the offence. A node that was unreachable may return stale
     /// records.
     #[must_use]
     pub const fn is_deliberate(self) -> bool {
@@ -89,7 +89,7 @@ impl DhtPenaltyReason {
         match self {
             Self::Flood | Self::Stale => 1,
             Self::Malformed => 20,
-            Self::WrongAnswer => 25,
+            Self::WrongResponse => 25,
             Self::Forged => 50,
         }
     }
@@ -115,7 +115,7 @@ impl DhtPenaltyReason {
 
     /// Returns the offence of a refused response. Expired data counts too: no node must store it.
     #[must_use]
-    pub const fn of_answered(refusal: &ContentRejected) -> Option<Self> {
+    pub const fn of_refused_response(refusal: &ContentRejected) -> Option<Self> {
         match refusal {
             ContentRejected::Expired { .. } => Some(Self::Stale),
             other => Self::of(other),
@@ -124,13 +124,13 @@ impl DhtPenaltyReason {
 
     /// Returns the offence of an invalid response.
     #[must_use]
-    pub const fn of_answer(what: Misbehaviour) -> Self {
-        match what {
+    pub const fn of_misbehaviour(misbehaviour: Misbehaviour) -> Self {
+        match misbehaviour {
             Misbehaviour::Malformed => Self::Malformed,
             Misbehaviour::UnknownRequest
             | Misbehaviour::WrongPeer
             | Misbehaviour::WrongCount { .. }
-            | Misbehaviour::WrongKind => Self::WrongAnswer,
+            | Misbehaviour::WrongKind => Self::WrongResponse,
         }
     }
 }
@@ -156,8 +156,8 @@ pub enum DhtAdmission {
 #[derive(Debug)]
 struct DhtPeerQuota {
     bucket: TokenBucket,
-    demerits: u32,
-    pardoned_at: Instant,
+    penalty_points: u32,
+    decayed_at: Instant,
     ignored_until: Option<Instant>,
     times_ignored: u32,
     seen_at: Instant,
@@ -186,7 +186,7 @@ impl Limits {
             return DhtAdmission::Ignored { left };
         }
         let rate = self.config.rate();
-        match self.look_up(now, id).bucket.take(now, rate, cost) {
+        match self.quota_mut(now, id).bucket.take(now, rate, cost) {
             Ok(()) => DhtAdmission::Admitted,
             Err(retry_in) => {
                 self.penalize(now, id, DhtPenaltyReason::Flood);
@@ -198,15 +198,15 @@ impl Limits {
     /// Penalizes a peer. Returns true if the peer is ignored from now on.
     pub fn penalize(&mut self, now: Instant, id: NodeId, offence: DhtPenaltyReason) -> bool {
         let config = self.config;
-        let peer = self.look_up(now, id);
-        peer.demerits = peer.demerits.saturating_add(offence.penalty());
-        if peer.demerits < config.demerits_max || peer.ignored_until.is_some() {
+        let peer = self.quota_mut(now, id);
+        peer.penalty_points = peer.penalty_points.saturating_add(offence.penalty());
+        if peer.penalty_points < config.demerits_max || peer.ignored_until.is_some() {
             return false;
         }
         peer.times_ignored = peer.times_ignored.saturating_add(1);
         let wait = exponential_delay(config.ignored_for, config.ignored_max, peer.times_ignored);
         peer.ignored_until = Some(now + wait);
-        peer.demerits = 0;
+        peer.penalty_points = 0;
         true
     }
 
@@ -219,8 +219,10 @@ impl Limits {
 
     /// Returns the current penalty points of a peer.
     #[must_use]
-    pub fn demerits(&self, now: Instant, id: NodeId) -> u32 {
-        self.peers.get(&id).map_or(0, |peer| peer.demerits.saturating_sub(self.pardons(now, peer)))
+    pub fn penalty_points(&self, now: Instant, id: NodeId) -> u32 {
+        self.peers
+            .get(&id)
+            .map_or(0, |peer| peer.penalty_points.saturating_sub(self.decayed_points(now, peer)))
     }
 
     /// Returns the number of known peers.
@@ -235,39 +237,39 @@ impl Limits {
         self.peers.is_empty()
     }
 
-    fn pardons(&self, now: Instant, peer: &DhtPeerQuota) -> u32 {
-        let every = self.config.pardon_every.as_millis().max(1);
-        let past = now.saturating_duration_since(peer.pardoned_at).as_millis();
-        u32::try_from(past / every).unwrap_or(u32::MAX)
+    fn decayed_points(&self, now: Instant, peer: &DhtPeerQuota) -> u32 {
+        let interval = self.config.pardon_every.as_millis().max(1);
+        let past = now.saturating_duration_since(peer.decayed_at).as_millis();
+        u32::try_from(past / interval).unwrap_or(u32::MAX)
     }
 
     /// Returns the state of a peer, updated to `now`.
-    fn look_up(&mut self, now: Instant, id: NodeId) -> &mut DhtPeerQuota {
+    fn quota_mut(&mut self, now: Instant, id: NodeId) -> &mut DhtPeerQuota {
         let (rate, pardon_every) = (self.config.rate(), self.config.pardon_every);
         match self.peers.get(&id) {
             Some(peer) => {
                 self.order.remove(&(peer.seen_at, id));
             }
-            None => self.make_room(now),
+            None => self.evict_if_full(now),
         }
         self.order.insert((now, id));
-        let pardons = self.peers.get(&id).map_or(0, |peer| self.pardons(now, peer));
+        let decayed_points = self.peers.get(&id).map_or(0, |peer| self.decayed_points(now, peer));
         let peer = self.peers.entry(id).or_insert_with(|| DhtPeerQuota {
             bucket: TokenBucket::full(now, rate),
-            demerits: 0,
-            pardoned_at: now,
+            penalty_points: 0,
+            decayed_at: now,
             ignored_until: None,
             times_ignored: 0,
             seen_at: now,
         });
-        peer.demerits = peer.demerits.saturating_sub(pardons);
-        peer.pardoned_at += pardon_every.saturating_mul(pardons);
+        peer.penalty_points = peer.penalty_points.saturating_sub(decayed_points);
+        peer.decayed_at += pardon_every.saturating_mul(decayed_points);
         peer.ignored_until = peer.ignored_until.filter(|until| *until > now);
         peer.seen_at = now;
         peer
     }
 
-    /// Removes idle peers. One that was ignored is remembered for twice the longest time of that.
+    /// Removes idle peers. A peer that was ever ignored is remembered for twice `ignored_max`.
     fn forget_idle(&mut self, now: Instant) {
         let idle = |seen_at: &Instant| now.saturating_duration_since(*seen_at);
         let is_over = |(seen_at, id): &&(Instant, NodeId)| {
@@ -282,7 +284,7 @@ impl Limits {
     }
 
     /// Removes the least recently seen peer, if possible one that is not ignored.
-    fn make_room(&mut self, now: Instant) {
+    fn evict_if_full(&mut self, now: Instant) {
         self.forget_idle(now);
         if self.peers.len() < self.config.peers_max.max(1) {
             return;

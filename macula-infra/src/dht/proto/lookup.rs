@@ -117,7 +117,7 @@ pub enum Input {
         /// Slow node.
         node: NodeId,
     },
-    /// The caller has what it wants.
+    /// The caller needs no further results.
     Enough,
 }
 
@@ -125,10 +125,10 @@ pub enum Input {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Query a peer for the nodes closest to the target, or for the value.
-    Ask {
+    Query {
         /// Peer to query.
         peer: KeyedContact,
-        /// On which path, from 0.
+        /// Index of the path.
         path: usize,
     },
     /// The lookup is over. This is the last output.
@@ -144,9 +144,9 @@ pub enum DhtStopReason {
     Exhausted,
     /// The maximum number of nodes was queried.
     Budget,
-    /// The deadline has come.
+    /// The deadline has passed.
     Deadline,
-    /// The caller had enough.
+    /// The caller needed no further results.
     Enough,
 }
 
@@ -199,11 +199,11 @@ pub struct Lookup {
     target: KademliaId,
     config: Config,
     paths: Vec<LookupFrontier>,
-    asked: BTreeMap<NodeId, QueriedPeer>,
+    queried: BTreeMap<NodeId, QueriedPeer>,
     /// Number of closest nodes that must respond: k, and more if they are too sparse.
     width: usize,
     deadline: Instant,
-    answers: usize,
+    responses: usize,
     found: usize,
     refused: usize,
     is_done: bool,
@@ -226,11 +226,11 @@ impl Lookup {
             own,
             target,
             paths: (0..paths).map(|_| LookupFrontier::default()).collect(),
-            asked: BTreeMap::new(),
+            queried: BTreeMap::new(),
             width: config.k,
             deadline: now + config.deadline,
             config,
-            answers: 0,
+            responses: 0,
             found: 0,
             refused: 0,
             is_done: false,
@@ -251,16 +251,16 @@ impl Lookup {
 
     /// Adds a discovered peer to a path.
     fn add_candidate(&mut self, path: usize, peer: &KeyedContact, hop: usize) {
-        if !peer.is_sound() || peer.key() == self.own {
+        if !peer.is_dialable() || peer.key() == self.own {
             self.refused += 1;
         } else if let Some(path) = self.paths.get_mut(path) {
             path.add_candidate(self.target.distance(&peer.key()), peer, hop);
         }
     }
 
-    fn answered(&mut self, node: NodeId, peers: &[KeyedContact], found: bool) {
+    fn on_response(&mut self, node: NodeId, peers: &[KeyedContact], found: bool) {
         let Some((at, hop)) = self.set_state(node, State::Answered) else { return };
-        self.answers += 1;
+        self.responses += 1;
         self.found += usize::from(found);
         let before = self.paths.get(at).and_then(LookupFrontier::nearest);
         self.refused += peers.len().saturating_sub(PEERS_MAX);
@@ -278,12 +278,12 @@ impl Lookup {
     /// Changes the state of a queried node. Returns its path and hop, or `None` if a response of
     /// the node is not accepted any more.
     fn set_state(&mut self, node: NodeId, state: State) -> Option<(usize, usize)> {
-        let asked = self.asked.get_mut(&node).filter(|asked| asked.is_open())?;
-        let was = std::mem::replace(&mut asked.state, state);
-        if let Some(path) = self.paths.get_mut(asked.path) {
+        let queried = self.queried.get_mut(&node).filter(|queried| queried.is_open())?;
+        let was = std::mem::replace(&mut queried.state, state);
+        if let Some(path) = self.paths.get_mut(queried.path) {
             path.waiting -= usize::from(was == State::Waiting);
         }
-        Some((asked.path, asked.hop))
+        Some((queried.path, queried.hop))
     }
 
     /// Queries the next nodes, and ends the lookup if there are none and no query is pending.
@@ -317,13 +317,13 @@ impl Lookup {
         let parallel = if is_closing { self.width } else { share };
         let mut waiting = path.waiting;
         let budget = (self.config.asks_max / self.paths.len()).max(1);
-        let mut left = budget.saturating_sub(path.asked);
+        let mut left = budget.saturating_sub(path.queried);
         let (mut is_settled, mut live, mut wanted) = (true, 0, Vec::new());
         for (distance, candidate) in path.candidates() {
             if live >= self.width {
                 break;
             }
-            match self.asked.get(&candidate.peer.node()).map(|asked| asked.state) {
+            match self.queried.get(&candidate.peer.node()).map(|queried| queried.state) {
                 Some(State::Failed) => {}
                 // A farther node is queried instead, but a response still counts.
                 Some(State::Slow) => is_settled = false,
@@ -345,42 +345,43 @@ impl Lookup {
             }
         }
         for (distance, candidate) in wanted {
-            self.ask(at, distance, &candidate);
+            self.query(at, distance, &candidate);
         }
         is_settled
     }
 
     /// Queries a node on one path, at the addresses known to any path.
-    fn ask(&mut self, path: usize, distance: Distance, candidate: &LookupPeer) {
+    fn query(&mut self, path: usize, distance: Distance, candidate: &LookupPeer) {
         let others = self.paths.iter().filter_map(|path| path.get(&distance));
         let peer = others.fold(candidate.peer.clone(), |peer, other| peer.merged(&other.peer));
-        let asked = QueriedPeer {
+        let queried = QueriedPeer {
             peer: peer.clone(),
             distance,
             path,
             hop: candidate.hop,
             state: State::Waiting,
         };
-        self.asked.insert(peer.node(), asked);
+        self.queried.insert(peer.node(), queried);
         if let Some(path) = self.paths.get_mut(path) {
-            path.asked += 1;
+            path.queried += 1;
             path.waiting += 1;
         }
-        self.out.push_back(Output::Ask { peer, path });
+        self.out.push_back(Output::Query { peer, path });
     }
 
     /// Returns true if there is a further node to query.
     fn has_more(&self) -> bool {
-        let budget = self.asked.len() < self.config.asks_max;
-        let is_new = |(_, peer): (_, &LookupPeer)| !self.asked.contains_key(&peer.peer.node());
+        let budget = self.queried.len() < self.config.asks_max;
+        let is_new = |(_, peer): (_, &LookupPeer)| !self.queried.contains_key(&peer.peer.node());
         budget && self.paths.iter().any(|path| path.candidates().any(is_new))
     }
 
     fn stop_reason(&self) -> DhtStopReason {
-        let answered = self.asked.values().filter(|asked| asked.state == State::Answered).count();
+        let answered =
+            self.queried.values().filter(|queried| queried.state == State::Answered).count();
         if answered >= self.config.k {
             DhtStopReason::Converged
-        } else if self.has_more() || self.asked.len() >= self.config.asks_max {
+        } else if self.has_more() || self.queried.len() >= self.config.asks_max {
             DhtStopReason::Budget
         } else {
             DhtStopReason::Exhausted
@@ -389,16 +390,16 @@ impl Lookup {
 
     /// Returns the k closest nodes that responded, closest first.
     fn closest(&self) -> Vec<&QueriedPeer> {
-        let answered = self.asked.values().filter(|asked| asked.state == State::Answered);
+        let answered = self.queried.values().filter(|queried| queried.state == State::Answered);
         let mut sorted: Vec<&QueriedPeer> = answered.collect();
-        sorted.sort_unstable_by_key(|asked| asked.distance);
+        sorted.sort_unstable_by_key(|queried| queried.distance);
         sorted.truncate(self.config.k);
         sorted
     }
 
     fn density(&self) -> Density {
         let closest: Vec<KeyedContact> =
-            self.closest().iter().map(|asked| asked.peer.clone()).collect();
+            self.closest().iter().map(|queried| queried.peer.clone()).collect();
         advise(&self.target, &closest, self.config.k, self.config.population).density
     }
 
@@ -409,16 +410,16 @@ impl Lookup {
         self.is_done = true;
         self.out.clear();
         let closest = self.closest();
-        let hops = closest.iter().map(|asked| asked.hop).max().unwrap_or(0);
-        let closest = closest.iter().map(|asked| asked.peer.clone()).collect();
-        let failed = self.asked.values().filter(|asked| asked.state == State::Failed).count();
+        let hops = closest.iter().map(|queried| queried.hop).max().unwrap_or(0);
+        let closest = closest.iter().map(|queried| queried.peer.clone()).collect();
+        let failed = self.queried.values().filter(|queried| queried.state == State::Failed).count();
         self.out.push_back(Output::Done(DhtLookupOutcome {
             closest,
-            asked: self.asked.len(),
+            asked: self.queried.len(),
             failed,
             found: self.found,
             hops,
-            messages: self.asked.len() + self.answers,
+            messages: self.queried.len() + self.responses,
             refused: self.refused,
             density: self.density(),
             end,
@@ -442,7 +443,7 @@ impl Machine for Lookup {
             return;
         }
         match input {
-            Input::Answered { node, peers, found } => self.answered(node, &peers, found),
+            Input::Answered { node, peers, found } => self.on_response(node, &peers, found),
             Input::Failed { node } => _ = self.set_state(node, State::Failed),
             Input::Slow { node } => _ = self.set_state(node, State::Slow),
             Input::Enough => self.finish(DhtStopReason::Enough),

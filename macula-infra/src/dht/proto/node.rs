@@ -81,25 +81,25 @@ const QUERIES_MAX: usize = 4_096;
 const OUTPUTS_MAX: usize = 65_536;
 
 /// Timeout of a maintenance query.
-const UPKEEP_WITHIN: Duration = Duration::from_secs(30);
+const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time in which a node fills its routing table once it knows one other node.
-const SETTLED_WITHIN: Duration = Duration::from_secs(5);
+const BOOTSTRAP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum jump of the wall clock that causes republication.
 const JUMP_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum delay of republication after a jump of the wall clock.
-const JUMPED_WITHIN: Duration = Duration::from_secs(2);
+const JUMP_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Delay until a provider is reissued when another node stores a newer issue.
-const EXCEED_WITHIN: Duration = Duration::from_secs(1);
+const REISSUE_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum delay until a record or provider is republished when too few nodes have stored it.
-const REISSUE_AFTER: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// Maximum delay until a provider is reissued when its nodes may have changed, or when few nodes store it.
-const REPLICATE_WITHIN: Duration = Duration::from_secs(150);
+const REPLICATE_DELAY_MAX: Duration = Duration::from_secs(150);
 
 /// Purpose of a pending operation.
 #[derive(Debug)]
@@ -195,7 +195,7 @@ impl Kademlia {
             mode,
             clocks: at,
             table: KBuckets::new(at.now, key, config.table.clone(), entropy.split()),
-            requests: RequestTracker::new(config.requests).below(config.limits.rate()),
+            requests: RequestTracker::new(config.requests).with_rate_limit(config.limits.rate()),
             records: Records::new(key, config.records, entropy.split()),
             providers: Providers::new(key, config.providers, entropy.split()),
             published: Republisher::new(config.published, rules.limits.skew_max, entropy.split()),
@@ -278,7 +278,7 @@ impl Kademlia {
         // Providers accepted and penalties imposed by the old time may be wrong.
         self.providers.drop_after(since_epoch + self.rules.limits.skew_max);
         self.limits = Limits::new(self.config.limits);
-        self.published.hurry_all(now, JUMPED_WITHIN);
+        self.published.expedite_all(now, JUMP_DELAY_MAX);
     }
 
     /// Handles an exchange that proves a peer's identity. A peer that enters the routing table
@@ -296,7 +296,7 @@ impl Kademlia {
             self.refresh(now, self.own.key());
             self.table.refresh_all(now);
             // Records published while the node was alone are stored by no other node.
-            self.published.hurry_all(now, SETTLED_WITHIN);
+            self.published.expedite_all(now, BOOTSTRAP_TIME_MAX);
         }
     }
 

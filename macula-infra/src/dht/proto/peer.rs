@@ -20,7 +20,7 @@ struct Inner {
 }
 
 impl KeyedContact {
-    /// A contact with its key.
+    /// Creates a contact with its key.
     #[must_use]
     pub fn new(contact: Contact) -> Self {
         Self(Arc::new(Inner { key: KademliaId::of_node(contact.node), contact }))
@@ -38,13 +38,13 @@ impl KeyedContact {
         self.0.contact.node
     }
 
-    /// The node and its addresses.
+    /// Returns the node and its addresses.
     #[must_use]
     pub fn contact(&self) -> &Contact {
         &self.0.contact
     }
 
-    /// The address that counts, which is the first.
+    /// Returns the first address, by which the limits of networks apply.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.0.contact.addresses.first().copied()
@@ -53,7 +53,7 @@ impl KeyedContact {
     /// Returns true if the peer can be dialled at all: it has 1 to [`ADDRESSES_MAX`] addresses, and
     /// a single node can have each of them.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_dialable(&self) -> bool {
         let addresses = &self.0.contact.addresses;
         let can_be = |address: &SocketAddr| {
             address.port() != 0 && !address.ip().is_unspecified() && !address.ip().is_multicast()

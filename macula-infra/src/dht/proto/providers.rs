@@ -21,7 +21,7 @@ use macula_core::settings::{GIB, InvalidValue, KIB, MIB, Settings as _, check_ra
 
 use super::records::Bound;
 use super::time::ClockReading;
-use super::usage::{EntryOrigin, EvictionRank, SharedUsage};
+use super::usage::{EntryOrigin, EvictionRank, SharedUsage, StoreCapacity};
 use crate::dht::key::KademliaId;
 use crate::dht::provider::{SignedProviderEnvelope, VerifiedProviderEntry};
 
@@ -32,7 +32,7 @@ const DUE_MAX: usize = 256;
 pub const TTL: Duration = Duration::from_secs(300);
 
 /// Maximum time for which a provider is stored after its node has left the mesh.
-const OUTLASTS_MEMBER: Duration = Duration::from_secs(300);
+const DEPARTED_TTL: Duration = Duration::from_secs(300);
 
 macula_core::settings! {
     /// Configuration of the store of providers.
@@ -124,7 +124,10 @@ impl Providers {
             config,
             entropy,
             providers: BTreeMap::new(),
-            usage: SharedUsage::new((config.count_max, config.bytes_max)),
+            usage: SharedUsage::new(StoreCapacity {
+                count_max: config.count_max,
+                bytes_max: config.bytes_max,
+            }),
             by_key: BTreeMap::new(),
             by_node: BTreeMap::new(),
             withdrawals: BTreeMap::new(),
@@ -182,7 +185,7 @@ impl Providers {
         if let Some(stored) = self.providers.get(&id) {
             if stored.digest == *provider.digest() {
                 if origin.relayed_by.is_none() {
-                    self.account(id, None, true);
+                    self.update_origin(id, None, true);
                 }
                 return ProvideOutcome::Same;
             }
@@ -196,17 +199,18 @@ impl Providers {
         let common_prefix = self.own.common_prefix(&id.0);
         let is_vouched = origin.is_vouched() && !withdraws;
         let rank = EvictionRank { is_vouched, common_prefix, expires_at, id };
-        let evicted = match self.make_room((rank, provider.stored_len()), origin.relayed_by) {
+        let evicted = match self.plan_eviction(rank, provider.stored_len(), origin.relayed_by) {
             Ok(evicted) => evicted,
             Err(bound) => {
                 self.crowded_out += u64::from(!withdraws);
                 return ProvideOutcome::Full(bound);
             }
         };
-        for gone in evicted {
-            let is_provider = self.providers.get(&gone.id).is_some_and(|stored| !stored.withdrawn);
+        for victim in evicted {
+            let is_provider =
+                self.providers.get(&victim.id).is_some_and(|stored| !stored.withdrawn);
             self.crowded_out += u64::from(is_provider);
-            self.remove(gone.id);
+            self.remove(victim.id);
         }
         self.remove(id);
         self.insert(rank, provider, origin.relayed_by);
@@ -247,13 +251,14 @@ impl Providers {
     }
 
     /// Returns the entries to evict for a new one.
-    fn make_room(
+    fn plan_eviction(
         &self,
-        new: (EvictionRank<ProviderId>, usize),
+        rank: EvictionRank<ProviderId>,
+        len: usize,
         relayed_by: Option<NodeId>,
     ) -> Result<Vec<EvictionRank<ProviderId>>, Bound> {
         let Config { key_count_max, node_count_max, .. } = self.config;
-        let EvictionRank { id, is_vouched, .. } = new.0;
+        let EvictionRank { id, is_vouched, .. } = rank;
         let replaced = self.providers.get(&id).map(|stored| stored.rank);
         let mut evicted = Vec::new();
         if replaced.is_none() {
@@ -272,7 +277,9 @@ impl Providers {
                 evicted.push(stored.ok_or(Bound::Key)?.rank);
             }
         }
-        self.usage.make_room(new, relayed_by, replaced, &mut evicted).ok_or(Bound::All)?;
+        self.usage
+            .plan_eviction(rank, len, relayed_by, replaced, &mut evicted)
+            .ok_or(Bound::All)?;
         Ok(evicted)
     }
 
@@ -282,15 +289,17 @@ impl Providers {
         for id in keys.into_iter().map(|key| (key, node)) {
             let Some(stored) = self.providers.get(&id) else { continue };
             let (relayed_by, expires_at) = (stored.relayed_by, stored.rank.expires_at);
-            let lasts = is_member || stored.withdrawn;
-            self.timers
-                .set(id, if lasts { expires_at } else { expires_at.min(now + OUTLASTS_MEMBER) });
-            self.account(id, relayed_by, is_member);
+            let keeps_expiry = is_member || stored.withdrawn;
+            self.timers.set(
+                id,
+                if keeps_expiry { expires_at } else { expires_at.min(now + DEPARTED_TTL) },
+            );
+            self.update_origin(id, relayed_by, is_member);
         }
     }
 
     /// Changes the sender of a provider, and its position in the eviction order.
-    fn account(&mut self, id: ProviderId, relayed_by: Option<NodeId>, is_vouched: bool) {
+    fn update_origin(&mut self, id: ProviderId, relayed_by: Option<NodeId>, is_vouched: bool) {
         let Some(stored) = self.providers.get_mut(&id) else { return };
         let (rank, sender) = (stored.rank, stored.relayed_by);
         let is_vouched = is_vouched && !stored.withdrawn;
@@ -337,7 +346,7 @@ impl Providers {
     ) -> Vec<SignedProviderEnvelope> {
         let mut entropy = self.entropy.split();
         let (mut members, mut others): (Vec<_>, Vec<_>) =
-            self.of(now, key).partition(|stored| stored.rank.is_vouched);
+            self.providers_of(now, key).partition(|stored| stored.rank.is_vouched);
         shuffle_first(&mut members, max, &mut entropy);
         shuffle_first(&mut others, max, &mut entropy);
         members.into_iter().chain(others).take(max).map(|stored| stored.signed.clone()).collect()
@@ -350,7 +359,7 @@ impl Providers {
 
     /// Returns all entries under a key, including withdrawals, which other replicas need just as
     /// much.
-    pub fn kept(
+    pub fn entries(
         &self,
         now: Instant,
         key: &KademliaId,
@@ -370,16 +379,16 @@ impl Providers {
         now: Instant,
         key: &KademliaId,
     ) -> impl Iterator<Item = NodeId> + use<'_> {
-        self.of(now, key).map(|stored| stored.rank.id.1)
+        self.providers_of(now, key).map(|stored| stored.rank.id.1)
     }
 
     /// Returns the number of providers of a key.
     #[must_use]
     pub fn count(&self, now: Instant, key: &KademliaId) -> usize {
-        self.of(now, key).count()
+        self.providers_of(now, key).count()
     }
 
-    fn of(
+    fn providers_of(
         &self,
         now: Instant,
         key: &KademliaId,

@@ -84,7 +84,7 @@ enum RepublishItem {
         ttl: Duration,
         signed: Option<provider::SignedProviderEnvelope>,
         /// Nodes to which the last issue was sent.
-        keepers: Vec<KeyedContact>,
+        replicas: Vec<KeyedContact>,
     },
 }
 
@@ -198,7 +198,7 @@ impl Republisher {
             provider.issued_at = last.issued_at;
         }
         let provider = Box::new(provider);
-        let item = RepublishItem::Provider { provider, ttl, signed: None, keepers: Vec::new() };
+        let item = RepublishItem::Provider { provider, ttl, signed: None, replicas: Vec::new() };
         self.insert(item_key, item)?;
         self.republish(at, item_key);
         Ok(())
@@ -228,7 +228,7 @@ impl Republisher {
     }
 
     /// Adds the signed form of a provider, with the times requested last.
-    pub fn signed(&mut self, key: KademliaId, issued: &provider::SignedProviderEnvelope) {
+    pub fn set_signed(&mut self, key: KademliaId, issued: &provider::SignedProviderEnvelope) {
         if let Some(RepublishItem::Provider { signed, .. }) =
             self.items.get_mut(&RepublishKey::Provider(key))
         {
@@ -238,8 +238,8 @@ impl Republisher {
 
     /// Records the nodes to which the last issue of a provider is sent.
     pub fn sent_to(&mut self, item_key: RepublishKey, nodes: &[KeyedContact]) {
-        if let Some(RepublishItem::Provider { keepers, .. }) = self.items.get_mut(&item_key) {
-            nodes.clone_into(keepers);
+        if let Some(RepublishItem::Provider { replicas, .. }) = self.items.get_mut(&item_key) {
+            nodes.clone_into(replicas);
         }
     }
 
@@ -269,8 +269,8 @@ impl Republisher {
         self.timers.clear_all();
         self.record_count = 0;
         let withdrawal = |item| match item {
-            RepublishItem::Provider { provider, keepers, .. } => {
-                Some((provider.withdrawal(whole(at.since_epoch)), keepers))
+            RepublishItem::Provider { provider, replicas, .. } => {
+                Some((provider.withdrawal(whole_millis(at.since_epoch)), replicas))
             }
             RepublishItem::Record { .. } => None,
         };
@@ -278,7 +278,7 @@ impl Republisher {
     }
 
     /// Stops republishing a record that the mesh has replaced, unless a later one is published here.
-    pub fn superseded(&mut self, record: &VerifiedRecordEntry) {
+    pub fn on_superseded(&mut self, record: &VerifiedRecordEntry) {
         let item_key = RepublishKey::Record(record.key());
         if matches!(self.items.get(&item_key), Some(RepublishItem::Record { signed, .. }) if signed == record.signed())
         {
@@ -290,18 +290,24 @@ impl Republisher {
     pub fn withdraw(&mut self, at: ClockReading, key: KademliaId) -> Option<DhtProviderRecord> {
         match self.remove(RepublishKey::Provider(key))? {
             RepublishItem::Provider { provider, .. } => {
-                Some(provider.withdrawal(whole(at.since_epoch)))
+                Some(provider.withdrawal(whole_millis(at.since_epoch)))
             }
             RepublishItem::Record { .. } => None,
         }
     }
 
-    /// Handles a node that stores an issue of `stored`, which is newer than the last one. An
+    /// Handles a node that stores an issue from the time `stored`, after the last one of this node. An
     /// earlier process made it, and the clock was set back since. The next issue is newer, and
     /// follows after `wait`.
     ///
     /// An issue too far ahead of the time is ignored: no node would accept a newer one.
-    pub fn exceed(&mut self, at: ClockReading, key: KademliaId, stored: Duration, wait: Duration) {
+    pub fn on_newer_issue(
+        &mut self,
+        at: ClockReading,
+        key: KademliaId,
+        stored: Duration,
+        wait: Duration,
+    ) {
         let item_key = RepublishKey::Provider(key);
         let Some(RepublishItem::Provider { provider, .. }) = self.items.get_mut(&item_key) else {
             return;
@@ -321,10 +327,10 @@ impl Republisher {
     }
 
     /// Republishes all entries after `wait` at the latest, spread over time.
-    pub fn hurry_all(&mut self, now: Instant, wait: Duration) {
+    pub fn expedite_all(&mut self, now: Instant, wait: Duration) {
         let keys: Vec<RepublishKey> = self.items.keys().copied().collect();
         for item_key in keys {
-            self.hurry(now, item_key, wait);
+            self.expedite(now, item_key, wait);
         }
     }
 
@@ -332,38 +338,40 @@ impl Republisher {
     /// one that nodes accept by default.
     pub(super) fn shorten_ttl(&mut self, now: Instant, wait: Duration) {
         if std::mem::replace(&mut self.ttl_max, HOUR) != HOUR {
-            self.hurry_providers(now, wait);
+            self.expedite_providers(now, wait);
         }
     }
 
     /// Issues all providers again within `wait`.
-    pub(super) fn hurry_providers(&mut self, now: Instant, wait: Duration) {
-        self.hurry_where(now, wait, |_keepers| true);
+    pub(super) fn expedite_providers(&mut self, now: Instant, wait: Duration) {
+        self.expedite_where(now, wait, |_replicas| true);
     }
 
     /// Issues the providers again within `wait` whose last issue a node has received.
-    pub(super) fn hurry_kept_by(&mut self, now: Instant, node: NodeId, wait: Duration) {
-        self.hurry_where(now, wait, |keepers| keepers.iter().any(|keeper| keeper.node() == node));
+    pub(super) fn expedite_stored_by(&mut self, now: Instant, node: NodeId, wait: Duration) {
+        self.expedite_where(now, wait, |replicas| {
+            replicas.iter().any(|replica| replica.node() == node)
+        });
     }
 
-    fn hurry_where(
+    fn expedite_where(
         &mut self,
         now: Instant,
         wait: Duration,
         is_due: impl Fn(&[KeyedContact]) -> bool,
     ) {
         let due = self.items.iter().filter_map(|(item_key, item)| match item {
-            RepublishItem::Provider { keepers, .. } if is_due(keepers) => Some(*item_key),
+            RepublishItem::Provider { replicas, .. } if is_due(replicas) => Some(*item_key),
             _ => None,
         });
         for item_key in due.collect::<Vec<_>>() {
-            self.hurry(now, item_key, wait);
+            self.expedite(now, item_key, wait);
         }
     }
 
     /// Republishes an entry within `wait`, at a random time: entries that have failed together are
     /// not tried together again.
-    pub fn hurry(&mut self, now: Instant, item_key: RepublishKey, wait: Duration) {
+    pub fn expedite(&mut self, now: Instant, item_key: RepublishKey, wait: Duration) {
         let share = 0.5 + 0.5 * self.entropy.gen_f64();
         self.reschedule(now, item_key, wait.mul_f64(share));
     }
@@ -376,7 +384,7 @@ impl Republisher {
                 Output::Store { key, record: signed.clone() }
             }
             (RepublishKey::Provider(key), Some(RepublishItem::Provider { provider, ttl, .. })) => {
-                let (now, newer) = (whole(at.since_epoch), provider.issued_at + STEP);
+                let (now, newer) = (whole_millis(at.since_epoch), provider.issued_at + STEP);
                 // The clock was set back by more than others allow, so no node has accepted the
                 // last issue.
                 let is_refused = newer > now + self.skew_max;
@@ -433,7 +441,7 @@ impl Republisher {
 }
 
 /// Returns a time in whole milliseconds, as in messages.
-fn whole(since_epoch: Duration) -> Duration {
+fn whole_millis(since_epoch: Duration) -> Duration {
     Duration::from_millis(crate::dht::validation::millis(since_epoch))
 }
 

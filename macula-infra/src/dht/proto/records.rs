@@ -27,7 +27,7 @@ use macula_core::settings::{
 };
 
 use super::time::{ClockReading, jittered};
-use super::usage::{EntryOrigin, EvictionRank, SharedUsage, StoreUsage};
+use super::usage::{EntryOrigin, EvictionRank, SharedUsage, StoreCapacity, StoreUsage};
 use crate::dht::key::KademliaId;
 use crate::dht::record::{SignedRecordEnvelope, VerifiedRecordEntry};
 
@@ -191,7 +191,10 @@ impl Records {
             config,
             entropy,
             records: BTreeMap::new(),
-            all: SharedUsage::new((config.count_max, config.bytes_max)),
+            all: SharedUsage::new(StoreCapacity {
+                count_max: config.count_max,
+                bytes_max: config.bytes_max,
+            }),
             authors: BTreeMap::new(),
             remembered: BTreeMap::new(),
             timers: TimerQueue::default(),
@@ -276,7 +279,7 @@ impl Records {
                 if outcome == PutOutcome::Same {
                     self.schedule_replication(at.now, key);
                     if origin.relayed_by.is_none() {
-                        self.account(key, None, true);
+                        self.update_origin(key, None, true);
                     }
                 }
                 outcome
@@ -326,16 +329,16 @@ impl Records {
         let (is_vouched, relayed_by) = (origin.is_vouched(), origin.relayed_by);
         let common_prefix = self.own.common_prefix(&key);
         let rank = EvictionRank { is_vouched, common_prefix, expires_at, id: key };
-        let evicted = match self.make_room((rank, len), author, relayed_by) {
+        let evicted = match self.plan_eviction(rank, len, author, relayed_by) {
             Ok(evicted) => evicted,
             Err(bound) => {
                 self.crowded_out += 1;
                 return PutOutcome::Full(bound);
             }
         };
-        for gone in evicted {
+        for victim in evicted {
             self.crowded_out += 1;
-            self.evict(now, gone.id);
+            self.evict(now, victim.id);
         }
         let old = self.remove(key).map(|old| old.replayable_until.max(old.rank.expires_at));
         // The predecessor may be gone, while the record that it replaced is still valid.
@@ -361,20 +364,24 @@ impl Records {
     }
 
     /// Returns the records to evict for a new one.
-    fn make_room(
+    fn plan_eviction(
         &self,
-        new: (EvictionRank<KademliaId>, usize),
+        rank: EvictionRank<KademliaId>,
+        len: usize,
         author: NodeId,
         relayed_by: Option<NodeId>,
     ) -> Result<Vec<EvictionRank<KademliaId>>, Bound> {
-        let Config { author_count_max, author_bytes_max, .. } = self.config;
-        let replaced = self.records.get(&new.0.id).map(|stored| stored.rank);
+        let quota = StoreCapacity {
+            count_max: self.config.author_count_max,
+            bytes_max: self.config.author_bytes_max,
+        };
+        let replaced = self.records.get(&rank.id).map(|stored| stored.rank);
         let (none, mut evicted) = (StoreUsage::new(), Vec::new());
         let of_author = self.authors.get(&author).unwrap_or(&none);
-        if !of_author.has_room((author_count_max, author_bytes_max), new.1, replaced) {
+        if !of_author.has_capacity(quota, len, replaced) {
             return Err(Bound::Author);
         }
-        self.all.make_room(new, relayed_by, replaced, &mut evicted).ok_or(Bound::All)?;
+        self.all.plan_eviction(rank, len, relayed_by, replaced, &mut evicted).ok_or(Bound::All)?;
         Ok(evicted)
     }
 
@@ -384,12 +391,12 @@ impl Records {
             self.authors.get(&author).into_iter().flat_map(StoreUsage::ids).collect();
         for key in keys {
             let relayed_by = self.records.get(&key).and_then(|stored| stored.relayed_by);
-            self.account(key, relayed_by, is_member);
+            self.update_origin(key, relayed_by, is_member);
         }
     }
 
     /// Changes the sender of a record, and its position in the eviction order.
-    fn account(&mut self, key: KademliaId, relayed_by: Option<NodeId>, is_vouched: bool) {
+    fn update_origin(&mut self, key: KademliaId, relayed_by: Option<NodeId>, is_vouched: bool) {
         let Some(stored) = self.records.get_mut(&key) else { return };
         let (rank, sender) = (stored.rank, stored.relayed_by);
         (stored.rank.is_vouched, stored.relayed_by) = (is_vouched, relayed_by);

@@ -68,7 +68,7 @@ pub enum Misbehaviour {
     /// More or fewer results than operations.
     WrongCount {
         /// Number of operations.
-        asked: usize,
+        expected: usize,
         /// Number of results.
         got: usize,
     },
@@ -124,7 +124,7 @@ pub enum Output {
     /// An operation has ended.
     Done {
         /// Operation.
-        ticket: DhtOperationId,
+        op_id: DhtOperationId,
         /// Recipient of the operation.
         peer: NodeId,
         /// Outcome.
@@ -135,14 +135,14 @@ pub enum Output {
     /// An operation takes longer than most. It is not over.
     Slow {
         /// Operation.
-        ticket: DhtOperationId,
+        op_id: DhtOperationId,
     },
     /// A peer has violated the protocol.
     Misbehaved {
         /// Peer.
         peer: NodeId,
         /// Violation.
-        what: Misbehaviour,
+        misbehaviour: Misbehaviour,
     },
 }
 

@@ -95,7 +95,7 @@ impl Config {
 }
 
 /// Action for the caller, which reports the result of a ping with [`KBuckets::on_alive`] or
-/// [`KBuckets::failed`].
+/// [`KBuckets::on_failure`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Ping a peer.
@@ -203,7 +203,7 @@ impl KBuckets {
 
     /// Handles a peer that has taken part in a verified exchange at its first address.
     pub fn on_alive(&mut self, now: Instant, peer: &KeyedContact) -> PeerInsertResult {
-        let Some(index) = self.index(peer.key()).filter(|_| peer.is_sound()) else {
+        let Some(index) = self.index(peer.key()).filter(|_| peer.is_dialable()) else {
             return PeerInsertResult::Refused;
         };
         self.candidates.remove(&peer.node());
@@ -224,9 +224,10 @@ impl KBuckets {
         let leaving = if is_full { stale().or_else(excess) } else { None };
         if is_full && leaving.is_none() {
             // The limits of the whole table are checked when the peer leaves the cache.
-            let kept = bucket.keep(entry, self.config.cache_len, &self.config.limits);
+            let is_cached =
+                bucket.add_replacement(entry, self.config.cache_len, &self.config.limits);
             self.ping_oldest(now, index);
-            return if kept { PeerInsertResult::Cached } else { PeerInsertResult::Refused };
+            return if is_cached { PeerInsertResult::Cached } else { PeerInsertResult::Refused };
         }
         if prefix.is_some_and(|prefix| self.prefix_fills_table(prefix)) {
             self.crowded += 1;
@@ -244,7 +245,7 @@ impl KBuckets {
 
     /// Handles a peer reported by others. The peer is pinged if it could enter.
     pub fn add_candidate(&mut self, now: Instant, peer: &KeyedContact) {
-        let Some(index) = self.index(peer.key()).filter(|_| peer.is_sound()) else { return };
+        let Some(index) = self.index(peer.key()).filter(|_| peer.is_dialable()) else { return };
         let bucket = self.buckets.get(index);
         let known = bucket.is_some_and(|bucket| bucket.position(peer).is_some());
         let full = bucket.is_some_and(|bucket| {
@@ -264,15 +265,15 @@ impl KBuckets {
     }
 
     /// Handles a peer that did not respond.
-    pub fn failed(&mut self, now: Instant, peer: &KeyedContact) {
-        let (k_failures, ttl) = (self.config.failures_max, self.config.question_ttl);
+    pub fn on_failure(&mut self, now: Instant, peer: &KeyedContact) {
+        let (failures_max, ttl) = (self.config.failures_max, self.config.question_ttl);
         let Some(index) = self.index(peer.key()) else { return };
         let Some(bucket) = self.buckets.get_mut(index) else { return };
         bucket.uncache(peer);
-        bucket.ping.take_if(|(asked, _)| *asked == peer.node());
+        bucket.ping.take_if(|(pinged, _)| *pinged == peer.node());
         let Some(entry) = bucket.entry_mut(peer) else { return };
         entry.failures = entry.failures.saturating_add(1);
-        if entry.failures >= k_failures {
+        if entry.failures >= failures_max {
             self.replace(index, peer);
         } else {
             // The entry is pinged until its state is clear, or dead nodes would be reported to
@@ -282,7 +283,7 @@ impl KBuckets {
         }
     }
 
-    /// A peer is not to be in the table, whatever it answers: it was caught lying.
+    /// Removes a peer that has left or is ignored, even if it responds.
     pub fn forget(&mut self, peer: &KeyedContact) {
         let Some(index) = self.index(peer.key()) else { return };
         let Some(bucket) = self.buckets.get_mut(index) else { return };
@@ -292,8 +293,8 @@ impl KBuckets {
         }
     }
 
-    /// Handles the begin of a lookup of a key, which also refreshes the bucket of the key.
-    pub fn looked_up(&mut self, now: Instant, key: KademliaId) {
+    /// Handles the start of a lookup of a key, which also refreshes the bucket of the key.
+    pub fn on_lookup_started(&mut self, now: Instant, key: KademliaId) {
         match self.index(key) {
             None => self.refresh_own_at = self.next(now, self.config.refresh_own_after),
             Some(index) => {
@@ -388,7 +389,9 @@ impl KBuckets {
         let most = BITS * self.config.k;
         for saved in snapshot.entries.iter().take(most) {
             let peer = KeyedContact::new(saved.contact.clone());
-            let Some(index) = self.index(peer.key()).filter(|_| peer.is_sound()) else { continue };
+            let Some(index) = self.index(peer.key()).filter(|_| peer.is_dialable()) else {
+                continue;
+            };
             self.create_buckets(now, index);
             let crowded = self.is_crowded(index, &peer);
             let Some(bucket) = self.buckets.get_mut(index) else { continue };
@@ -415,15 +418,15 @@ impl KBuckets {
             return;
         }
         let next = self.next_refresh(now);
-        let horizon = self.horizon();
+        let refresh_depth = self.refresh_depth();
         let due = |(_, bucket): &(usize, &mut KBucketState)| bucket.refresh_at <= now;
-        let mut buckets = self.buckets.iter_mut().take(horizon + 1).enumerate();
+        let mut buckets = self.buckets.iter_mut().take(refresh_depth + 1).enumerate();
         let Some((index, bucket)) = buckets.find(due) else { return };
         bucket.refresh_at = next;
         let failures_max = self.config.failures_max;
-        let doubtful = bucket.entries.iter().filter(|entry| entry.failures >= failures_max);
+        let questionable = bucket.entries.iter().filter(|entry| entry.failures >= failures_max);
         let again: Vec<KeyedContact> =
-            doubtful.take(RETRIES_MAX).map(|entry| entry.peer.clone()).collect();
+            questionable.take(RETRIES_MAX).map(|entry| entry.peer.clone()).collect();
         let key = self.random_key(index);
         self.refresh(key);
         for peer in again {
@@ -439,7 +442,7 @@ impl KBuckets {
     /// Returns the time of the next refresh; `None` for an empty table.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let buckets = self.buckets.iter().take(self.horizon() + 1);
+        let buckets = self.buckets.iter().take(self.refresh_depth() + 1);
         let first = buckets.map(|bucket| bucket.refresh_at).min()?;
         Some((first.min(self.refresh_own_at).max(self.refresh_not_before), "refresh"))
     }
@@ -463,7 +466,7 @@ impl KBuckets {
     fn update_entry(&mut self, now: Instant, index: usize, peer: &KeyedContact) -> bool {
         let limits = &self.config.limits;
         let Some(bucket) = self.buckets.get_mut(index) else { return false };
-        bucket.ping.take_if(|(asked, _)| *asked == peer.node());
+        bucket.ping.take_if(|(pinged, _)| *pinged == peer.node());
         let Some(mut entry) = bucket.remove(peer) else { return false };
         let prefix = limits.prefix(peer);
         if entry.prefix == prefix || !self.is_crowded(index, peer) {
@@ -532,11 +535,11 @@ impl KBuckets {
     }
 
     fn ping(&mut self, peer: KeyedContact) -> bool {
-        let asks = self.out.len() < OUTPUTS_MAX;
-        if asks {
+        let has_capacity = self.out.len() < OUTPUTS_MAX;
+        if has_capacity {
             self.out.push_back(Output::Ping { peer });
         }
-        asks
+        has_capacity
     }
 
     fn refresh(&mut self, key: KademliaId) {
@@ -556,7 +559,7 @@ impl KBuckets {
 
     /// Returns the deepest bucket that is refreshed separately: those beyond have fewer than k
     /// entries.
-    fn horizon(&self) -> usize {
+    fn refresh_depth(&self) -> usize {
         let mut entries = 0;
         let full = self.buckets.iter().rposition(|bucket| {
             entries += bucket.entries.len();

@@ -1,4 +1,4 @@
-//! Moments on two clocks.
+//! Readings of the monotonic clock and the wall clock, and jitter.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use macula_core::random::SeededRng;
 /// monotonic clock, which does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockReading {
-    /// On the monotonic clock.
+    /// Time of the monotonic clock.
     pub now: Instant,
     /// Wall-clock time since the Unix epoch.
     pub since_epoch: Duration,
@@ -23,7 +23,7 @@ impl ClockReading {
     }
 }
 
-/// A wait that is longer or shorter by at most `part` of it (0.0 to 1.0), by chance.
+/// Returns `wait`, randomly longer or shorter by at most the fraction `part` (0.0 to 1.0).
 pub(super) fn jittered(wait: Duration, part: f64, entropy: &mut SeededRng) -> Duration {
     let factor = 1.0 + part.clamp(0.0, 1.0) * (2.0 * entropy.gen_f64() - 1.0);
     wait.mul_f64(factor)

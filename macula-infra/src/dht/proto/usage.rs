@@ -3,22 +3,29 @@
 //!
 //! Any member of the mesh can invent authors, so limits for each author alone protect no store. An
 //! entry is *vouched for* if its author has handed it over itself, over an authenticated
-//! connection, or is a member of the mesh. When a store is full, its entries give way in this order:
+//! connection, or is a member of the mesh. When a store is full, its entries are evicted in this order:
 //!
 //! 1. entries that are not vouched for;
 //! 2. entries of a sender that has handed over more than an eighth of the store for other authors;
 //! 3. entries whose keys are far from this node's key.
 //!
 //! A sender with more than its eighth displaces only entries of the first kind and its own ones. As
-//! long as there is room, a sender may take more: a new node gets all its entries from a few others.
+//! long as there is capacity, a sender may take more: a new node gets all its entries from a few others.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::time::Instant;
 
 use macula_core::identity::NodeId;
 
-/// Number of equal parts of a store. A sender is sure of one while others need the rest.
+/// Number of equal parts of a store. Each sender is guaranteed one.
 const PARTS: usize = 8;
+
+/// Maximum number and total size of entries.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StoreCapacity {
+    pub(super) count_max: usize,
+    pub(super) bytes_max: usize,
+}
 
 /// Origin of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,20 +97,20 @@ impl<I: Copy + Ord> StoreUsage<I> {
 
     /// Returns true if a new entry of `len` bytes stays within the maximum count and size. The new
     /// entry may replace an old one.
-    pub(super) fn has_room(
+    pub(super) fn has_capacity(
         &self,
-        limits: (usize, usize),
+        capacity: StoreCapacity,
         len: usize,
         replaced: Option<EvictionRank<I>>,
     ) -> bool {
-        self.displace(limits, len, replaced, std::iter::empty(), &mut Vec::new()).is_some()
+        self.displace(capacity, len, replaced, std::iter::empty(), &mut Vec::new()).is_some()
     }
 
     /// Adds `candidates` to `evicted` until a new entry of `len` bytes fits. Returns `None` if there
     /// are not enough.
     fn displace<'a>(
         &'a self,
-        (count_max, bytes_max): (usize, usize),
+        StoreCapacity { count_max, bytes_max }: StoreCapacity,
         len: usize,
         replaced: Option<EvictionRank<I>>,
         mut candidates: impl Iterator<Item = (&'a EvictionRank<I>, &'a usize)>,
@@ -113,7 +120,7 @@ impl<I: Copy + Ord> StoreUsage<I> {
         I: 'a,
     {
         let (mut count, mut bytes) = (self.len() + 1, self.bytes + len);
-        for len in evicted.iter().chain(&replaced).filter_map(|gone| self.entries.get(gone)) {
+        for len in evicted.iter().chain(&replaced).filter_map(|victim| self.entries.get(victim)) {
             count -= 1;
             bytes -= len;
         }
@@ -131,8 +138,7 @@ impl<I: Copy + Ord> StoreUsage<I> {
 /// Usage of a whole store, which many senders share.
 #[derive(Debug)]
 pub(super) struct SharedUsage<I> {
-    /// Maximum count and size.
-    limits: (usize, usize),
+    capacity: StoreCapacity,
     all: StoreUsage<I>,
     /// Entries that each node has handed over for other authors. An author's own entries have a
     /// limit of their own.
@@ -142,8 +148,8 @@ pub(super) struct SharedUsage<I> {
 }
 
 impl<I: Copy + Ord> SharedUsage<I> {
-    pub(super) const fn new(limits: (usize, usize)) -> Self {
-        Self { limits, all: StoreUsage::new(), senders: BTreeMap::new(), greedy: BTreeSet::new() }
+    pub(super) const fn new(capacity: StoreCapacity) -> Self {
+        Self { capacity, all: StoreUsage::new(), senders: BTreeMap::new(), greedy: BTreeSet::new() }
     }
 
     #[cfg(test)]
@@ -161,7 +167,7 @@ impl<I: Copy + Ord> SharedUsage<I> {
         self.all.add(rank, len);
         if let Some(sender) = relayed_by {
             self.senders.entry(sender).or_insert_with(StoreUsage::new).add(rank, len);
-            self.weigh(sender);
+            self.update_greedy(sender);
         }
     }
 
@@ -174,13 +180,13 @@ impl<I: Copy + Ord> SharedUsage<I> {
             if usage.len() == 0 {
                 self.senders.remove(&sender);
             }
-            self.weigh(sender);
+            self.update_greedy(sender);
         }
         self.all.remove(rank)
     }
 
     /// Records whether a sender has more than its part.
-    fn weigh(&mut self, sender: NodeId) {
+    fn update_greedy(&mut self, sender: NodeId) {
         let is_greedy = |usage: &StoreUsage<I>| self.exceeds_part(usage.len(), usage.bytes);
         if self.senders.get(&sender).is_some_and(is_greedy) {
             self.greedy.insert(sender);
@@ -190,15 +196,16 @@ impl<I: Copy + Ord> SharedUsage<I> {
     }
 
     fn exceeds_part(&self, count: usize, bytes: usize) -> bool {
-        let (count_max, bytes_max) = self.limits;
+        let StoreCapacity { count_max, bytes_max } = self.capacity;
         count > (count_max / PARTS).max(1) || bytes > bytes_max / PARTS
     }
 
-    /// Adds the entries to `evicted` that a new one displaces. Returns `None` if the new entry has
-    /// to give way itself.
-    pub(super) fn make_room(
+    /// Adds the entries to `evicted` that a new one displaces. Returns `None` if the new entry ranks
+    /// too low to fit.
+    pub(super) fn plan_eviction(
         &self,
-        (rank, len): (EvictionRank<I>, usize),
+        rank: EvictionRank<I>,
+        len: usize,
         relayed_by: Option<NodeId>,
         replaced: Option<EvictionRank<I>>,
         evicted: &mut Vec<EvictionRank<I>>,
@@ -211,13 +218,13 @@ impl<I: Copy + Ord> SharedUsage<I> {
         let own = own.filter(|own| self.exceeds_part(own.len() + 1, own.bytes + len));
         if let Some(own) = own {
             let candidates = unvouched.chain(own.below(rank));
-            return self.all.displace(self.limits, len, replaced, candidates, evicted);
+            return self.all.displace(self.capacity, len, replaced, candidates, evicted);
         }
         let greedy = self.greedy.iter().filter_map(|sender| self.senders.get(sender));
         let greediest = greedy.max_by_key(|usage| (usage.len(), usage.bytes));
         let excess = greediest.into_iter().flat_map(|usage| &usage.entries);
         let excess = excess.filter(|(other, _)| other.is_vouched <= rank.is_vouched);
         let candidates = unvouched.chain(excess).chain(self.all.below(rank));
-        self.all.displace(self.limits, len, replaced, candidates, evicted)
+        self.all.displace(self.capacity, len, replaced, candidates, evicted)
     }
 }

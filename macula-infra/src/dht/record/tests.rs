@@ -85,9 +85,9 @@ fn signed_record_verifies_and_round_trips() {
 #[test]
 fn modified_record_is_rejected_as_forged() {
     let all = to_body(&signed(&record(1, "name", 7)), 4096).unwrap();
-    let place = all.windows(6).position(|bytes| bytes == b"1 says").unwrap();
+    let index = all.windows(6).position(|bytes| bytes == b"1 says").unwrap();
     let mut changed = all.to_vec();
-    changed[place] = b'2';
+    changed[index] = b'2';
     let changed: SignedRecordEnvelope =
         macula_core::wire::from_body(&changed, &Default::default()).unwrap();
     assert_eq!(changed.verify(NOW, None, &rules()).unwrap_err(), ContentRejected::Forged);
@@ -185,7 +185,7 @@ fn record_sequence_number_must_not_leap_ahead_of_the_time() {
 struct Bank;
 
 impl StoreAccess for Bank {
-    fn judge(&self, node: NodeId, _space: &str, name: &[u8]) -> Verdict {
+    fn verdict(&self, node: NodeId, _space: &str, name: &[u8]) -> Verdict {
         match node {
             _ if name != b"bank" => Verdict::Allowed,
             node if node == keypair(1).node_id() => Verdict::Allowed,
@@ -203,7 +203,7 @@ fn access_rules_decide_who_stores_under_a_name() {
         let signed = record(author, name, 1).sign(&keypair(author)).unwrap();
         signed.verify_from(keypair(sender).node_id(), NOW, &rules).map(drop)
     };
-    let denied = |why: &str| Err(ContentRejected::Forbidden(why.to_owned()));
+    let denied = |reason: &str| Err(ContentRejected::Forbidden(reason.to_owned()));
     assert_eq!(from(1, 1, "bank"), Ok(()));
     assert_eq!(from(1, 2, "bank"), Ok(()), "any node may pass on what is allowed");
     assert_eq!(from(2, 2, "bank"), denied("no teller"));

@@ -117,13 +117,13 @@ impl Default for DhtSimSettings {
 enum DhtSimLookupReason {
     Joining,
     Refresh,
-    Asked,
+    Requested,
 }
 
 /// A lookup that is under way.
 #[derive(Debug)]
 struct DhtSimLookup {
-    why: DhtSimLookupReason,
+    reason: DhtSimLookupReason,
     lookup: Lookup,
     /// Traffic in bytes, if a caller requested the lookup.
     bytes: usize,
@@ -132,7 +132,7 @@ struct DhtSimLookup {
 impl DhtSimLookup {
     /// Counts a frame. Only requested lookups are counted, since encoding takes time.
     fn count(&mut self, body: impl FnOnce() -> Result<Bytes, EncodeError>) {
-        if self.why == DhtSimLookupReason::Asked {
+        if self.reason == DhtSimLookupReason::Requested {
             self.bytes += HEADER_LEN + body().map_or(0, |body| body.len());
         }
     }
@@ -234,16 +234,16 @@ impl DhtSimPeer {
     fn start(
         &mut self,
         now: Instant,
-        why: DhtSimLookupReason,
+        reason: DhtSimLookupReason,
         target: KademliaId,
         seeds: &[KeyedContact],
     ) {
-        self.table.looked_up(now, target);
+        self.table.on_lookup_started(now, target);
         let mut config = self.settings.lookup.clone();
         config.population = self.estimator.population().filter(|_| self.settings.judges);
         let lookup = Lookup::new(now, self.own.key(), target, seeds, config);
         let id = self.next();
-        self.lookups.insert(id, DhtSimLookup { why, lookup, bytes: 0 });
+        self.lookups.insert(id, DhtSimLookup { reason, lookup, bytes: 0 });
         self.drive(now, id);
     }
 
@@ -254,15 +254,15 @@ impl DhtSimPeer {
             let target = search.lookup.target();
             match search.lookup.poll_output() {
                 None => return,
-                Some(lookup::Output::Ask { peer, .. }) => {
+                Some(lookup::Output::Query { peer, .. }) => {
                     search
                         .count(|| Request { ops: vec![KademliaRpc::FindNode { target }] }.encode());
-                    self.ask(now, peer, Some(id), Some(target));
+                    self.send_request(now, peer, Some(id), Some(target));
                 }
                 Some(lookup::Output::Done(outcome)) => {
-                    let (why, bytes) = (search.why, search.bytes);
+                    let (reason, bytes) = (search.reason, search.bytes);
                     self.lookups.remove(&id);
-                    return self.done(now, why, target, DhtSimLookupResult { outcome, bytes });
+                    return self.done(now, reason, target, DhtSimLookupResult { outcome, bytes });
                 }
             }
         }
@@ -271,13 +271,13 @@ impl DhtSimPeer {
     fn done(
         &mut self,
         now: Instant,
-        why: DhtSimLookupReason,
+        reason: DhtSimLookupReason,
         target: KademliaId,
         found: DhtSimLookupResult,
     ) {
         self.estimator.add(&target, &found.outcome.closest, self.settings.lookup.k);
-        match why {
-            DhtSimLookupReason::Asked => self.out.push_back(Output::Done(found)),
+        match reason {
+            DhtSimLookupReason::Requested => self.out.push_back(Output::Done(found)),
             DhtSimLookupReason::Refresh => {}
             DhtSimLookupReason::Joining => {
                 self.has_joined = true;
@@ -288,7 +288,7 @@ impl DhtSimPeer {
         }
     }
 
-    fn ask(
+    fn send_request(
         &mut self,
         now: Instant,
         peer: KeyedContact,
@@ -307,7 +307,7 @@ impl DhtSimPeer {
     fn drive_table(&mut self, now: Instant) {
         while let Some(output) = self.table.poll_output() {
             match output {
-                table::Output::Ping { peer } => self.ask(now, peer, None, None),
+                table::Output::Ping { peer } => self.send_request(now, peer, None, None),
                 table::Output::Refresh { key } => {
                     let seeds = self.table.seeds(key, self.settings.lookup.k);
                     self.start(now, DhtSimLookupReason::Refresh, key, &seeds);
@@ -371,7 +371,7 @@ impl DhtSimPeer {
             return self.feed(now, lookup, lookup::Input::Slow { node });
         }
         if let Some(pending) = self.pending.remove(&id) {
-            self.table.failed(now, &pending.peer);
+            self.table.on_failure(now, &pending.peer);
             self.feed(now, lookup, lookup::Input::Failed { node });
         }
     }
@@ -388,7 +388,7 @@ impl Machine for DhtSimPeer {
             }
             Input::Lookup(key) => {
                 let seeds = self.table.seeds(key, self.settings.lookup.k);
-                self.start(now, DhtSimLookupReason::Asked, key, &seeds);
+                self.start(now, DhtSimLookupReason::Requested, key, &seeds);
             }
             Input::Received(from, message) => self.received(now, from, message),
         }

@@ -15,7 +15,7 @@ use crate::dht::{provider, record};
 const BYTES_PER_COST: usize = 4096;
 
 /// Maximum length of an unknown keyword that is preserved, in characters.
-pub(super) const WORD_CHARS_MAX: usize = 64;
+pub(super) const KEYWORD_CHARS_MAX: usize = 64;
 
 /// Operation requested from a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl KademliaRpc {
 }
 
 /// Keywords of [`WireOp::op`].
-mod word {
+mod keyword {
     pub(super) const PING: &str = "ping";
     pub(super) const FIND_NODE: &str = "find_node";
     pub(super) const FIND_VALUE: &str = "find_value";
@@ -126,18 +126,13 @@ struct WireOp<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     provider: Option<Cow<'a, provider::SignedProviderEnvelope>>,
     /// True if the record is stored only if there is none.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     if_absent: bool,
     /// The record is stored only if there is one with this sequence number.
     #[serde(skip_serializing_if = "Option::is_none")]
     if_sequence: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     max: Option<u64>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
-const fn is_false(flag: &bool) -> bool {
-    !*flag
 }
 
 impl Serialize for KademliaRpc {
@@ -154,13 +149,15 @@ impl<'de> Deserialize<'de> for KademliaRpc {
 
 impl<'a> From<&'a KademliaRpc> for WireOp<'a> {
     fn from(op: &'a KademliaRpc) -> Self {
-        let named = |word: &'a str| Self { op: word.into(), ..Self::default() };
+        let named = |keyword: &'a str| Self { op: keyword.into(), ..Self::default() };
         match op {
-            KademliaRpc::Ping => named(word::PING),
+            KademliaRpc::Ping => named(keyword::PING),
             KademliaRpc::FindNode { target } => {
-                Self { key: Some(*target), ..named(word::FIND_NODE) }
+                Self { key: Some(*target), ..named(keyword::FIND_NODE) }
             }
-            KademliaRpc::FindValue { key } => Self { key: Some(*key), ..named(word::FIND_VALUE) },
+            KademliaRpc::FindValue { key } => {
+                Self { key: Some(*key), ..named(keyword::FIND_VALUE) }
+            }
             KademliaRpc::Store { record, condition } => Self {
                 record: Some(Cow::Borrowed(record)),
                 if_absent: *condition == RecordCondition::Absent,
@@ -168,14 +165,14 @@ impl<'a> From<&'a KademliaRpc> for WireOp<'a> {
                     RecordCondition::Sequence(sequence) => Some(*sequence),
                     RecordCondition::Any | RecordCondition::Absent => None,
                 },
-                ..named(word::STORE)
+                ..named(keyword::STORE)
             },
             KademliaRpc::FindProviders { key, max } => {
                 let max = u64::try_from(*max).ok();
-                Self { key: Some(*key), max, ..named(word::FIND_PROVIDERS) }
+                Self { key: Some(*key), max, ..named(keyword::FIND_PROVIDERS) }
             }
             KademliaRpc::Provide { provider } => {
-                Self { provider: Some(Cow::Borrowed(provider)), ..named(word::PROVIDE) }
+                Self { provider: Some(Cow::Borrowed(provider)), ..named(keyword::PROVIDE) }
             }
             KademliaRpc::Unknown { word } => named(word),
         }
@@ -188,10 +185,10 @@ impl TryFrom<WireOp<'_>> for KademliaRpc {
     fn try_from(wire: WireOp<'_>) -> Result<Self, Self::Error> {
         let key = || wire.key.ok_or("operation without a key");
         Ok(match &*wire.op {
-            word::PING => Self::Ping,
-            word::FIND_NODE => Self::FindNode { target: key()? },
-            word::FIND_VALUE => Self::FindValue { key: key()? },
-            word::STORE => Self::Store {
+            keyword::PING => Self::Ping,
+            keyword::FIND_NODE => Self::FindNode { target: key()? },
+            keyword::FIND_VALUE => Self::FindValue { key: key()? },
+            keyword::STORE => Self::Store {
                 record: wire.record.ok_or("store without a record")?.into_owned(),
                 condition: match (wire.if_absent, wire.if_sequence) {
                     (false, None) => RecordCondition::Any,
@@ -200,16 +197,16 @@ impl TryFrom<WireOp<'_>> for KademliaRpc {
                     (true, Some(_)) => return Err("store with two conditions"),
                 },
             },
-            word::FIND_PROVIDERS => {
+            keyword::FIND_PROVIDERS => {
                 let max =
                     wire.max.and_then(|max| usize::try_from(max).ok()).unwrap_or(CONTACTS_MAX);
                 Self::FindProviders { key: key()?, max: max.clamp(1, PROVIDERS_MAX) }
             }
-            word::PROVIDE => {
+            keyword::PROVIDE => {
                 let provider = wire.provider.ok_or("provide without a provider")?;
                 Self::Provide { provider: provider.into_owned() }
             }
-            _ => Self::Unknown { word: wire.op.chars().take(WORD_CHARS_MAX).collect() },
+            _ => Self::Unknown { word: wire.op.chars().take(KEYWORD_CHARS_MAX).collect() },
         })
     }
 }

@@ -124,22 +124,22 @@ fn length(len: usize) -> u64 {
 
 impl From<signed::ContentRejected> for DhtRejectReason {
     fn from(refusal: signed::ContentRejected) -> Self {
-        use signed::ContentRejected as Judged;
+        use signed::ContentRejected as Rejected;
         match refusal {
-            Judged::Forged => Self::Forged,
-            Judged::Malformed(error) => Self::Malformed { text: text(&error) },
-            error @ Judged::TooManyAddresses { .. } => Self::Malformed { text: text(&error) },
-            Judged::OtherRealm => Self::OtherRealm,
-            Judged::Oversized(over) => {
+            Rejected::Forged => Self::Forged,
+            Rejected::Malformed(error) => Self::Malformed { text: text(&error) },
+            error @ Rejected::TooManyAddresses { .. } => Self::Malformed { text: text(&error) },
+            Rejected::OtherRealm => Self::OtherRealm,
+            Rejected::Oversized(over) => {
                 Self::Oversized { len: length(over.len), max: length(over.max) }
             }
-            Judged::WrongKey { .. } => Self::WrongKey,
-            Judged::FromTheFuture { .. } => Self::FromTheFuture,
-            Judged::Expired { .. } => Self::Expired,
-            Judged::LivesTooLong { .. } => Self::LivesTooLong,
-            Judged::Invalid(why) => Self::Invalid { text: text(&why) },
-            Judged::SequenceTooHigh { max, .. } => Self::SequenceTooHigh { max },
-            Judged::Forbidden(why) => Self::Forbidden { text: text(&why) },
+            Rejected::WrongKey { .. } => Self::WrongKey,
+            Rejected::FromTheFuture { .. } => Self::FromTheFuture,
+            Rejected::Expired { .. } => Self::Expired,
+            Rejected::LivesTooLong { .. } => Self::LivesTooLong,
+            Rejected::Invalid(reason) => Self::Invalid { text: text(&reason) },
+            Rejected::SequenceTooHigh { max, .. } => Self::SequenceTooHigh { max },
+            Rejected::Forbidden(reason) => Self::Forbidden { text: text(&reason) },
         }
     }
 }

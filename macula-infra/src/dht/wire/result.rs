@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::op::WORD_CHARS_MAX;
+use super::op::KEYWORD_CHARS_MAX;
 use super::refusal::{DhtRejectReason, WireRefusal};
 use super::{CONTACTS_MAX, PROVIDERS_MAX, encoded_len};
 use crate::contact::{ADDRESSES_MAX, Contact};
@@ -128,7 +128,7 @@ impl From<signed::ContentRejected> for OpResult {
 }
 
 /// Keywords of [`WireResult::result`].
-mod word {
+mod keyword {
     pub(super) const PONG: &str = "pong";
     pub(super) const NODES: &str = "nodes";
     pub(super) const VALUE: &str = "value";
@@ -171,25 +171,25 @@ impl<'de> Deserialize<'de> for OpResult {
 
 impl<'a> From<&'a OpResult> for WireResult<'a> {
     fn from(result: &'a OpResult) -> Self {
-        let named = |word: &'a str| Self { result: word.into(), ..Self::default() };
+        let named = |keyword: &'a str| Self { result: keyword.into(), ..Self::default() };
         match result {
-            OpResult::Pong => named(word::PONG),
+            OpResult::Pong => named(keyword::PONG),
             OpResult::Nodes { contacts } => {
-                Self { contacts: contacts.into(), ..named(word::NODES) }
+                Self { contacts: contacts.into(), ..named(keyword::NODES) }
             }
             OpResult::Value { record, contacts } => {
                 let record = Some(Cow::Borrowed(record));
-                Self { record, contacts: contacts.into(), ..named(word::VALUE) }
+                Self { record, contacts: contacts.into(), ..named(keyword::VALUE) }
             }
             OpResult::Providers { providers, total, contacts } => {
                 let (providers, contacts) = (providers.into(), contacts.into());
-                Self { providers, total: Some(*total), contacts, ..named(word::PROVIDERS) }
+                Self { providers, total: Some(*total), contacts, ..named(keyword::PROVIDERS) }
             }
             OpResult::Kept { already } => {
-                Self { already: already.then_some(true), ..named(word::KEPT) }
+                Self { already: already.then_some(true), ..named(keyword::KEPT) }
             }
             OpResult::Refused(refusal) => {
-                Self { refusal: Some(refusal.clone().into()), ..named(word::REFUSED) }
+                Self { refusal: Some(refusal.clone().into()), ..named(keyword::REFUSED) }
             }
             OpResult::Unknown { word } => named(word),
         }
@@ -211,20 +211,22 @@ impl TryFrom<WireResult<'_>> for OpResult {
         }
         let contacts = wire.contacts.into_owned();
         Ok(match &*wire.result {
-            word::PONG => Self::Pong,
-            word::NODES => Self::Nodes { contacts },
-            word::VALUE => {
+            keyword::PONG => Self::Pong,
+            keyword::NODES => Self::Nodes { contacts },
+            keyword::VALUE => {
                 let record = wire.record.ok_or("value without a record")?;
                 Self::Value { record: record.into_owned(), contacts }
             }
-            word::PROVIDERS => Self::Providers {
+            keyword::PROVIDERS => Self::Providers {
                 total: wire.total.unwrap_or(0),
                 providers: wire.providers.into_owned(),
                 contacts,
             },
-            word::KEPT => Self::Kept { already: wire.already.unwrap_or(false) },
-            word::REFUSED => Self::Refused(wire.refusal.ok_or("refusal without a reason")?.into()),
-            _ => Self::Unknown { word: wire.result.chars().take(WORD_CHARS_MAX).collect() },
+            keyword::KEPT => Self::Kept { already: wire.already.unwrap_or(false) },
+            keyword::REFUSED => {
+                Self::Refused(wire.refusal.ok_or("refusal without a reason")?.into())
+            }
+            _ => Self::Unknown { word: wire.result.chars().take(KEYWORD_CHARS_MAX).collect() },
         })
     }
 }

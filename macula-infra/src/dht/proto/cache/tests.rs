@@ -10,7 +10,7 @@ use super::{Cache, CachedAnswer, Config, SearchOutcome};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// No waiters.
-const NOBODY: [u64; 0] = [];
+const NO_WAITERS: [u64; 0] = [];
 
 fn begin() -> Instant {
     TokioClock.now()
@@ -31,18 +31,18 @@ fn cache_shares_one_search_between_waiters() {
     assert_eq!(cache.get(now, 1, 2), CachedAnswer::Joined);
     assert_eq!(cache.get(now, 1, 3), CachedAnswer::Joined);
     assert_eq!(cache.get(now, 2, 4), CachedAnswer::Search);
-    assert_eq!(cache.found(now, 1, value(7, 100)), [1, 2, 3]);
+    assert_eq!(cache.complete_search(now, 1, value(7, 100)), [1, 2, 3]);
     assert_eq!(cache.get(now, 1, 5), CachedAnswer::Known(Some(7)));
-    assert_eq!(cache.found(now, 1, value(8, 100)), NOBODY, "nobody waits any more");
+    assert_eq!(cache.complete_search(now, 1, value(8, 100)), NO_WAITERS, "nobody waits any more");
 }
 
 #[test]
 fn cache_expires_values_and_absence_after_ttl() {
     let (mut cache, now) = (cache(), begin());
-    assert_eq!(cache.found(now, 1, value(7, 100)), NOBODY);
-    assert_eq!(cache.found(now, 2, value(8, 20)), NOBODY);
-    assert_eq!(cache.found(now, 3, SearchOutcome::Nothing), NOBODY);
-    assert_eq!(cache.found(now, 4, SearchOutcome::Failed), NOBODY);
+    assert_eq!(cache.complete_search(now, 1, value(7, 100)), NO_WAITERS);
+    assert_eq!(cache.complete_search(now, 2, value(8, 20)), NO_WAITERS);
+    assert_eq!(cache.complete_search(now, 3, SearchOutcome::Nothing), NO_WAITERS);
+    assert_eq!(cache.complete_search(now, 4, SearchOutcome::Failed), NO_WAITERS);
     let mut ask = |secs: u32, n| cache.get(now + secs * SECOND, n, 0);
     assert_eq!(ask(4, 3), CachedAnswer::Known(None));
     assert_eq!(ask(4, 4), CachedAnswer::Search);
@@ -57,11 +57,11 @@ fn cache_expires_values_and_absence_after_ttl() {
 #[test]
 fn cache_drops_forgotten_entry_during_search() {
     let (mut cache, now) = (cache(), begin());
-    assert_eq!(cache.found(now, 1, value(7, 100)), NOBODY);
+    assert_eq!(cache.complete_search(now, 1, value(7, 100)), NO_WAITERS);
     cache.forget(&1);
     assert_eq!(cache.get(now, 1, 1), CachedAnswer::Search);
     cache.forget(&1);
-    assert_eq!(cache.found(now, 1, value(7, 100)), [1]);
+    assert_eq!(cache.complete_search(now, 1, value(7, 100)), [1]);
     assert_eq!(cache.get(now, 1, 2), CachedAnswer::Search);
 }
 
@@ -72,7 +72,7 @@ fn cache_starts_new_search_after_lost_search() {
     assert_eq!(cache.get(now + 29 * SECOND, 1, 2), CachedAnswer::Joined);
     assert_eq!(cache.get(now + 30 * SECOND, 1, 3), CachedAnswer::Search);
     assert_eq!(cache.get(now + 31 * SECOND, 1, 4), CachedAnswer::Joined);
-    let found = cache.found(now + 32 * SECOND, 1, SearchOutcome::Nothing);
+    let found = cache.complete_search(now + 32 * SECOND, 1, SearchOutcome::Nothing);
     assert_eq!(found, [1, 2, 3, 4]);
 }
 
@@ -96,7 +96,7 @@ proptest! {
         for (n, len, secs, nothing) in ops {
             let ttl = Duration::from_secs(secs);
             let found = if nothing { SearchOutcome::Nothing } else { SearchOutcome::Value { value: n, len, ttl } };
-            cache.keep(now, n, found);
+            cache.insert(now, n, found);
             now += SECOND;
             let hit = cache.get(now, n, 0);
             prop_assert!(matches!(hit, CachedAnswer::Search | CachedAnswer::Joined | CachedAnswer::Known(None))
@@ -112,9 +112,9 @@ proptest! {
 fn cache_retain_removes_rejected_values_and_keeps_absences() {
     let (mut cache, now) = (cache(), begin());
     assert!(cache.is_empty());
-    cache.keep(now, 1, value(7, 100));
-    cache.keep(now, 2, value(8, 100));
-    cache.keep(now, 3, SearchOutcome::Nothing);
+    cache.insert(now, 1, value(7, 100));
+    cache.insert(now, 2, value(8, 100));
+    cache.insert(now, 3, SearchOutcome::Nothing);
     cache.retain(|value| *value == 8);
     let expected = [CachedAnswer::Search, CachedAnswer::Known(Some(8)), CachedAnswer::Known(None)];
     assert_eq!([1, 2, 3].map(|key| cache.get(now, key, 0)), expected);
@@ -133,9 +133,9 @@ fn cache_evicts_only_for_a_value_that_it_can_keep() {
     ] {
         let config = Config { bytes_max: 30, ..Config::default() };
         let (mut cache, now) = (Cache::<u8, u32, u64>::new(config), begin());
-        cache.keep(now, 1, value(7, 5));
+        cache.insert(now, 1, value(7, 5));
         assert_eq!(cache.poll_timeout(), Some((now + 5 * SECOND, "expire")));
-        cache.keep(now, 2, SearchOutcome::Value { value: 8, len, ttl: secs * SECOND });
+        cache.insert(now, 2, SearchOutcome::Value { value: 8, len, ttl: secs * SECOND });
         assert_eq!([1, 2].map(|key| cache.get_mut(&key).is_some()), kept, "{len} bytes, {secs} s");
     }
 }

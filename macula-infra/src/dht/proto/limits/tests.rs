@@ -32,7 +32,7 @@ fn rate_limit_applies_to_each_peer_separately() {
     }
     let busy = DhtAdmission::Busy { retry_in: Duration::from_millis(400) };
     assert_eq!(limits.admit(now, node(1), 4), busy);
-    assert_eq!(limits.demerits(now, node(1)), 1);
+    assert_eq!(limits.penalty_points(now, node(1)), 1);
     assert_eq!(limits.admit(now, node(2), 20), DhtAdmission::Admitted);
     let then = now + Duration::from_millis(400);
     assert_eq!(limits.admit(then, node(1), 4), DhtAdmission::Admitted);
@@ -71,7 +71,7 @@ fn demerits_decay_with_time() {
         assert!(!is_ignored, "one lie in 500 s is forgiven");
     }
     let then = now + 20 * 500 * SECOND;
-    assert_eq!(limits.demerits(then + 600 * SECOND, id), 0);
+    assert_eq!(limits.penalty_points(then + 600 * SECOND, id), 0);
 }
 
 #[test]
@@ -106,7 +106,10 @@ fn penalties_exclude_clock_skew() {
         DhtPenaltyReason::of(&ContentRejected::OtherRealm),
         Some(DhtPenaltyReason::Malformed)
     );
-    assert_eq!(DhtPenaltyReason::of_answer(Misbehaviour::WrongKind), DhtPenaltyReason::WrongAnswer);
+    assert_eq!(
+        DhtPenaltyReason::of_misbehaviour(Misbehaviour::WrongKind),
+        DhtPenaltyReason::WrongResponse
+    );
 }
 
 #[test]

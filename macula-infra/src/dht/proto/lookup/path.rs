@@ -23,7 +23,7 @@ pub(super) struct LookupFrontier {
     /// Number of consecutive responses without a closer node.
     idle: usize,
     /// Number of nodes queried on the path.
-    pub(super) asked: usize,
+    pub(super) queried: usize,
     /// Number of queried nodes that have not responded yet, without slow ones.
     pub(super) waiting: usize,
 }

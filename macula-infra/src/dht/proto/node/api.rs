@@ -184,7 +184,7 @@ pub enum Input {
     /// A peer has left the mesh.
     Gone(NodeId),
     /// Current wall-clock time, since the Unix epoch.
-    Calendar(Duration),
+    WallClock(Duration),
     /// Reachability of this node has changed.
     Mode(DhtMode),
 }
@@ -222,7 +222,7 @@ pub enum Output {
         /// Command id.
         id: CommandId,
         /// Result.
-        answer: Result<DhtQueryResult, DhtQueryError>,
+        result: Result<DhtQueryResult, DhtQueryError>,
     },
     /// A peer's record or provider was refused, or the peer was denied access to a stored one.
     Refused {
@@ -338,7 +338,7 @@ impl std::fmt::Display for DhtStoreStatus {
             Self::Kept => f.write_str("kept"),
             Self::Already => f.write_str("already kept"),
             Self::Refused(refusal) => write!(f, "refused: {refusal}"),
-            Self::Failed(why) => f.write_str(why),
+            Self::Failed(reason) => f.write_str(reason),
         }
     }
 }

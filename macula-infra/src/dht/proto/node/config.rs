@@ -67,7 +67,7 @@ mod tests {
     use crate::dht::validation::Limits;
     use std::time::Duration;
 
-    fn told(change: impl FnOnce(&mut Config)) -> String {
+    fn error_text(change: impl FnOnce(&mut Config)) -> String {
         let mut config = Config::default();
         change(&mut config);
         config.check().unwrap_err().to_string()
@@ -82,22 +82,22 @@ mod tests {
     #[test]
     fn config_check_reports_invalid_value_with_valid_range() {
         let all = [
-            told(|config| config.table.k = 0),
-            told(|config| config.table.limits.table_max = 0),
-            told(|config| config.lookup.alpha = 17),
-            told(|config| config.requests.timeout_initial = Duration::from_secs(9)),
-            told(|config| config.requests.timeout_min = Duration::from_secs(6)),
-            told(|config| config.records.author_count_max = 20_000),
-            told(|config| config.providers.bytes_max = 0),
-            told(|config| config.published.provider_part = f64::NAN),
-            told(|config| config.limits.ignored_for = Duration::from_secs(86_401)),
-            told(|config| config.cache.ttl = Duration::from_secs(3_601)),
-            told(|config| config.lookup.k = 2),
-            told(|config| config.query_timeout = Duration::ZERO),
+            error_text(|config| config.table.k = 0),
+            error_text(|config| config.table.limits.table_max = 0),
+            error_text(|config| config.lookup.alpha = 17),
+            error_text(|config| config.requests.timeout_initial = Duration::from_secs(9)),
+            error_text(|config| config.requests.timeout_min = Duration::from_secs(6)),
+            error_text(|config| config.records.author_count_max = 20_000),
+            error_text(|config| config.providers.bytes_max = 0),
+            error_text(|config| config.published.provider_part = f64::NAN),
+            error_text(|config| config.limits.ignored_for = Duration::from_secs(86_401)),
+            error_text(|config| config.cache.ttl = Duration::from_secs(3_601)),
+            error_text(|config| config.lookup.k = 2),
+            error_text(|config| config.query_timeout = Duration::ZERO),
         ];
         insta::assert_snapshot!(all.join("\n"));
         let limits = Limits { record_ttl_max: Duration::from_secs(1), ..Limits::default() };
-        let told = limits.check().unwrap_err().to_string();
-        assert_eq!(told, "record_ttl_max is 1s, and has to be 1m to 30days");
+        let error_text = limits.check().unwrap_err().to_string();
+        assert_eq!(error_text, "record_ttl_max is 1s, and has to be 1m to 30days");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use macula_core::identity::NodeId;
 
 use super::transfers::{QUEUED_MAX, TransferItem};
-use super::{Kademlia, OUTPUTS_MAX, Purpose, UPKEEP_WITHIN};
+use super::{Kademlia, MAINTENANCE_TIMEOUT, OUTPUTS_MAX, Purpose};
 use crate::dht::key::KademliaId;
 use crate::dht::proto::peer::KeyedContact;
 use crate::dht::proto::published::RepublishKey;
@@ -19,14 +19,15 @@ impl Kademlia {
     /// Sends a new node the records and providers that it is responsible for: those that this node
     /// publishes, and stored ones if this node is the closest of those that have them.
     pub(super) fn hand_off(&mut self, now: Instant, newcomer: &KeyedContact) {
-        let belongs = |key: &KademliaId| self.belongs(key, newcomer);
-        let records = self.records.keys(now).take(QUEUED_MAX).filter(belongs);
-        let providers = self.providers.keys().take(QUEUED_MAX).filter(belongs).flat_map(|key| {
-            let nodes = self.providers.kept(now, &key).map(Signed::author);
-            // The newcomer would store the providers of a departed member until they expire.
-            let nodes = nodes.filter(|node| self.is_preferred(*node));
-            nodes.map(move |node| TransferItem::Provider(key, node))
-        });
+        let should_hand_off = |key: &KademliaId| self.should_hand_off(key, newcomer);
+        let records = self.records.keys(now).take(QUEUED_MAX).filter(should_hand_off);
+        let providers =
+            self.providers.keys().take(QUEUED_MAX).filter(should_hand_off).flat_map(|key| {
+                let nodes = self.providers.entries(now, &key).map(Signed::author);
+                // The newcomer would store the providers of a departed member until they expire.
+                let nodes = nodes.filter(|node| self.is_preferred(*node));
+                nodes.map(move |node| TransferItem::Provider(key, node))
+            });
         let published = self.published.keys().filter(|item_key| {
             let (RepublishKey::Record(key) | RepublishKey::Provider(key)) = item_key;
             self.is_close(key, newcomer)
@@ -40,15 +41,17 @@ impl Kademlia {
 
     /// Sends a node its queued entries, as far as its window is open.
     pub(super) fn transfer(&mut self, now: Instant, node: NodeId) {
-        let within =
-            self.departure.as_ref().map_or(UPKEEP_WITHIN, |_| super::leaving::RESPONSE_WITHIN);
+        let timeout = self
+            .departure
+            .as_ref()
+            .map_or(MAINTENANCE_TIMEOUT, |_| super::leaving::RESPONSE_TIMEOUT);
         while let Some((peer, item)) = self.transfers.next(node) {
             let Some(op) = self.transfer_request(now, item) else {
-                self.transfers.sent(node);
+                self.transfers.complete(node);
                 continue;
             };
             self.stats.repaired += 1;
-            self.submit(now, peer, op, now + within, Purpose::Transfer(item));
+            self.submit(now, peer, op, now + timeout, Purpose::Transfer(item));
         }
     }
 
@@ -66,7 +69,7 @@ impl Kademlia {
     }
 
     /// Handles the outcome of an entry that was sent to a node.
-    pub(super) fn transferred(
+    pub(super) fn on_transfer_outcome(
         &mut self,
         now: Instant,
         node: NodeId,
@@ -82,18 +85,18 @@ impl Kademlia {
             DhtOperationOutcome::TimedOut | DhtOperationOutcome::Misbehaved(_) => {
                 self.transfers.cancel(node);
             }
-            DhtOperationOutcome::TooLong { .. } => self.transfers.sent(node),
+            DhtOperationOutcome::TooLong { .. } => self.transfers.complete(node),
             DhtOperationOutcome::Answered(result) => {
                 let is_too_long =
                     matches!(result, OpResult::Refused(DhtRejectReason::LivesTooLong));
                 if is_too_long && matches!(item, TransferItem::Published(RepublishKey::Provider(_)))
                 {
-                    self.published.shorten_ttl(now, super::EXCEED_WITHIN);
+                    self.published.shorten_ttl(now, super::REISSUE_DELAY);
                 }
                 if let (Some(departure), TransferItem::Record(key)) = (&mut self.departure, item) {
-                    departure.answered(key, result);
+                    departure.on_response(key, result);
                 }
-                self.transfers.sent(node);
+                self.transfers.complete(node);
             }
         }
         self.transfer(now, node);
@@ -107,7 +110,7 @@ impl Kademlia {
 
     /// Returns true if a new node is one of the k closest to a key, and this node is the closest of
     /// the others.
-    fn belongs(&self, key: &KademliaId, newcomer: &KeyedContact) -> bool {
+    fn should_hand_off(&self, key: &KademliaId, newcomer: &KeyedContact) -> bool {
         let (k, mine) = (self.config.table.k, key.distance(&self.own.key()));
         let closest = self.table.closest(*key, k + 1);
         let mut others = closest
@@ -123,11 +126,11 @@ impl Kademlia {
     }
 
     /// Sends a store request that no command waits for.
-    pub(super) fn give(&mut self, now: Instant, peer: &KeyedContact, op: KademliaRpc) {
+    pub(super) fn send_repair(&mut self, now: Instant, peer: &KeyedContact, op: KademliaRpc) {
         if peer.node() == self.own.node() || self.out.len() >= OUTPUTS_MAX {
             return;
         }
         self.stats.repaired += 1;
-        self.submit(now, peer.clone(), op, now + UPKEEP_WITHIN, Purpose::Repair);
+        self.submit(now, peer.clone(), op, now + MAINTENANCE_TIMEOUT, Purpose::Repair);
     }
 }

@@ -14,7 +14,7 @@ use crate::dht::provider::{SignedProviderEnvelope, VerifiedProviderEntry};
 use crate::dht::wire::{DhtRejectReason, OpResult};
 
 /// Time after which a node that leaves gives up on a silent peer.
-pub(super) const RESPONSE_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Failure of a command that would publish after the node has begun to leave.
 pub(super) const LEAVING: DhtQueryError = DhtQueryError::Busy("the node is stopping");
@@ -37,7 +37,7 @@ impl Departure {
     }
 
     /// Handles the response of a node to a record.
-    pub(super) fn answered(&mut self, key: KademliaId, result: &OpResult) {
+    pub(super) fn on_response(&mut self, key: KademliaId, result: &OpResult) {
         use DhtRejectReason::{Conflict, Expired, Older};
         if matches!(
             result,
@@ -55,9 +55,9 @@ impl Kademlia {
             return departure.commands.push(command);
         }
         let mut departure = Departure { commands: vec![command], ..Departure::default() };
-        for (provider, keepers) in self.published.withdraw_all(self.read_clocks(now)) {
+        for (provider, replicas) in self.published.withdraw_all(self.read_clocks(now)) {
             let key = provider.key();
-            departure.unsigned.insert(key, keepers);
+            departure.unsigned.insert(key, replicas);
             self.emit(Output::Sign { key, provider });
         }
         let k = self.config.table.k;

@@ -5,7 +5,9 @@ use std::time::Instant;
 use macula_core::machine::Machine;
 
 use super::serving::DhtRequester;
-use super::{DhtOperationContext, Input, Kademlia, Output, Purpose, SETTLED_WITHIN, UPKEEP_WITHIN};
+use super::{
+    BOOTSTRAP_TIME_MAX, DhtOperationContext, Input, Kademlia, MAINTENANCE_TIMEOUT, Output, Purpose,
+};
 use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::DhtPenaltyReason;
@@ -15,16 +17,16 @@ use crate::dht::wire::KademliaRpc;
 
 impl Kademlia {
     /// Executes the outputs of all parts.
-    fn settle(&mut self, now: Instant) {
+    fn drive_parts(&mut self, now: Instant) {
         loop {
             if let Some(output) = self.requests.poll_output() {
-                self.requested(now, output);
+                self.on_request_output(now, output);
             } else if let Some(output) = self.table.poll_output() {
                 match output {
                     table::Output::Refresh { key } if !self.needs_refresh(now, key) => {}
                     table::Output::Refresh { key } => self.refresh(now, key),
                     table::Output::Ping { peer } => {
-                        let deadline = now + UPKEEP_WITHIN;
+                        let deadline = now + MAINTENANCE_TIMEOUT;
                         self.submit(now, peer, KademliaRpc::Ping, deadline, Purpose::Ping);
                     }
                 }
@@ -52,27 +54,34 @@ impl Kademlia {
             && !self.issues.contains_key(key)
     }
 
-    fn requested(&mut self, now: Instant, output: requests::Output) {
+    fn on_request_output(&mut self, now: Instant, output: requests::Output) {
         match output {
             requests::Output::Send { id, to, ops, .. } => self.emit(Output::Send { id, to, ops }),
-            requests::Output::Done { ticket, outcome, .. } => self.ended(now, ticket, outcome),
-            requests::Output::Slow { ticket } => {
+            requests::Output::Done { op_id, outcome, .. } => {
+                self.on_operation_outcome(now, op_id, outcome);
+            }
+            requests::Output::Slow { op_id } => {
                 if let Some(DhtOperationContext { peer, purpose: Purpose::Step(query) }) =
-                    self.operations.get(&ticket)
+                    self.operations.get(&op_id)
                 {
                     let (node, query) = (peer.node(), *query);
                     self.feed(now, query, lookup::Input::Slow { node });
                 }
             }
-            requests::Output::Misbehaved { peer, what } => {
-                self.penalize(now, peer, DhtPenaltyReason::of_answer(what));
+            requests::Output::Misbehaved { peer, misbehaviour } => {
+                self.penalize(now, peer, DhtPenaltyReason::of_misbehaviour(misbehaviour));
             }
         }
     }
 
     /// Handles the outcome of an operation.
-    fn ended(&mut self, now: Instant, ticket: DhtOperationId, outcome: DhtOperationOutcome) {
-        let Some(DhtOperationContext { peer, purpose }) = self.operations.remove(&ticket) else {
+    fn on_operation_outcome(
+        &mut self,
+        now: Instant,
+        op_id: DhtOperationId,
+        outcome: DhtOperationOutcome,
+    ) {
+        let Some(DhtOperationContext { peer, purpose }) = self.operations.remove(&op_id) else {
             return;
         };
         match &outcome {
@@ -80,7 +89,7 @@ impl Kademlia {
             DhtOperationOutcome::TimedOut | DhtOperationOutcome::Undelivered(_) => {
                 // The membership reports a node that returns.
                 if self.is_preferred(peer.node()) {
-                    self.table.failed(now, &peer);
+                    self.table.on_failure(now, &peer);
                 } else {
                     self.table.forget(&peer);
                 }
@@ -91,9 +100,9 @@ impl Kademlia {
             | DhtOperationOutcome::TooLong { .. } => {}
         }
         match purpose {
-            Purpose::Step(query) => self.stepped(now, query, &peer, outcome),
-            Purpose::Store(query) => self.stored(now, query, peer.node(), outcome),
-            Purpose::Transfer(item) => self.transferred(now, peer.node(), item, &outcome),
+            Purpose::Step(query) => self.on_step_outcome(now, query, &peer, outcome),
+            Purpose::Store(query) => self.on_store_outcome(now, query, peer.node(), outcome),
+            Purpose::Transfer(item) => self.on_transfer_outcome(now, peer.node(), item, &outcome),
             Purpose::Ping | Purpose::Repair => {}
         }
     }
@@ -114,9 +123,9 @@ impl Machine for Kademlia {
                 self.request(now, requester, id, ops);
             }
             Input::Reply { from, id, results } => {
-                self.requests.answered(now, from, id, results);
+                self.requests.on_response(now, from, id, results);
             }
-            Input::Undelivered { id, fault } => self.requests.undelivered(now, id, fault),
+            Input::Undelivered { id, fault } => self.requests.on_undelivered(now, id, fault),
             Input::Met(contact) => self.on_contact(now, &contact.into(), false),
             Input::Begun(contact) => self.on_contact(now, &contact.into(), true),
             Input::Heard(contacts) => {
@@ -125,20 +134,22 @@ impl Machine for Kademlia {
                     self.table.add_candidate(now, &contact.into());
                 }
             }
-            Input::Lost { node, is_connected } => self.requests.lost(now, node, is_connected),
+            Input::Lost { node, is_connected } => {
+                self.requests.on_connection_lost(now, node, is_connected);
+            }
             Input::Gone(node) => {
                 self.set_member(now, node, false);
 
                 self.table.forget(&Contact::new(node, []).into());
                 self.transfers.cancel(node);
                 // Pending requests to the peer will get no response.
-                self.requests.lost(now, node, false);
+                self.requests.on_connection_lost(now, node, false);
             }
-            Input::Calendar(since_epoch) => self.set_clock(now, since_epoch),
-            Input::Resumed => self.published.hurry_providers(now, SETTLED_WITHIN),
+            Input::WallClock(since_epoch) => self.set_clock(now, since_epoch),
+            Input::Resumed => self.published.expedite_providers(now, BOOTSTRAP_TIME_MAX),
             Input::Mode(mode) => self.mode = mode,
         }
-        self.settle(now);
+        self.drive_parts(now);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
@@ -148,7 +159,7 @@ impl Machine for Kademlia {
         self.providers.handle_timeout(now);
         self.published.handle_timeout(self.read_clocks(now));
         self.cache.handle_timeout(now);
-        while let Some(node) = self.transfers.resumed(now) {
+        while let Some(node) = self.transfers.next_resumed(now) {
             self.transfer(now, node);
         }
         while let Some(id) = self.deadlines.due(now) {
@@ -157,7 +168,7 @@ impl Machine for Kademlia {
             }
             self.drive(now, id);
         }
-        self.settle(now);
+        self.drive_parts(now);
     }
 
     fn poll_output(&mut self) -> Option<Output> {

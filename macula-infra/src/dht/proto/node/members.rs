@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use macula_core::identity::NodeId;
 
-use super::{Kademlia, REPLICATE_WITHIN};
+use super::{Kademlia, REPLICATE_DELAY_MAX};
 use crate::dht::key::KademliaId;
 use crate::dht::proto::table;
 use crate::dht::proto::usage::EntryOrigin;
@@ -39,10 +39,10 @@ impl Kademlia {
         self.members_changed_at = Some(now);
         if !is_member {
             self.has_lost_members = true;
-            self.published.hurry_kept_by(now, node, REPLICATE_WITHIN);
+            self.published.expedite_stored_by(now, node, REPLICATE_DELAY_MAX);
         } else if self.has_lost_members {
             // A partition may have healed, whose other side has dropped the providers of this node.
-            self.published.hurry_providers(now, REPLICATE_WITHIN);
+            self.published.expedite_providers(now, REPLICATE_DELAY_MAX);
         }
     }
 

@@ -8,8 +8,8 @@ use super::leaving::LEAVING;
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
 use super::quorum::{FoundProviders, QuorumTally};
 use super::{
-    Command, CommandId, DhtQueryError, DhtQueryResult, GetRecordOk, Kademlia, Output,
-    PendingProvider, Purpose, QUERIES_MAX, REISSUE_AFTER, RecordRole, UPKEEP_WITHIN,
+    Command, CommandId, DhtQueryError, DhtQueryResult, GetRecordOk, Kademlia, MAINTENANCE_TIMEOUT,
+    Output, PendingProvider, Purpose, QUERIES_MAX, RETRY_DELAY_MAX, RecordRole,
 };
 use crate::dht::key::KademliaId;
 use crate::dht::proto::cache::{CachedAnswer, SearchOutcome};
@@ -118,15 +118,15 @@ impl Kademlia {
     }
 
     /// Reports a value to the command that bypassed the cache, or to all that wait for it.
-    fn answer_value(
+    fn complete_get(
         &mut self,
         now: Instant,
         key: KademliaId,
         command: Option<CommandId>,
-        answer: &Result<GetRecordOk, DhtQueryError>,
+        result: &Result<GetRecordOk, DhtQueryError>,
     ) {
         let since_epoch = self.read_clocks(now).since_epoch;
-        let found = match answer {
+        let found = match result {
             Err(_) => SearchOutcome::Failed,
             Ok(got) => got.record.as_ref().map_or(SearchOutcome::Nothing, |record| {
                 let ttl = record.record().expires_at.saturating_sub(since_epoch);
@@ -134,13 +134,13 @@ impl Kademlia {
             }),
         };
         let waiters = if let Some(id) = command {
-            self.cache.keep(now, key, found);
+            self.cache.insert(now, key, found);
             vec![id]
         } else {
-            self.cache.found(now, key, found)
+            self.cache.complete_search(now, key, found)
         };
         for id in waiters {
-            self.emit(Output::Done { id, answer: answer.clone().map(DhtQueryResult::Value) });
+            self.emit(Output::Done { id, result: result.clone().map(DhtQueryResult::Value) });
         }
     }
 
@@ -151,7 +151,7 @@ impl Kademlia {
         let own = self.records.get(now, key);
         let own = own.map(|own| own.revalidate(since_epoch, Some(*key), &self.rules));
         if let Some(Ok(record)) = own {
-            tally.has(self.own.node(), record);
+            tally.add_record(self.own.node(), record);
         }
         tally
     }
@@ -171,7 +171,7 @@ impl Kademlia {
 
     /// Looks up a key to refresh the routing table.
     pub(super) fn refresh(&mut self, now: Instant, key: KademliaId) {
-        self.start_query(now, key, DhtQueryKind::Nodes(None), now + UPKEEP_WITHIN);
+        self.start_query(now, key, DhtQueryKind::Nodes(None), now + MAINTENANCE_TIMEOUT);
     }
 
     /// Stores a record or provider with the nodes that are closest to its key.
@@ -190,16 +190,16 @@ impl Kademlia {
             let busy = DhtQueryError::Busy("too many concurrent lookups");
             return match (&kind, kind.command()) {
                 (DhtQueryKind::Value(..), command) => {
-                    self.answer_value(now, key, command, &Err(busy));
+                    self.complete_get(now, key, command, &Err(busy));
                 }
                 (_, Some(id)) => self.fail(id, busy),
                 (DhtQueryKind::Store(store), None) => {
-                    self.published.hurry(now, store.item.republish_key(), REISSUE_AFTER);
+                    self.published.expedite(now, store.item.republish_key(), RETRY_DELAY_MAX);
                 }
                 (_, None) => {}
             };
         }
-        self.table.looked_up(now, key);
+        self.table.on_lookup_started(now, key);
         let id = DhtQueryId(self.next_query);
         self.next_query += 1;
         if let Some(command) = kind.command() {
@@ -235,14 +235,14 @@ impl Kademlia {
     pub(super) fn drive(&mut self, now: Instant, id: DhtQueryId) {
         while let Some(query) = self.queries.get_mut(&id) {
             match query.lookup.poll_output() {
-                Some(lookup::Output::Ask { peer, .. }) => {
+                Some(lookup::Output::Query { peer, .. }) => {
                     let op = query.kind.request(query.lookup.target());
                     let deadline = query.deadline;
                     self.submit(now, peer, op, deadline, Purpose::Step(id));
                 }
                 Some(lookup::Output::Done(outcome)) => {
                     self.deadlines.clear(id);
-                    return self.looked_up(now, id, outcome);
+                    return self.on_lookup_done(now, id, outcome);
                 }
                 None => {
                     return match query.lookup.poll_timeout() {
@@ -255,7 +255,7 @@ impl Kademlia {
     }
 
     /// Handles the outcome of a step of a lookup.
-    pub(super) fn stepped(
+    pub(super) fn on_step_outcome(
         &mut self,
         now: Instant,
         id: DhtQueryId,
@@ -271,7 +271,7 @@ impl Kademlia {
                 | DhtOperationOutcome::Answered(OpResult::Refused(DhtRejectReason::Busy { .. }))
         );
         let input =
-            match query.kind.add_response(node, outcome, (since_epoch, key), &self.reader_rules) {
+            match query.kind.add_response(node, outcome, since_epoch, key, &self.reader_rules) {
                 Ok((contacts, found)) => {
                     let contacts = contacts.into_iter().take(lookup::PEERS_MAX);
                     let peers = contacts.map(KeyedContact::new).collect();
@@ -279,7 +279,7 @@ impl Kademlia {
                 }
                 Err(refusal) => {
                     if let Some(refusal) = refusal {
-                        let offence = DhtPenaltyReason::of_answered(&refusal);
+                        let offence = DhtPenaltyReason::of_refused_response(&refusal);
                         self.refuse(node, RecordRole::Reader, refusal.into());
                         if let Some(offence) = offence {
                             self.penalize(now, node, offence);
@@ -316,7 +316,7 @@ impl Kademlia {
     }
 
     /// Handles the end of a lookup.
-    fn looked_up(&mut self, now: Instant, id: DhtQueryId, outcome: DhtLookupOutcome) {
+    fn on_lookup_done(&mut self, now: Instant, id: DhtQueryId, outcome: DhtLookupOutcome) {
         let Some(query) = self.queries.get(&id) else { return };
         let (key, is_store) = (query.lookup.target(), matches!(query.kind, DhtQueryKind::Store(_)));
         if is_store || matches!(query.kind, DhtQueryKind::Nodes(_)) {
@@ -325,27 +325,28 @@ impl Kademlia {
         if is_store {
             return self.store(now, id, &outcome);
         }
-        let has_asked_all =
+        let has_queried_all =
             matches!(outcome.end, DhtStopReason::Converged | DhtStopReason::Exhausted);
-        if has_asked_all && self.repeat_search(now, id) {
+        if has_queried_all && self.repeat_search(now, id) {
             return self.drive(now, id);
         }
         let Some(query) = self.close(id) else { return };
-        let overload = query.is_overloaded.then_some(OVERLOADED);
         match query.kind {
             DhtQueryKind::Nodes(None) | DhtQueryKind::Store(_) => {}
             DhtQueryKind::Nodes(Some(command)) => {
                 self.done(command, DhtQueryResult::Nodes(outcome));
             }
-            DhtQueryKind::Value(tally, command) => {
-                self.report_value(now, key, (&tally, command), &outcome, overload);
-            }
+            DhtQueryKind::Value(ref tally, _) => self.report_value(now, &query, tally, &outcome),
             DhtQueryKind::Providers { command, max, found } => {
-                let has_asked_all = has_asked_all
+                let overload = query.is_overloaded.then_some(OVERLOADED);
+                let has_queried_all = has_queried_all
                     && overload.is_none()
-                    && !matches!(silence(&outcome), Some(DhtQueryError::Unanswered { .. }));
-                let found = found.take(max, has_asked_all, |node| self.is_preferred(node));
-                let silent = silence(&outcome).filter(|_| found.answered == 0);
+                    && !matches!(
+                        no_response_error(&outcome),
+                        Some(DhtQueryError::Unanswered { .. })
+                    );
+                let found = found.take(max, has_queried_all, |node| self.is_preferred(node));
+                let silent = no_response_error(&outcome).filter(|_| found.answered == 0);
                 match overload.or(silent).filter(|_| found.providers.is_empty()) {
                     Some(failure) => self.fail(command, failure),
                     None => self.done(command, DhtQueryResult::Providers(found)),
@@ -370,27 +371,28 @@ impl Kademlia {
     fn report_value(
         &mut self,
         now: Instant,
-        key: KademliaId,
-        (tally, command): (&QuorumTally, Option<CommandId>),
+        query: &DhtQuery,
+        tally: &QuorumTally,
         outcome: &DhtLookupOutcome,
-        overload: Option<DhtQueryError>,
     ) {
+        let (key, command) = (query.lookup.target(), query.kind.command());
         let got = tally.result();
         if let Some(id) = command.filter(|_id| got.record.is_some() && tally.may_be_outdated()) {
             return self.done(id, DhtQueryResult::Value(got));
         }
         let Some(record) = got.record.clone() else {
-            let failure = silence(outcome).filter(|_| got.answered == 0).or(overload);
-            return self.answer_value(now, key, command, &failure.map_or(Ok(got), Err));
+            let overload = query.is_overloaded.then_some(OVERLOADED);
+            let failure = no_response_error(outcome).filter(|_| got.answered == 0).or(overload);
+            return self.complete_get(now, key, command, &failure.map_or(Ok(got), Err));
         };
-        self.answer_value(now, key, command, &Ok(got));
+        self.complete_get(now, key, command, &Ok(got));
         let own = self.own.node();
         for (node, stored) in tally.outdated().filter(|(node, _)| *node != own) {
             self.refuse(node, RecordRole::Reader, DhtRejectReason::Older { stored });
             self.penalize(now, node, DhtPenaltyReason::Stale);
         }
         for peer in outcome.closest.iter().filter(|peer| tally.is_behind(peer)) {
-            self.give(now, peer, KademliaRpc::store(record.signed().clone()));
+            self.send_repair(now, peer, KademliaRpc::store(record.signed().clone()));
         }
     }
 
@@ -417,17 +419,17 @@ impl Kademlia {
         self.issues.retain(|_, issue| issue.command != id);
     }
 
-    pub(super) fn done(&mut self, id: CommandId, answer: DhtQueryResult) {
-        self.emit(Output::Done { id, answer: Ok(answer) });
+    pub(super) fn done(&mut self, id: CommandId, result: DhtQueryResult) {
+        self.emit(Output::Done { id, result: Ok(result) });
     }
 
     pub(super) fn fail(&mut self, id: CommandId, failure: DhtQueryError) {
-        self.emit(Output::Done { id, answer: Err(failure) });
+        self.emit(Output::Done { id, result: Err(failure) });
     }
 }
 
 /// Returns the reason why no node responded, if none did.
-pub(super) const fn silence(outcome: &DhtLookupOutcome) -> Option<DhtQueryError> {
+pub(super) const fn no_response_error(outcome: &DhtLookupOutcome) -> Option<DhtQueryError> {
     match (outcome.asked, outcome.closest.is_empty()) {
         (0, _) => Some(DhtQueryError::Alone),
         (asked, true) => Some(DhtQueryError::Unanswered { asked }),

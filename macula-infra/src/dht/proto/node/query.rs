@@ -84,7 +84,8 @@ impl DhtQueryKind {
         &mut self,
         node: NodeId,
         outcome: DhtOperationOutcome,
-        (since_epoch, key): (Duration, KademliaId),
+        since_epoch: Duration,
+        key: KademliaId,
         rules: &RecordPolicy,
     ) -> Result<(Vec<Contact>, bool), Option<ContentRejected>> {
         let DhtOperationOutcome::Answered(result) = outcome else { return Err(None) };
@@ -99,10 +100,10 @@ impl DhtQueryKind {
                     None => record.verify(since_epoch, Some(key), rules),
                 };
                 match verified {
-                    Ok(record) => tally.has(node, record),
-                    // The node goes by other rules. Its record does not count, but its contacts do.
+                    Ok(record) => tally.add_record(node, record),
+                    // The node has other access rules. Its record does not count, but its contacts do.
                     Err(refusal) if refusal.is_of_rules() => {
-                        tally.lacks();
+                        tally.add_absent();
                         return Ok((contacts, false));
                     }
                     Err(refusal) => return Err(Some(refusal)),
@@ -110,7 +111,7 @@ impl DhtQueryKind {
                 Ok((contacts, true))
             }
             (Self::Value(tally, _), OpResult::Nodes { contacts }) => {
-                tally.lacks();
+                tally.add_absent();
                 Ok((contacts, false))
             }
             (Self::Providers { found, .. }, OpResult::Providers { providers, total, contacts }) => {

@@ -61,7 +61,7 @@ impl QuorumTally {
     }
 
     /// Adds a node that has this record.
-    pub(super) fn has(&mut self, node: NodeId, record: VerifiedRecordEntry) {
+    pub(super) fn add_record(&mut self, node: NodeId, record: VerifiedRecordEntry) {
         self.answered += 1;
         let same = |known: &VerifiedRecordEntry| {
             known.digest() == record.digest() && known.record().author == record.record().author
@@ -74,7 +74,7 @@ impl QuorumTally {
     }
 
     /// Adds a node that has no record.
-    pub(super) const fn lacks(&mut self) {
+    pub(super) const fn add_absent(&mut self) {
         self.answered += 1;
     }
 
@@ -185,17 +185,17 @@ impl FoundProviders {
         valid.filter(|found| is_preferred(found.provider().node())).count()
     }
 
-    /// Returns at most `max` providers, preferred ones first. `has_asked_all` is true if the search did not end
+    /// Returns at most `max` providers, preferred ones first. `has_queried_all` is true if the search did not end
     /// before all closest nodes were asked.
     pub(super) fn take(
         self,
         max: usize,
-        has_asked_all: bool,
+        has_queried_all: bool,
         is_preferred: impl Fn(NodeId) -> bool,
     ) -> ProviderList {
         let found = self.providers.len();
-        let has_all =
-            (has_asked_all || self.is_repeated) && (self.expected..PROVIDERS_MAX).contains(&found);
+        let has_all = (has_queried_all || self.is_repeated)
+            && (self.expected..PROVIDERS_MAX).contains(&found);
         let valid = self.providers.into_values().filter(|found| !found.provider().is_withdrawal());
         let (first, others): (Vec<_>, Vec<_>) =
             valid.partition(|found| is_preferred(found.provider().node()));

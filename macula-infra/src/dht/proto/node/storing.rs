@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 
 use super::leaving::LEAVING;
-use super::queries::{OVERLOADED, silence};
+use super::queries::{OVERLOADED, no_response_error};
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
 use super::{
-    DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, EXCEED_WITHIN, Kademlia, Purpose,
-    Quorum, REISSUE_AFTER, REPLICATE_WITHIN, UPKEEP_WITHIN,
+    DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Kademlia, MAINTENANCE_TIMEOUT, Purpose,
+    Quorum, REISSUE_DELAY, REPLICATE_DELAY_MAX, RETRY_DELAY_MAX,
 };
 use crate::dht::key::KademliaId;
 use crate::dht::proto::density::advise;
@@ -25,7 +25,7 @@ use crate::dht::wire::{DhtRejectReason, OpResult};
 /// Maximum time between the deadline of store requests and that of their command; an eighth of the
 /// remaining time, if that is less. The caller waits until the same deadline, and the result needs
 /// a moment to arrive.
-const RESULT_WITHIN_MAX: Duration = Duration::from_millis(500);
+const RESULT_MARGIN_MAX: Duration = Duration::from_millis(500);
 
 /// Minimum number of nodes that store a provider, for it to wait long for its next issue.
 const REPLICAS_SAFE: usize = 4;
@@ -51,14 +51,14 @@ impl Kademlia {
         let peers = self.store_targets(&key, &outcome.closest, width);
         // A node that gets no response to its queries stores nothing for the mesh.
         let is_alone = peers.iter().all(|peer| peer.node() == self.own.node());
-        let failure = silence(outcome);
+        let failure = no_response_error(outcome);
         if peers.is_empty() || is_alone && matches!(failure, Some(DhtQueryError::Unanswered { .. }))
         {
             return self.end_store(now, id, failure);
         }
         if is_overloaded && outcome.closest.len() < k {
             // The closest nodes are uncertain.
-            self.published.hurry(now, item_key, REISSUE_AFTER);
+            self.published.expedite(now, item_key, RETRY_DELAY_MAX);
             if let Some(command) = self.close(id).and_then(|query| query.kind.command()) {
                 self.fail(command, OVERLOADED);
             }
@@ -68,11 +68,11 @@ impl Kademlia {
         let Some(store) = self.store_query(id) else { return };
         store.nodes = peers.iter().map(|peer| (peer.node(), None)).collect();
         let (item, left) = (store.item.clone(), deadline.saturating_duration_since(now));
-        let deadline = now + left.saturating_sub((left / 8).min(RESULT_WITHIN_MAX));
+        let deadline = now + left.saturating_sub((left / 8).min(RESULT_MARGIN_MAX));
         for peer in peers {
             if peer.node() == self.own.node() {
                 let result = self.store_here(now, &item);
-                self.stored(now, id, peer.node(), DhtOperationOutcome::Answered(result));
+                self.on_store_outcome(now, id, peer.node(), DhtOperationOutcome::Answered(result));
             } else {
                 self.submit(now, peer, item.request(), deadline, Purpose::Store(id));
             }
@@ -118,7 +118,7 @@ impl Kademlia {
     }
 
     /// Handles the result of a node that was to store an item.
-    pub(super) fn stored(
+    pub(super) fn on_store_outcome(
         &mut self,
         now: Instant,
         id: DhtQueryId,
@@ -138,14 +138,14 @@ impl Kademlia {
         };
         let (at, key) = (self.read_clocks(now), store.item.republish_key());
         if let (RepublishKey::Provider(key), Some(stored)) = (key, store.newer_issue()) {
-            self.published.exceed(at, key, stored, EXCEED_WITHIN);
+            self.published.on_newer_issue(at, key, stored, REISSUE_DELAY);
         }
         let mut stored = store.result();
         let too_long = DhtStoreStatus::Refused(DhtRejectReason::LivesTooLong);
         if matches!(key, RepublishKey::Provider(_))
             && stored.nodes.iter().any(|(_, status)| *status == too_long)
         {
-            self.published.shorten_ttl(now, EXCEED_WITHIN);
+            self.published.shorten_ttl(now, REISSUE_DELAY);
         }
         if store.command.is_some() {
             match &store.item {
@@ -160,14 +160,14 @@ impl Kademlia {
         if let DhtStoreItem::Record { record, .. } = &store.item
             && store.is_superseded()
         {
-            self.published.superseded(record);
+            self.published.on_superseded(record);
         }
         if !stored.is_reached() {
-            self.published.hurry(now, key, REISSUE_AFTER);
+            self.published.expedite(now, key, RETRY_DELAY_MAX);
         } else if matches!(key, RepublishKey::Provider(_))
             && stored.kept < REPLICAS_SAFE.max(stored.nodes.len() / 2)
         {
-            self.published.hurry(now, key, REPLICATE_WITHIN);
+            self.published.expedite(now, key, REPLICATE_DELAY_MAX);
         }
         match (store.command, failure) {
             (None, _) => {}
@@ -198,10 +198,10 @@ impl Kademlia {
         if (self.departure.is_some() && !withdraws) || self.send_last_withdrawal(now, &provider) {
             return issue.into_iter().for_each(|issue| self.fail(issue.command, LEAVING));
         }
-        self.published.signed(key, signed);
+        self.published.set_signed(key, signed);
         let (command, quorum, deadline) = match issue {
             Some(issue) => (Some(issue.command), issue.quorum, issue.deadline),
-            None => (None, Quorum::One, now + UPKEEP_WITHIN),
+            None => (None, Quorum::One, now + MAINTENANCE_TIMEOUT),
         };
         let item = DhtStoreItem::Provider { provider };
         self.start_store(now, DhtStoreQuery::new(command, item, quorum), deadline);
@@ -226,7 +226,11 @@ impl Kademlia {
         }
         let (record, condition) = (Box::new(record), RecordCondition::Any);
         let item = DhtStoreItem::Record { record, condition };
-        self.start_store(now, DhtStoreQuery::new(None, item, Quorum::One), now + UPKEEP_WITHIN);
+        self.start_store(
+            now,
+            DhtStoreQuery::new(None, item, Quorum::One),
+            now + MAINTENANCE_TIMEOUT,
+        );
     }
 }
 

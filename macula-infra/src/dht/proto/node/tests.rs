@@ -60,7 +60,7 @@ fn record_survives_loss_of_all_initial_replicas() {
     mesh.run(60 * MINUTE);
     let record = mesh.record(Address(1), "lasting", 1, "still here");
     mesh.put(Address(1), record, RecordCondition::Any);
-    let first: BTreeSet<Address> = mesh.keepers(key("lasting")).into_iter().collect();
+    let first: BTreeSet<Address> = mesh.replicas(key("lasting")).into_iter().collect();
     assert!((20..35).contains(&first.len()), "{}", first.len());
     for gone in &first {
         mesh.sim.crash(*gone);
@@ -83,7 +83,7 @@ fn renewed_record_is_stored_once_other_nodes_respond() {
     mesh.run(MINUTE);
     let got = mesh.get(Address(6), key("kept on"));
     assert_eq!(got.record.unwrap().record().value, Bytes::from("still here"));
-    assert!(mesh.keepers(key("kept on")).len() >= 4, "others have it too");
+    assert!(mesh.replicas(key("kept on")).len() >= 4, "others have it too");
 }
 
 #[test]
@@ -109,11 +109,11 @@ fn joining_node_receives_closest_records_and_providers() {
     for number in 0..40 {
         let key = key(&format!("n{number}"));
         let mut nodes: Vec<Address> = mesh.sim.addresses();
-        let place = |address: Address| crate::dht::key::KademliaId::of_node(contact(address).node);
-        nodes.sort_by_key(|address| key.distance(&place(*address)));
+        let key_of = |address: Address| crate::dht::key::KademliaId::of_node(contact(address).node);
+        nodes.sort_by_key(|address| key.distance(&key_of(*address)));
         if nodes.iter().take(20).any(|address| *address == newcomer) {
             due += 1;
-            assert!(mesh.keepers(key).contains(&newcomer), "n{number}");
+            assert!(mesh.replicas(key).contains(&newcomer), "n{number}");
             assert!(mesh.provided(newcomer, key) == 1, "n{number}");
         }
     }
@@ -336,7 +336,7 @@ fn every_command_ends_once_under_network_faults() {
             }
             mesh.run(Duration::from_millis(200));
         }
-        mesh.run(mesh::WITHIN + Duration::from_secs(1));
+        mesh.run(mesh::COMMAND_TIMEOUT + Duration::from_secs(1));
         let ended = asked.iter().filter(|(_, id)| mesh.done.contains_key(id)).count();
         // A node that crashed takes its commands along; all others end, and none twice.
         assert!(mesh.done.values().all(|answers| answers.len() == 1), "seed {seed}");
@@ -354,7 +354,7 @@ fn lookup_continues_at_once_after_lost_connections() {
     let id = mesh.command(asker, Command::Lookup { key: key("anything") });
     let operations = &mesh.sim.machine(asker).unwrap().operations;
     let asked: BTreeSet<Address> =
-        operations.values().map(|asked| mesh::place(asked.peer.node())).collect();
+        operations.values().map(|asked| mesh::address_of(asked.peer.node())).collect();
     let alpha = Config::default().lookup.alpha;
     assert_eq!(asked.len(), alpha, "alpha of them");
     for gone in &asked {

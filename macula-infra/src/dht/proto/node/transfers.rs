@@ -44,7 +44,7 @@ pub(super) enum TransferItem {
 struct Transfer {
     peer: KeyedContact,
     items: VecDeque<TransferItem>,
-    under_way: usize,
+    in_flight: usize,
     pauses: u32,
 }
 
@@ -76,29 +76,29 @@ impl Transfers {
         }
         self.queued += 1;
         let new =
-            || Transfer { peer: peer.clone(), items: VecDeque::new(), under_way: 0, pauses: 0 };
+            || Transfer { peer: peer.clone(), items: VecDeque::new(), in_flight: 0, pauses: 0 };
         let items = &mut self.by_node.entry(peer.node()).or_insert_with(new).items;
         if is_urgent { items.push_front(item) } else { items.push_back(item) }
     }
 
-    /// Returns the next entry that may be sent to a node. Report its end with [`sent`](Self::sent) or
+    /// Returns the next entry that may be sent to a node. Report its end with [`complete`](Self::complete) or
     /// [`retry`](Self::retry).
     pub(super) fn next(&mut self, node: NodeId) -> Option<(KeyedContact, TransferItem)> {
         let transfer = self.by_node.get_mut(&node)?;
-        if transfer.under_way >= WINDOW || self.timers.get(node).is_some() {
+        if transfer.in_flight >= WINDOW || self.timers.get(node).is_some() {
             return None;
         }
         let item = transfer.items.pop_front()?;
-        transfer.under_way += 1;
+        transfer.in_flight += 1;
         self.queued -= 1;
         Some((transfer.peer.clone(), item))
     }
 
     /// Handles an entry that a node has responded to, or that no longer exists.
-    pub(super) fn sent(&mut self, node: NodeId) {
+    pub(super) fn complete(&mut self, node: NodeId) {
         let Some(transfer) = self.by_node.get_mut(&node) else { return };
-        (transfer.under_way, transfer.pauses) = (transfer.under_way.saturating_sub(1), 0);
-        if transfer.under_way == 0 && transfer.items.is_empty() {
+        (transfer.in_flight, transfer.pauses) = (transfer.in_flight.saturating_sub(1), 0);
+        if transfer.in_flight == 0 && transfer.items.is_empty() {
             self.cancel(node);
         }
     }
@@ -106,7 +106,7 @@ impl Transfers {
     /// Queues an entry again that a busy or unreachable node has not taken, and pauses.
     pub(super) fn retry(&mut self, now: Instant, node: NodeId, item: TransferItem) {
         let Some(transfer) = self.by_node.get_mut(&node) else { return };
-        transfer.under_way = transfer.under_way.saturating_sub(1);
+        transfer.in_flight = transfer.in_flight.saturating_sub(1);
         transfer.items.push_front(item);
         self.queued += 1;
         if self.timers.get(node).is_none() {
@@ -125,7 +125,7 @@ impl Transfers {
     }
 
     /// Returns a node whose pause is over.
-    pub(super) fn resumed(&mut self, now: Instant) -> Option<NodeId> {
+    pub(super) fn next_resumed(&mut self, now: Instant) -> Option<NodeId> {
         self.timers.due(now)
     }
 

@@ -34,7 +34,7 @@ fn relay(store: &mut Providers, by: u8, seed: u8, name: &str) -> ProvideOutcome 
 }
 
 /// Returns the same provider, reissued.
-fn anew(provider: &DhtProviderRecord, wait: Duration) -> DhtProviderRecord {
+fn reissued(provider: &DhtProviderRecord, wait: Duration) -> DhtProviderRecord {
     DhtProviderRecord { issued_at: NOW + wait, expires_at: NOW + wait + TTL, ..provider.clone() }
 }
 
@@ -46,12 +46,12 @@ fn provider_expires_after_ttl_unless_reissued() {
     assert_eq!(store.put(at, &verified_at(1, at, &first)), ProvideOutcome::Stored);
     assert_eq!(store.put(at, &verified_at(1, at, &first)), ProvideOutcome::Same);
     let half = later(at, TTL / 2);
-    let again = verified_at(1, half, &anew(&first, TTL / 2));
+    let again = verified_at(1, half, &reissued(&first, TTL / 2));
     assert_eq!(store.put(half, &again), ProvideOutcome::Stored);
     let older = verified_at(1, half, &first);
     let stored = NOW + TTL / 2;
     assert_eq!(store.put(half, &older), ProvideOutcome::Older { stored });
-    let twin = DhtProviderRecord { metadata: "other".into(), ..anew(&first, TTL / 2) };
+    let twin = DhtProviderRecord { metadata: "other".into(), ..reissued(&first, TTL / 2) };
     let twin = verified_at(1, half, &twin);
     assert_eq!(store.put(half, &twin), ProvideOutcome::Older { stored });
     let end = later(at, TTL);
@@ -77,7 +77,7 @@ fn withdrawn_provider_is_not_restored_by_older_record() {
     assert_eq!(store.put(at, &gone), ProvideOutcome::Same);
     assert_eq!((store.count(at.now, &first.key()), store.len()), (0, 1));
     assert_eq!(store.put(at, &shown), ProvideOutcome::Older { stored: at.since_epoch });
-    let back = verified_at(1, at, &anew(&first, 2 * SECOND));
+    let back = verified_at(1, at, &reissued(&first, 2 * SECOND));
     assert_eq!(store.put(at, &back), ProvideOutcome::Stored);
     assert_eq!(store.count(at.now, &first.key()), 1);
 }
@@ -126,7 +126,7 @@ fn full_provider_store_keeps_closest_keys() {
     let refused = names.iter().find(|name| near(name) == 0).unwrap();
     assert_eq!(put(&mut store, 2, refused), ProvideOutcome::Full(Bound::All));
     assert_eq!(relay(&mut store, 9, 2, refused), ProvideOutcome::Full(Bound::All));
-    let stored = names.iter().flat_map(|name| store.kept(at.now, &provider(1, name).key()));
+    let stored = names.iter().flat_map(|name| store.entries(at.now, &provider(1, name).key()));
     let len =
         |signed: &SignedProviderEnvelope| signed.verify(NOW, None, &rules()).unwrap().stored_len();
     assert_eq!(store.bytes(), stored.map(len).sum::<usize>());

@@ -95,15 +95,15 @@ fn provider_issue_time_exceeds_stored_time_within_allowed_skew() {
     let (mut published, mut at) = (published(), begin());
     let (key, second) = (provider(1, "name").key(), Duration::from_secs(1));
     let first = issued(&mut published, at);
-    published.exceed(at, key, first + 60 * second, second);
+    published.on_newer_issue(at, key, first + 60 * second, second);
     assert_eq!(published.poll_timeout(), Some((at.now + second, "republish")));
     (at.now, at.since_epoch) = (at.now + second, at.since_epoch + second);
     published.handle_timeout(at);
     let Some(Output::Issue { provider, .. }) = published.poll_output() else { panic!() };
     let exceeded = first + 60 * second + Duration::from_millis(1);
     assert_eq!(provider.issued_at, exceeded);
-    published.exceed(at, key, at.since_epoch + 300 * second, second);
-    published.exceed(at, key, first, second);
+    published.on_newer_issue(at, key, at.since_epoch + 300 * second, second);
+    published.on_newer_issue(at, key, first, second);
     assert_eq!(issued(&mut published, at), exceeded + Duration::from_millis(1));
 }
 
@@ -125,11 +125,11 @@ fn republisher_retries_failed_store_sooner() {
     let (mut published, at) = (published(), begin());
     let record = verified(&record(1, "name", 7));
     published.record(at, &record).unwrap();
-    let place = RepublishKey::Record(record.key());
-    published.reschedule(at.now, place, Duration::from_secs(60));
+    let item_key = RepublishKey::Record(record.key());
+    published.reschedule(at.now, item_key, Duration::from_secs(60));
     let soon = at.now + Duration::from_secs(60);
     assert_eq!(published.poll_timeout(), Some((soon, "republish")));
-    published.reschedule(at.now, place, HOUR);
+    published.reschedule(at.now, item_key, HOUR);
     assert_eq!(published.poll_timeout(), Some((soon, "republish")), "never later");
 }
 
@@ -151,7 +151,7 @@ fn republisher_limits_number_of_entries() {
 }
 
 #[test]
-fn republisher_frees_place_of_record_when_it_expires_or_is_superseded() {
+fn republisher_frees_capacity_of_expired_or_superseded_record() {
     let config = Config { count_max: 1, ..Config::default() };
     let mut published = Republisher::new(config, SKEW_MAX, SeededRng::from_seed(1));
     let (mut at, minute) = (begin(), Duration::from_secs(60));
@@ -162,9 +162,9 @@ fn republisher_frees_place_of_record_when_it_expires_or_is_superseded() {
     assert_eq!((next(&mut published, &mut at), at.since_epoch), (None, NOW + minute));
     let (old, new) = (verified(&record(1, "b", 1)), verified(&record(1, "b", 2)));
     published.record(at, &new).unwrap();
-    published.superseded(&old);
+    published.on_superseded(&old);
     assert!(published.is_full(), "the later record is not republished");
-    published.superseded(&new);
+    published.on_superseded(&new);
     assert_eq!((published.is_full(), published.poll_timeout()), (false, None));
 }
 
@@ -208,7 +208,7 @@ fn republisher_counts_records_and_providers_separately() {
 fn provider_is_not_reissued_early_for_stored_issue_of_its_own_time() {
     let (mut published, at) = (published(), begin());
     let (last, due) = (issued(&mut published, at), published.poll_timeout());
-    published.exceed(at, provider(1, "name").key(), last, Duration::from_secs(1));
+    published.on_newer_issue(at, provider(1, "name").key(), last, Duration::from_secs(1));
     assert_eq!(published.poll_timeout(), due);
 }
 

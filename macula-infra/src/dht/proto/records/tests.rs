@@ -45,7 +45,7 @@ fn receive(store: &mut Records, at: ClockReading, signed: &SignedRecordEnvelope)
 
 #[test]
 fn record_store_reports_reason_for_each_invalid_record() {
-    use wire::{DhtRejectReason as Told, OpResult};
+    use wire::{DhtRejectReason as Rejected, OpResult};
     let (mut store, at) = (store(Config::default()), begin());
     let good = record(1, "name", 7);
     let mut give = |record: &Record| receive(&mut store, at, &record.sign(&keypair(1)).unwrap());
@@ -57,22 +57,22 @@ fn record_store_reports_reason_for_each_invalid_record() {
     let expired = Record { expires_at: NOW, ..good.clone() };
     let immortal = Record { expires_at: NOW + 100 * HOUR, ..good.clone() };
     let equivocal = Record { value: Bytes::from_static(b"other"), ..good.clone() };
-    let told = [replayed, other_realm, oversized, expired, immortal, equivocal];
+    let refused_records = [replayed, other_realm, oversized, expired, immortal, equivocal];
     assert_eq!(
-        told.map(|record| give(&record)),
+        refused_records.map(|record| give(&record)),
         [
-            Told::Older { stored: 7 },
-            Told::OtherRealm,
-            Told::Oversized { len: 65_537, max: 65_536 },
-            Told::Expired,
-            Told::LivesTooLong,
-            Told::Conflict { stored: 7 },
+            Rejected::Older { stored: 7 },
+            Rejected::OtherRealm,
+            Rejected::Oversized { len: 65_537, max: 65_536 },
+            Rejected::Expired,
+            Rejected::LivesTooLong,
+            Rejected::Conflict { stored: 7 },
         ]
         .map(OpResult::Refused)
     );
     let forged = Envelope::sign(&keypair(1), "another context", "body");
     let forged = from_body(&to_body(&forged, 4096).unwrap(), &Limits::default()).unwrap();
-    assert_eq!(receive(&mut store, at, &forged), OpResult::Refused(Told::Forged));
+    assert_eq!(receive(&mut store, at, &forged), OpResult::Refused(Rejected::Forged));
     let kept = store.get(at.now, &good.key()).unwrap();
     assert_eq!(kept.verify(NOW, Some(good.key()), &rules()).unwrap().record(), &good);
 }
@@ -260,9 +260,9 @@ fn record_store_limits_bytes_and_releases_replaced_records() {
         assert!(store.bytes() <= 100_000 && store.len() <= 2);
     }
     let name = store.keys(at.now).next().unwrap();
-    let place = (0..10).find(|n| big(&n.to_string(), 1).key() == name).unwrap();
+    let number = (0..10).find(|n| big(&n.to_string(), 1).key() == name).unwrap();
     for sequence in 2..5 {
-        assert_eq!(put(&mut store, at, &big(&place.to_string(), sequence)), PutOutcome::Stored);
+        assert_eq!(put(&mut store, at, &big(&number.to_string(), sequence)), PutOutcome::Stored);
         assert_eq!(store.len(), 2);
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct PendingDhtOperation {
     pub(super) op: KademliaRpc,
     pub(super) len: usize,
     pub(super) cost: u32,
-    pub(super) begun: Instant,
+    pub(super) submitted_at: Instant,
     pub(super) deadline: Instant,
     pub(super) attempts: u32,
     /// Latest request with the operation; `None` if the operation is queued.
@@ -47,7 +47,7 @@ pub(super) struct PendingDhtOperation {
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) peer: NodeId,
-    pub(super) tickets: Vec<DhtOperationId>,
+    pub(super) op_ids: Vec<DhtOperationId>,
     pub(super) sent_at: Instant,
     /// True while the request is in the window.
     pub(super) open: bool,
@@ -59,7 +59,7 @@ pub struct RequestTracker {
     pub(super) config: Config,
     /// Maximum rate of operations to one peer, by their cost.
     pub(super) pace: Option<TokenRate>,
-    pub(super) next_ticket: u64,
+    pub(super) next_op_id: u64,
     pub(super) next_request: u64,
     /// First request id of this incarnation. Smaller ones belong to an earlier incarnation.
     first_request: u64,
@@ -88,7 +88,7 @@ impl RequestTracker {
             budget: RetryThrottle::new(config.retry_per_mille, config.retry_burst),
             config: config.bounded(),
             pace: None,
-            next_ticket: 0,
+            next_op_id: 0,
             next_request: 0,
             first_request: 0,
             pending: BTreeMap::new(),
@@ -107,7 +107,7 @@ impl RequestTracker {
     /// Makes operations wait as long as they would exceed this rate limit of a peer, which ignores
     /// a sender that does so. Half of the burst is left for requests that the network delays.
     #[must_use]
-    pub fn below(self, limit: TokenRate) -> Self {
+    pub fn with_rate_limit(self, limit: TokenRate) -> Self {
         Self { pace: Some(TokenRate { burst: limit.burst.div_ceil(2), ..limit }), ..self }
     }
 
@@ -118,7 +118,7 @@ impl RequestTracker {
     }
 
     /// Sends an operation to a peer, with a deadline. The response, or its absence, is an
-    /// [`Output::Done`] with the ticket.
+    /// [`Output::Done`] with the returned id.
     pub fn submit(
         &mut self,
         now: Instant,
@@ -126,38 +126,38 @@ impl RequestTracker {
         op: KademliaRpc,
         deadline: Instant,
     ) -> DhtOperationId {
-        let ticket = DhtOperationId(self.next_ticket);
-        self.next_ticket += 1;
+        let op_id = DhtOperationId(self.next_op_id);
+        self.next_op_id += 1;
         self.stats.submitted += 1;
         let len = op.encoded_len();
         if let Some(outcome) = self.rejection(now, to.node, len, deadline) {
             self.stats.busy += u64::from(matches!(outcome, DhtOperationOutcome::Busy(_)));
             self.stats.timed_out += u64::from(outcome == DhtOperationOutcome::TimedOut);
             let (peer, took) = (to.node, Duration::ZERO);
-            self.out.push_back(Output::Done { ticket, peer, outcome, took });
-            return ticket;
+            self.out.push_back(Output::Done { op_id, peer, outcome, took });
+            return op_id;
         }
         self.budget.deposit();
         let slow_after = self.slow_after(to.node);
         let peer = self.use_peer(now, to);
-        peer.queue.push_back(ticket);
+        peer.queue.push_back(op_id);
         self.pending_bytes += len;
-        let (begun, peer, cost) = (now, to.node, op.cost());
+        let (submitted_at, peer, cost) = (now, to.node, op.cost());
         let pending = PendingDhtOperation {
             peer,
             op,
             len,
             cost,
-            begun,
+            submitted_at,
             deadline,
             attempts: 0,
             sent_in: None,
         };
-        self.pending.insert(ticket, Box::new(pending));
-        self.timers.set(Timer::Deadline(ticket), deadline);
-        self.timers.set(Timer::Slow(ticket), now + slow_after);
+        self.pending.insert(op_id, Box::new(pending));
+        self.timers.set(Timer::Deadline(op_id), deadline);
+        self.timers.set(Timer::Slow(op_id), now + slow_after);
         self.schedule(now, peer);
-        ticket
+        op_id
     }
 
     /// Returns the outcome of an operation that cannot be queued.
@@ -193,12 +193,12 @@ impl RequestTracker {
 
     /// Cancels an operation, which then ends without an output. Has no effect if the operation has
     /// already ended.
-    pub fn cancel(&mut self, ticket: DhtOperationId) {
-        drop(self.take(ticket));
+    pub fn cancel(&mut self, op_id: DhtOperationId) {
+        drop(self.take(op_id));
     }
 
     /// Handles the response of a peer; `results` is `None` if it could not be decoded.
-    pub fn answered(
+    pub fn on_response(
         &mut self,
         now: Instant,
         peer: NodeId,
@@ -219,18 +219,19 @@ impl RequestTracker {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.rtt.sample(rtt);
         }
-        let asked = request.tickets.len();
+        let expected = request.op_ids.len();
         match results {
-            Some(results) if results.len() == asked => {
-                self.distribute(now, peer, &request.tickets, results);
+            Some(results) if results.len() == expected => {
+                self.distribute(now, peer, &request.op_ids, results);
             }
             wrong => {
                 let got = wrong.map(|results| results.len());
-                let what = got
-                    .map_or(Misbehaviour::Malformed, |got| Misbehaviour::WrongCount { asked, got });
-                self.misbehaved(peer, what);
-                for ticket in request.tickets {
-                    self.end(now, ticket, DhtOperationOutcome::Misbehaved(what));
+                let misbehaviour = got.map_or(Misbehaviour::Malformed, |got| {
+                    Misbehaviour::WrongCount { expected, got }
+                });
+                self.misbehaved(peer, misbehaviour);
+                for op_id in request.op_ids {
+                    self.end(now, op_id, DhtOperationOutcome::Misbehaved(misbehaviour));
                 }
             }
         }
@@ -242,38 +243,38 @@ impl RequestTracker {
         &mut self,
         now: Instant,
         peer: NodeId,
-        tickets: &[DhtOperationId],
+        op_ids: &[DhtOperationId],
         mut results: Vec<OpResult>,
     ) {
         if planted!(self.config.bug, super::super::bug::DhtDefect::MixesUpResults) {
             results.reverse();
         }
-        let no_room = OpResult::Refused(DhtRejectReason::NoRoom);
-        let progress = results.iter().any(|result| *result != no_room);
+        let did_not_fit = OpResult::Refused(DhtRejectReason::NoRoom);
+        let progress = results.iter().any(|result| *result != did_not_fit);
         let mut again = Vec::new();
-        for (ticket, result) in tickets.iter().zip(results) {
-            let Some(pending) = self.pending.get_mut(ticket) else { continue };
+        for (op_id, result) in op_ids.iter().zip(results) {
+            let Some(pending) = self.pending.get_mut(op_id) else { continue };
             let kind = pending.op.kind();
             // Other results fitted into the reply, so this one soon will. The retry does not count
             // as an attempt.
             let attempts = pending.attempts.saturating_sub(u32::from(progress));
             if kind.is_some_and(|kind| !result.answers(kind)) {
                 self.misbehaved(peer, Misbehaviour::WrongKind);
-                self.end(now, *ticket, DhtOperationOutcome::Misbehaved(Misbehaviour::WrongKind));
-            } else if result == no_room && attempts < self.config.attempts_max {
+                self.end(now, *op_id, DhtOperationOutcome::Misbehaved(Misbehaviour::WrongKind));
+            } else if result == did_not_fit && attempts < self.config.attempts_max {
                 pending.attempts = attempts;
-                again.push(*ticket);
+                again.push(*op_id);
             } else {
-                self.end(now, *ticket, DhtOperationOutcome::Answered(result));
+                self.end(now, *op_id, DhtOperationOutcome::Answered(result));
             }
         }
         self.queue_again(&again);
     }
 
     /// Handles a request that was not delivered, or whose response was lost.
-    pub fn undelivered(&mut self, now: Instant, id: RequestId, why: DhtOutboundFailure) {
+    pub fn on_undelivered(&mut self, now: Instant, id: RequestId, reason: DhtOutboundFailure) {
         let Some(request) = self.close(now, id) else { return };
-        self.end_undelivered(now, id, request.tickets, why);
+        self.end_undelivered(now, id, request.op_ids, reason);
         self.schedule(now, request.peer);
     }
 
@@ -282,12 +283,12 @@ impl RequestTracker {
         &mut self,
         now: Instant,
         id: RequestId,
-        tickets: Vec<DhtOperationId>,
-        why: DhtOutboundFailure,
+        op_ids: Vec<DhtOperationId>,
+        reason: DhtOutboundFailure,
     ) {
-        for ticket in tickets {
-            if self.is_in(ticket, id) {
-                self.end(now, ticket, DhtOperationOutcome::Undelivered(why));
+        for op_id in op_ids {
+            if self.is_in(op_id, id) {
+                self.end(now, op_id, DhtOperationOutcome::Undelivered(reason));
             }
         }
     }
@@ -295,15 +296,15 @@ impl RequestTracker {
     /// Handles the end of a connection to a peer. If another remains, pending operations are sent
     /// again, as after a timeout. If not, they end now, and not at their timeout. A response that
     /// still arrives over another connection is not penalized.
-    pub fn lost(&mut self, now: Instant, peer: NodeId, is_connected: bool) {
-        let asked = self.requests.iter().filter(|(_, request)| request.peer == peer);
-        let asked: Vec<(RequestId, bool)> = asked.map(|(id, asked)| (*id, asked.open)).collect();
-        for (id, is_open) in asked {
-            let tickets = self.give_up(now, id);
+    pub fn on_connection_lost(&mut self, now: Instant, peer: NodeId, is_connected: bool) {
+        let sent = self.requests.iter().filter(|(_, request)| request.peer == peer);
+        let sent: Vec<_> = sent.map(|(id, request)| (*id, request.open)).collect();
+        for (id, is_open) in sent {
+            let op_ids = self.give_up(now, id);
             if !is_connected {
-                self.end_undelivered(now, id, tickets, DhtOutboundFailure::Lost);
+                self.end_undelivered(now, id, op_ids, DhtOutboundFailure::Lost);
             } else if is_open {
-                self.retry(id, tickets);
+                self.retry(id, op_ids);
             }
         }
         // Unsent operations go over a new connection.
@@ -311,41 +312,41 @@ impl RequestTracker {
         self.mark_idle(now, peer);
     }
 
-    pub(super) fn is_in(&self, ticket: DhtOperationId, id: RequestId) -> bool {
-        self.pending.get(&ticket).is_some_and(|pending| pending.sent_in == Some(id))
+    pub(super) fn is_in(&self, op_id: DhtOperationId, id: RequestId) -> bool {
+        self.pending.get(&op_id).is_some_and(|pending| pending.sent_in == Some(id))
     }
 
-    fn misbehaved(&mut self, peer: NodeId, what: Misbehaviour) {
+    fn misbehaved(&mut self, peer: NodeId, misbehaviour: Misbehaviour) {
         self.stats.misbehaved += 1;
-        self.out.push_back(Output::Misbehaved { peer, what });
+        self.out.push_back(Output::Misbehaved { peer, misbehaviour });
     }
 
     pub(super) fn end(
         &mut self,
         now: Instant,
-        ticket: DhtOperationId,
+        op_id: DhtOperationId,
         outcome: DhtOperationOutcome,
     ) {
-        let Some(pending) = self.take(ticket) else { return };
+        let Some(pending) = self.take(op_id) else { return };
         self.stats.timed_out += u64::from(outcome == DhtOperationOutcome::TimedOut);
-        let took = now.saturating_duration_since(pending.begun);
-        let done = Output::Done { ticket, peer: pending.peer, outcome, took };
+        let took = now.saturating_duration_since(pending.submitted_at);
+        let done = Output::Done { op_id, peer: pending.peer, outcome, took };
         if planted!(self.config.bug, super::super::bug::DhtDefect::EndsTwice) {
             self.out.push_back(done.clone());
         }
         self.out.push_back(done);
     }
 
-    fn take(&mut self, ticket: DhtOperationId) -> Option<Box<PendingDhtOperation>> {
-        let pending = self.pending.remove(&ticket)?;
+    fn take(&mut self, op_id: DhtOperationId) -> Option<Box<PendingDhtOperation>> {
+        let pending = self.pending.remove(&op_id)?;
         self.pending_bytes = self.pending_bytes.saturating_sub(pending.len);
-        self.timers.clear(Timer::Deadline(ticket));
-        self.timers.clear(Timer::Slow(ticket));
+        self.timers.clear(Timer::Deadline(op_id));
+        self.timers.clear(Timer::Slow(op_id));
         if pending.sent_in.is_none() {
             if let Some(peer) = self.peers.get_mut(&pending.peer) {
-                peer.queue.retain(|queued| *queued != ticket);
+                peer.queue.retain(|queued| *queued != op_id);
             }
-            self.mark_idle(pending.begun, pending.peer);
+            self.mark_idle(pending.submitted_at, pending.peer);
         }
         Some(pending)
     }
@@ -354,11 +355,11 @@ impl RequestTracker {
     pub fn handle_timeout(&mut self, now: Instant) {
         while let Some(timer) = self.timers.due(now) {
             match timer {
-                Timer::Deadline(ticket)
+                Timer::Deadline(op_id)
                     if planted!(self.config.bug, super::super::bug::DhtDefect::ForgetsQueued)
-                        && self.pending.get(&ticket).is_some_and(|op| op.sent_in.is_none()) => {}
-                Timer::Deadline(ticket) => self.end(now, ticket, DhtOperationOutcome::TimedOut),
-                Timer::Slow(ticket) => self.out.push_back(Output::Slow { ticket }),
+                        && self.pending.get(&op_id).is_some_and(|op| op.sent_in.is_none()) => {}
+                Timer::Deadline(op_id) => self.end(now, op_id, DhtOperationOutcome::TimedOut),
+                Timer::Slow(op_id) => self.out.push_back(Output::Slow { op_id }),
                 Timer::Request(id) => self.request_timed_out(now, id),
                 Timer::Late(id) => drop(self.close(now, id)),
                 Timer::Flush(id) => self.flush(now, id),

@@ -45,12 +45,13 @@ impl DhtRequestQueue {
     /// Takes operations out of the queue: at least one, and no more than fit into a request.
     pub(super) fn next_batch(
         &mut self,
-        (count_max, len_max): (usize, usize),
+        count_max: usize,
+        len_max: usize,
         len_of: impl Fn(&DhtOperationId) -> usize,
     ) -> Vec<DhtOperationId> {
         let mut len = 0;
-        let fitting = self.queue.iter().take(count_max).take_while(|ticket| {
-            len += len_of(ticket);
+        let fitting = self.queue.iter().take(count_max).take_while(|op_id| {
+            len += len_of(op_id);
             len <= len_max
         });
         let count = fitting.count().max(1).min(self.queue.len());

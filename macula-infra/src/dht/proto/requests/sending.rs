@@ -15,14 +15,14 @@ const IDLE_MAX: Duration = Duration::from_secs(3_600);
 
 impl RequestTracker {
     /// Puts operations before all others that wait for their peer, in their order.
-    pub(super) fn queue_again(&mut self, tickets: &[DhtOperationId]) {
-        for ticket in tickets.iter().rev() {
-            let Some(pending) = self.pending.get_mut(ticket) else { continue };
+    pub(super) fn queue_again(&mut self, op_ids: &[DhtOperationId]) {
+        for op_id in op_ids.iter().rev() {
+            let Some(pending) = self.pending.get_mut(op_id) else { continue };
             if pending.sent_in.take().is_none() {
                 continue;
             }
             if let Some(peer) = self.peers.get_mut(&pending.peer) {
-                peer.queue.push_front(*ticket);
+                peer.queue.push_front(*op_id);
             }
         }
     }
@@ -45,24 +45,24 @@ impl RequestTracker {
             if peer.queue.is_empty() || peer.in_flight >= window {
                 break;
             }
-            let limits = (self.config.batch_max, self.config.request_len_max);
             let pending = &self.pending;
             let len_of =
-                |ticket: &DhtOperationId| pending.get(ticket).map_or(0, |pending| pending.len);
-            let tickets = peer.next_batch(limits, len_of);
+                |op_id: &DhtOperationId| pending.get(op_id).map_or(0, |pending| pending.len);
+            let op_ids =
+                peer.next_batch(self.config.batch_max, self.config.request_len_max, len_of);
             if let Some(pace) = self.pace {
-                let costs = tickets.iter().filter_map(|ticket| pending.get(ticket));
+                let costs = op_ids.iter().filter_map(|op_id| pending.get(op_id));
                 let cost = costs.map(|pending| pending.cost).sum();
                 let allowance = peer.allowance.get_or_insert_with(|| TokenBucket::full(now, pace));
                 if let Err(wait) = allowance.take(now, pace, cost) {
-                    tickets.into_iter().rev().for_each(|ticket| peer.queue.push_front(ticket));
+                    op_ids.into_iter().rev().for_each(|op_id| peer.queue.push_front(op_id));
                     self.timers.set(Timer::Flush(id), now + wait);
                     break;
                 }
             }
             peer.in_flight += 1;
             let (to, timeout) = (peer.contact.clone(), peer.rtt.timeout(&self.rtt, &self.config));
-            self.send(now, to, timeout, tickets);
+            self.send(now, to, timeout, op_ids);
         }
         self.mark_idle(now, id);
     }
@@ -72,13 +72,13 @@ impl RequestTracker {
         now: Instant,
         to: Contact,
         timeout: Duration,
-        tickets: Vec<DhtOperationId>,
+        op_ids: Vec<DhtOperationId>,
     ) {
         let id = RequestId(self.next_request);
         self.next_request += 1;
-        let (mut ops, mut deadline) = (Vec::with_capacity(tickets.len()), now);
-        for ticket in &tickets {
-            let Some(pending) = self.pending.get_mut(ticket) else { continue };
+        let (mut ops, mut deadline) = (Vec::with_capacity(op_ids.len()), now);
+        for op_id in &op_ids {
+            let Some(pending) = self.pending.get_mut(op_id) else { continue };
             pending.attempts += 1;
             pending.sent_in = Some(id);
             deadline = deadline.max(pending.deadline);
@@ -87,7 +87,7 @@ impl RequestTracker {
         self.stats.requests += 1;
         self.stats.sent += u64::try_from(ops.len()).unwrap_or(0);
         self.timers.set(Timer::Request(id), now + timeout);
-        let request = Request { peer: to.node, tickets, sent_at: now, open: true };
+        let request = Request { peer: to.node, op_ids, sent_at: now, open: true };
         self.requests.insert(id, request);
         self.out.push_back(Output::Send { id, to, ops, deadline });
     }
@@ -125,27 +125,27 @@ impl RequestTracker {
 
     pub(super) fn request_timed_out(&mut self, now: Instant, id: RequestId) {
         let Some(peer) = self.requests.get(&id).map(|request| request.peer) else { return };
-        let tickets = self.give_up(now, id);
+        let op_ids = self.give_up(now, id);
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.rtt.back_off();
         }
-        self.retry(id, tickets);
+        self.retry(id, op_ids);
         self.schedule(now, peer);
         self.mark_idle(now, peer);
     }
 
     /// Sends the operations of a request again that are in no other request yet, within the retry
     /// budget.
-    pub(super) fn retry(&mut self, id: RequestId, tickets: Vec<DhtOperationId>) {
+    pub(super) fn retry(&mut self, id: RequestId, op_ids: Vec<DhtOperationId>) {
         let mut again = Vec::new();
-        for ticket in tickets {
-            let tried = self.pending.get(&ticket).map_or(u32::MAX, |pending| pending.attempts);
-            if !self.is_in(ticket, id) || tried >= self.config.attempts_max {
+        for op_id in op_ids {
+            let tried = self.pending.get(&op_id).map_or(u32::MAX, |pending| pending.attempts);
+            if !self.is_in(op_id, id) || tried >= self.config.attempts_max {
                 continue;
             }
             if self.budget.withdraw() {
                 self.stats.retries += 1;
-                again.push(ticket);
+                again.push(op_id);
             } else {
                 self.stats.retries_denied += 1;
             }
@@ -158,25 +158,20 @@ impl RequestTracker {
         let shut = planted!(self.config.bug, super::super::bug::DhtDefect::KeepsWindowShut);
         let Some(request) = self.requests.get_mut(&id) else { return Vec::new() };
         let was_open = std::mem::replace(&mut request.open, false);
-        let (peer, tickets) = (request.peer, request.tickets.clone());
+        let (peer, op_ids) = (request.peer, request.op_ids.clone());
         self.timers.clear(Timer::Request(id));
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.in_flight = peer.in_flight.saturating_sub(usize::from(was_open && !shut));
         }
         if was_open {
-            self.remember_late(now, id, &tickets);
+            self.remember_late(now, id, &op_ids);
         }
-        tickets
+        op_ids
     }
 
     /// Remembers a request that timed out, until a late response is of no use and some time more.
-    pub(super) fn remember_late(
-        &mut self,
-        now: Instant,
-        id: RequestId,
-        tickets: &[DhtOperationId],
-    ) {
-        let deadlines = tickets.iter().filter_map(|ticket| self.pending.get(ticket));
+    pub(super) fn remember_late(&mut self, now: Instant, id: RequestId, op_ids: &[DhtOperationId]) {
+        let deadlines = op_ids.iter().filter_map(|op_id| self.pending.get(op_id));
         let last = deadlines.map(|pending| pending.deadline).max().unwrap_or(now);
         self.timers.set(Timer::Late(id), last.max(now) + self.config.late_for);
         self.late.insert(id);

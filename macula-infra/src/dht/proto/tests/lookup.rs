@@ -41,7 +41,7 @@ fn outputs(lookup: &mut Lookup) -> Vec<Output> {
 
 fn asks(lookup: &mut Lookup) -> Vec<(KeyedContact, usize)> {
     let ask = |output| match output {
-        Output::Ask { peer, path } => (peer, path),
+        Output::Query { peer, path } => (peer, path),
         Output::Done(outcome) => panic!("over: {outcome:?}"),
     };
     outputs(lookup).into_iter().map(ask).collect()
@@ -218,8 +218,8 @@ fn lookup_returns_partial_result_at_deadline() {
     assert_eq!((outcome.end, outcome.closest), (DhtStopReason::Deadline, seeds[..1].to_vec()));
 }
 
-fn below(dice: &mut SeededRng, bound: usize) -> usize {
-    usize::try_from(dice.gen_range(u64::try_from(bound).unwrap())).unwrap()
+fn below(rng: &mut SeededRng, bound: usize) -> usize {
+    usize::try_from(rng.gen_range(u64::try_from(bound).unwrap())).unwrap()
 }
 
 /// Behaviour of the nodes in a random mesh.
@@ -249,7 +249,7 @@ struct Run {
     all: Vec<KeyedContact>,
     oracle: Oracle,
     even: Oracle,
-    dice: SeededRng,
+    rng: SeededRng,
     /// The probability that a node does not answer.
     silent: f64,
 }
@@ -258,12 +258,12 @@ impl Run {
     fn new(world: World, count: u32, seed: u64, silent: f64) -> Self {
         let all = peers(count);
         let even = Oracle::new(all.iter().step_by(2).cloned());
-        let dice = SeededRng::from_seed(seed);
-        Self { world, oracle: Oracle::new(all.iter().cloned()), even, all, dice, silent }
+        let rng = SeededRng::from_seed(seed);
+        Self { world, oracle: Oracle::new(all.iter().cloned()), even, all, rng, silent }
     }
 
     fn any(&mut self) -> KeyedContact {
-        let at = below(&mut self.dice, self.all.len());
+        let at = below(&mut self.rng, self.all.len());
         self.all[at].clone()
     }
 
@@ -273,7 +273,7 @@ impl Run {
             World::Honest => self.oracle.closest(target, PEERS_MAX),
             World::Colluding if at % 2 == 0 => self.even.closest(target, PEERS_MAX),
             World::Colluding => self.oracle.closest(target, PEERS_MAX),
-            World::Random => (0..self.dice.gen_range(30)).map(|_| self.any()).collect(),
+            World::Random => (0..self.rng.gen_range(30)).map(|_| self.any()).collect(),
             World::Cyclic => {
                 vec![self.all[at].clone(), self.all[(at + 1) % self.all.len()].clone()]
             }
@@ -287,7 +287,7 @@ impl Run {
         bug: Option<DhtDefect>,
     ) -> Result<DhtLookupOutcome, TestCaseError> {
         let (now, own) = (begin(), self.all[0].clone());
-        let target = key(2_000_000 + self.dice.gen_range(1_000));
+        let target = key(2_000_000 + self.rng.gen_range(1_000));
         let seeds: Vec<KeyedContact> = (0..5).map(|_| self.any()).collect();
         let config = Config { bug, ..config };
         let mut lookup = Lookup::new(now, own.key(), target, &seeds, config.clone());
@@ -295,7 +295,7 @@ impl Run {
         loop {
             for output in outputs(&mut lookup) {
                 match output {
-                    Output::Ask { peer, path } => {
+                    Output::Query { peer, path } => {
                         prop_assert!(peer.node() != own.node(), "it asks itself");
                         prop_assert!(path < config.paths);
                         let before = asked.insert(peer.node(), path);
@@ -311,14 +311,14 @@ impl Run {
                 }
             }
             prop_assert!(!waiting.is_empty(), "it waits for nobody");
-            let at = below(&mut self.dice, waiting.len());
+            let at = below(&mut self.rng, waiting.len());
             let node = waiting[at].node();
-            if self.dice.gen_bool(0.2) {
+            if self.rng.gen_bool(0.2) {
                 lookup.handle(now, Input::Slow { node });
                 continue;
             }
             waiting.swap_remove(at);
-            if self.dice.gen_bool(self.silent) {
+            if self.rng.gen_bool(self.silent) {
                 lookup.handle(now, Input::Failed { node });
             } else {
                 let peers = self.answer(node, target);
@@ -351,7 +351,7 @@ proptest! {
     #[test]
     fn lookup_finds_exact_closest_peers_in_honest_mesh(paths in 1..4_usize, seed: u64, k in 1..20_usize) {
         let mut run = Run::new(World::Honest, 60, seed, 0.0);
-        let target = key(2_000_000 + run.dice.clone().gen_range(1_000));
+        let target = key(2_000_000 + run.rng.clone().gen_range(1_000));
         let outcome = run.lookup(config(k, paths), None)?;
         prop_assert!(run.is_exact(&outcome, target, k));
         prop_assert!(outcome.hops <= 3);
@@ -362,7 +362,7 @@ proptest! {
 fn model_detects_lookup_that_ends_one_round_early() {
     let exact = |bug| {
         let mut run = Run::new(World::Honest, 60, 7, 0.0);
-        let target = key(2_000_000 + run.dice.clone().gen_range(1_000));
+        let target = key(2_000_000 + run.rng.clone().gen_range(1_000));
         let outcome = run.lookup(config(20, 1), bug).unwrap();
         run.is_exact(&outcome, target, 20)
     };
@@ -382,18 +382,18 @@ fn lookup_detects_colluding_peers_by_density() {
         loop {
             for output in outputs(&mut lookup) {
                 match output {
-                    Output::Ask { peer, .. } if peer == honest => {
+                    Output::Query { peer, .. } if peer == honest => {
                         lookup.handle(now, answered(&peer, &all[..8]));
                     }
-                    Output::Ask { peer, .. } => lookup.handle(now, answered(&peer, &accomplices)),
+                    Output::Query { peer, .. } => lookup.handle(now, answered(&peer, &accomplices)),
                     Output::Done(outcome) => return outcome,
                 }
             }
         }
     };
-    let (fooled, judged) = (run(None), run(Some(200.0)));
+    let (fooled, guarded) = (run(None), run(Some(200.0)));
     assert_eq!((fooled.closest, fooled.density), (accomplices.clone(), Density::Likely));
-    assert_eq!((judged.closest, judged.density), (all[..8].to_vec(), Density::Likely));
+    assert_eq!((guarded.closest, guarded.density), (all[..8].to_vec(), Density::Likely));
 }
 
 #[test]

@@ -71,10 +71,10 @@ fn full_bucket_pings_oldest_entry_before_replacement() {
     // removes it.
     assert_eq!(table.on_alive(later, &peers[2]), PeerInsertResult::Cached);
     assert_eq!(outputs(&mut table), [ping(&peers[1])]);
-    table.failed(later, &peers[1]);
+    table.on_failure(later, &peers[1]);
     assert!(table.contains(&peers[1]));
     assert_eq!(outputs(&mut table), [ping(&peers[1])]);
-    table.failed(later, &peers[1]);
+    table.on_failure(later, &peers[1]);
     assert!(!table.contains(&peers[1]) && table.contains(&peers[2]));
     assert_eq!(table.stats().replaced, 1);
 }
@@ -104,10 +104,10 @@ fn failed_entry_without_replacement_stays_but_is_not_returned() {
     let (now, peers) = (begin(), far(3));
     let mut table = table(now, small(2));
     table.on_alive(now, &peers[0]);
-    table.failed(now, &peers[0]);
+    table.on_failure(now, &peers[0]);
     assert_eq!(table.closest(own(), 20), [peers[0].clone()]);
     assert_eq!(outputs(&mut table), [ping(&peers[0])]);
-    table.failed(now, &peers[0]);
+    table.on_failure(now, &peers[0]);
     assert_eq!(table.closest(own(), 20), []);
     assert_eq!(table.closest_known(own(), 20), [peers[0].clone()]);
     assert_eq!(table.stats().questionable, 1);
@@ -123,10 +123,10 @@ fn recovered_entry_has_no_failures() {
     let (now, peers) = (begin(), far(1));
     let mut table = table(now, small(2));
     table.on_alive(now, &peers[0]);
-    table.failed(now, &peers[0]);
-    table.failed(now, &peers[0]);
+    table.on_failure(now, &peers[0]);
+    table.on_failure(now, &peers[0]);
     table.on_alive(now, &peers[0]);
-    table.failed(now, &peers[0]);
+    table.on_failure(now, &peers[0]);
     assert_eq!(table.stats().questionable, 0);
 }
 
@@ -161,12 +161,12 @@ fn network_prefix_gets_two_entries_per_bucket_and_ten_per_table() {
     let now = begin();
     let mut table = table(now, Config::default());
     let net = 0x0808_0800;
-    let standings: Vec<(usize, PeerInsertResult)> = (0..200)
+    let results: Vec<(usize, PeerInsertResult)> = (0..200)
         .map(|number| peer(number, net | number))
         .map(|peer| (bucket(&peer), table.on_alive(now, &peer)))
         .collect();
     let entered = |index: usize| {
-        standings.iter().filter(|standing| **standing == (index, PeerInsertResult::Entered)).count()
+        results.iter().filter(|result| **result == (index, PeerInsertResult::Entered)).count()
     };
     assert_eq!((entered(0), entered(1)), (2, 2));
     assert_eq!(table.stats().entries, (0..BITS).map(entered).sum::<usize>());
@@ -238,7 +238,7 @@ fn bucket_is_refreshed_an_hour_after_last_lookup() {
     let mut table = table(now, small(1));
     let one = |index: usize| peers(600).into_iter().find(|peer| bucket(peer) == index).unwrap();
     enter(&mut table, now, &[one(0), one(1), one(2)]);
-    table.looked_up(now + HOUR / 2, own().with_flipped(1));
+    table.on_lookup_started(now + HOUR / 2, own().with_flipped(1));
     let (mut at, mut refreshed) = (now, Vec::new());
     while at < now + HOUR + 7 * MINUTE {
         at = table.poll_timeout().unwrap().0;
@@ -284,7 +284,7 @@ fn refresh_pings_questionable_entries_again() {
     let (now, peers) = (begin(), far(2));
     let mut table = table(now, small(2));
     enter(&mut table, now, &peers);
-    (0..2).for_each(|_| table.failed(now, &peers[1]));
+    (0..2).for_each(|_| table.on_failure(now, &peers[1]));
     assert_eq!(outputs(&mut table), [ping(&peers[1])]);
     table.refresh_all(now);
     table.handle_timeout(now);
@@ -307,7 +307,7 @@ fn routing_table_is_restored_from_saved_state() {
     assert_eq!(again.save(later), saved);
     assert_eq!(again.closest(peers[7].key(), 2), table.closest(peers[7].key(), 2));
     // A single failure now makes an entry questionable.
-    again.failed(later, &again.closest(own(), 1)[0].clone());
+    again.on_failure(later, &again.closest(own(), 1)[0].clone());
     assert_eq!(again.stats().questionable, 1);
     // The table observes its limits, whatever a file contains.
     let mut tiny = self::table(later, Config { k: 1, ..Config::default() });
@@ -362,17 +362,17 @@ fn run(ops: Vec<Op>, k: usize, bug: Option<DhtDefect>) -> Result<(), TestCaseErr
     for op in ops {
         match op {
             Op::Seen(at) => {
-                let standing = table.on_alive(now, &peers[at]);
+                let result = table.on_alive(now, &peers[at]);
                 seen.insert(at);
                 prop_assert_eq!(
                     at == 0,
-                    standing == PeerInsertResult::Refused && peers[at].key() == own
+                    result == PeerInsertResult::Refused && peers[at].key() == own
                 );
             }
             Op::Heard(at) => table.add_candidate(now, &peers[at]),
-            Op::Failed(at) => table.failed(now, &peers[at]),
+            Op::Failed(at) => table.on_failure(now, &peers[at]),
             Op::Forget(at) => table.forget(&peers[at]),
-            Op::LookedUp(at) => table.looked_up(now, peers[at].key()),
+            Op::LookedUp(at) => table.on_lookup_started(now, peers[at].key()),
             Op::Wait(secs) => {
                 let until = now + Duration::from_secs(secs);
                 while let Some((at, _)) = table.poll_timeout().filter(|(at, _)| *at <= until) {
@@ -381,7 +381,7 @@ fn run(ops: Vec<Op>, k: usize, bug: Option<DhtDefect>) -> Result<(), TestCaseErr
                     prop_assert!(table.poll_timeout().unwrap().0 > now, "time stands still");
                     for output in outputs(&mut table) {
                         if let Output::Refresh { key } = output {
-                            table.looked_up(now, key);
+                            table.on_lookup_started(now, key);
                             last_refresh = now;
                         }
                     }

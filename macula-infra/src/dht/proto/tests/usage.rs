@@ -1,6 +1,6 @@
 //! Eviction from a store of 800 bytes, of which each sender is sure of 100.
 
-use super::super::usage::{EvictionRank, SharedUsage};
+use super::super::usage::{EvictionRank, SharedUsage, StoreCapacity};
 use super::{begin, node};
 
 /// Entry that is vouched for: closeness, which is also its id, size, and true if it is relayed.
@@ -8,14 +8,15 @@ type SizedEntry = (usize, usize, bool);
 
 /// Returns the entries that a new one displaces. The same sender relays all relayed entries.
 fn displaced(stored: &[SizedEntry], (id, len, is_relayed): SizedEntry) -> Option<Vec<usize>> {
-    let (mut usage, expires_at, sender) = (SharedUsage::new((800, 800)), begin(), node(1));
+    let mut usage = SharedUsage::new(StoreCapacity { count_max: 800, bytes_max: 800 });
+    let (expires_at, sender) = (begin(), node(1));
     let rank = |id| EvictionRank { is_vouched: true, common_prefix: id, expires_at, id };
     for (id, len, is_relayed) in stored {
         usage.add(rank(*id), *len, is_relayed.then_some(sender));
     }
     let replaced = stored.iter().any(|entry| entry.0 == id).then(|| rank(id));
     let mut evicted = Vec::new();
-    usage.make_room((rank(id), len), is_relayed.then_some(sender), replaced, &mut evicted)?;
+    usage.plan_eviction(rank(id), len, is_relayed.then_some(sender), replaced, &mut evicted)?;
     Some(evicted.iter().map(|rank| rank.id).collect())
 }
 

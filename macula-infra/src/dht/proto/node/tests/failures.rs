@@ -23,14 +23,14 @@ fn request(ops: Option<Vec<KademliaRpc>>) -> Input {
 #[test]
 fn restarted_peer_is_routed_to_and_gets_records_after_late_departure_of_earlier_incarnation() {
     let mut node = ScriptedNode::new();
-    node.tell(Input::Heard(vec![contact(PEER)]));
-    node.tell(Input::Renew(signed("a")));
+    node.input(Input::Heard(vec![contact(PEER)]));
+    node.input(Input::Renew(signed("a")));
     node.respond(&KEPT);
-    node.tell(Input::Begun(contact(PEER)));
+    node.input(Input::Begun(contact(PEER)));
     // The first handoff does not arrive. The membership then reports both incarnations.
     node.outputs.clear();
-    node.tell(Input::Gone(contact(PEER).node));
-    node.tell(Input::Heard(vec![contact(PEER)]));
+    node.input(Input::Gone(contact(PEER).node));
+    node.input(Input::Heard(vec![contact(PEER)]));
     assert!(node.respond(&KEPT).contains(&KademliaRpc::store(signed("a"))));
     assert!(node.dht.table().contains(&contact(PEER).into()));
 }
@@ -41,7 +41,7 @@ fn node_at_query_limit_fails_commands_and_postpones_renewal() {
     let lookup = Command::Lookup { key: key("a") };
     (0..=QUERIES_MAX).for_each(|_| node.command(lookup.clone()));
     node.command(Command::Get { key: key("a"), fresh: false });
-    node.tell(Input::Renew(signed("a")));
+    node.input(Input::Renew(signed("a")));
     node.dht.refresh(node.at.now, key("a"));
     assert_eq!(node.answers, vec![Err(DhtQueryError::Busy("too many concurrent lookups")); 2]);
     assert_eq!(node.dht.stats().searches, QUERIES_MAX);
@@ -71,7 +71,7 @@ fn node_drops_requests_and_repairs_while_outputs_are_not_taken() {
     let ScriptedNode { mut dht, at, .. } = ScriptedNode::new();
     let request = request(Some(Vec::new()));
     (0..=OUTPUTS_MAX).for_each(|_| dht.handle(at.now, request.clone()));
-    dht.give(at.now, &contact(PEER).into(), KademliaRpc::store(signed("a")));
+    dht.send_repair(at.now, &contact(PEER).into(), KademliaRpc::store(signed("a")));
     assert_eq!((dht.out.len(), dht.stats().limited, dht.stats().repaired), (OUTPUTS_MAX, 1, 0));
 }
 
@@ -79,10 +79,10 @@ fn node_drops_requests_and_repairs_while_outputs_are_not_taken() {
 fn node_penalizes_undecodable_request_and_response() {
     let mut node = ScriptedNode::new();
     assert!(node.dht.limits.is_empty());
-    node.tell(request(None));
+    node.input(request(None));
     node.command(Command::Lookup { key: key("a") });
     let [Output::Send { id, .. }] = node.outputs[..] else { panic!("{:?}", node.outputs) };
-    node.tell(Input::Reply { from: contact(PEER).node, id, results: None });
+    node.input(Input::Reply { from: contact(PEER).node, id, results: None });
     assert_eq!(node.offences, [DhtPenaltyReason::Malformed; 2]);
     assert!(!node.dht.limits.is_empty());
 }
@@ -92,8 +92,8 @@ fn node_stores_entries_only_in_server_mode() {
     let mut node = ScriptedNode::new();
     assert_eq!(node.dht.table().own(), KademliaId::of_node(contact(OWN).node));
     for (mode, is_empty) in [(DhtMode::Client, true), (DhtMode::Server, false)] {
-        node.tell(Input::Mode(mode));
-        node.tell(request(Some(vec![KademliaRpc::store(signed("a"))])));
+        node.input(Input::Mode(mode));
+        node.input(request(Some(vec![KademliaRpc::store(signed("a"))])));
         node.command(provide("a"));
         node.respond(&KEPT);
         assert_eq!([node.dht.records.is_empty(), node.dht.providers.is_empty()], [is_empty; 2]);
@@ -134,7 +134,7 @@ fn provider_is_issued_for_an_hour_when_store_or_handoff_is_refused_as_too_lastin
         node.command(provide("a"));
         if is_handoff {
             node.respond(&KEPT);
-            node.tell(Input::Begun(contact(PEER)));
+            node.input(Input::Begun(contact(PEER)));
         }
         node.respond(&OpResult::Refused(DhtRejectReason::LivesTooLong));
         node.wait(secs(1));

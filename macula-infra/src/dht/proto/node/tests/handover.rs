@@ -5,7 +5,7 @@ use std::time::Duration;
 use macula_core::sim::{Address, Faults};
 
 use super::super::{Command, Config, DhtQueryError, DhtQueryResult, Input, ProviderList, Quorum};
-use super::mesh::{Mesh, SERVERS_MAX, contact, key, keypair, place};
+use super::mesh::{Mesh, SERVERS_MAX, address_of, contact, key, keypair};
 use super::{MINUTE, provider};
 use crate::contact::Contact;
 use crate::dht::proto::records::RecordCondition;
@@ -15,7 +15,7 @@ use crate::dht::wire::KademliaRpc;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn provide(mesh: &mut Mesh, provider: DhtProviderRecord) -> Result<DhtQueryResult, DhtQueryError> {
-    let at = place(provider.node());
+    let at = address_of(provider.node());
     mesh.ask(at, Command::Provide { provider, ttl: 5 * MINUTE, quorum: Quorum::One })
 }
 
@@ -124,7 +124,7 @@ fn few_nodes_return_all_of_many_providers_or_say_that_there_are_more() {
 }
 
 #[test]
-fn invalid_provider_and_replaced_record_take_no_place_of_publications() {
+fn invalid_provider_and_replaced_record_do_not_count_as_publications() {
     let mut mesh = Mesh::with(4, 3, Faults::NONE, |_| {
         let mut config = Config::default();
         config.published.record_every = MINUTE;

@@ -18,7 +18,7 @@ use super::super::{
     Command, CommandId, Config, DhtMode, DhtQueryResult, DhtStoreStatus, Input, Kademlia, Output,
     Quorum, RecordRole,
 };
-use super::mesh::{Mesh, WITHIN, contact, key, keypair, realm};
+use super::mesh::{COMMAND_TIMEOUT, Mesh, contact, key, keypair, realm};
 use crate::contact::Contact;
 use crate::dht::key::{KademliaId, RealmId};
 use crate::dht::proto::limits::DhtPenaltyReason;
@@ -34,7 +34,7 @@ use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
 pub(in super::super) struct Lies(Arc<Mutex<BTreeMap<KademliaId, OpResult>>>);
 
 impl Lies {
-    pub(super) fn tell(&self, key: KademliaId, answer: OpResult) {
+    pub(super) fn set(&self, key: KademliaId, answer: OpResult) {
         self.0.lock().unwrap().insert(key, answer);
     }
 
@@ -140,7 +140,7 @@ fn read(lie: &Lie) {
     let record = (lie.record)(&mesh);
     for liar in LIARS {
         let answer = OpResult::Value { record: record.clone(), contacts: Vec::new() };
-        mesh.tell_to_lie(liar, key(NAME), answer);
+        mesh.set_lie(liar, key(NAME), answer);
     }
     let got = mesh.get(READER, key(NAME));
     let record = got.record.unwrap();
@@ -148,11 +148,15 @@ fn read(lie: &Lie) {
     assert_eq!(got.agreed, 12 - LIARS.len(), "{:?}", lie.refusal);
     let liars = LIARS.map(|liar| contact(liar).node);
     for liar in liars {
-        let told = (READER, liar, RecordRole::Reader, lie.refusal.clone());
-        assert_eq!(mesh.refused.iter().filter(|refused| **refused == told).count(), 1, "{told:?}");
+        let refusal = (READER, liar, RecordRole::Reader, lie.refusal.clone());
+        assert_eq!(
+            mesh.refused.iter().filter(|refused| **refused == refusal).count(),
+            1,
+            "{refusal:?}"
+        );
         assert!(mesh.blamed.contains(&(READER, liar, lie.read)), "{:?}", mesh.blamed);
         let node = mesh.sim.machine(READER).unwrap();
-        assert!(node.limits.demerits(mesh.now(), liar) > 0);
+        assert!(node.limits.penalty_points(mesh.now(), liar) > 0);
     }
     let others = |blamed: &NodeOf| !liars.contains(&blamed.1);
     assert!(!mesh.blamed.iter().any(others), "nobody else: {:?}", mesh.blamed);
@@ -164,18 +168,18 @@ type NodeOf = (Address, macula_core::identity::NodeId, DhtPenaltyReason);
 /// Shows that a node refuses to store the record, reports the reason, and preserves its own.
 fn stored(lie: &Lie) {
     let mut mesh = mesh(12);
-    let (keeper, liar) = (Address(3), LIARS[0]);
+    let (replica, liar) = (Address(3), LIARS[0]);
     let ops =
         vec![KademliaRpc::Store { record: (lie.record)(&mesh), condition: RecordCondition::Any }];
     let from = contact(liar);
-    mesh.sim.input(keeper, |_| Input::Request { from, is_foreign: false, id: 77, ops: Some(ops) });
+    mesh.sim.input(replica, |_| Input::Request { from, is_foreign: false, id: 77, ops: Some(ops) });
     mesh.run(Duration::from_millis(100));
     let liar = contact(liar).node;
-    assert_eq!(mesh.refused, [(keeper, liar, RecordRole::Keeper, lie.refusal.clone())]);
+    assert_eq!(mesh.refused, [(replica, liar, RecordRole::Keeper, lie.refusal.clone())]);
     let blamed: Vec<DhtPenaltyReason> =
-        mesh.blamed.iter().filter(|(at, ..)| *at == keeper).map(|(.., what)| *what).collect();
+        mesh.blamed.iter().filter(|(at, ..)| *at == replica).map(|(.., what)| *what).collect();
     assert_eq!(blamed, lie.stored.into_iter().collect::<Vec<_>>(), "{:?}", lie.refusal);
-    let got = mesh.get(keeper, key(NAME));
+    let got = mesh.get(replica, key(NAME));
     assert_eq!((got.agreed, got.record.unwrap().record().sequence), (12, 2));
 }
 
@@ -224,7 +228,7 @@ fn earlier_result_neither_counts_nor_admits_forged_or_expired_record() {
     let respond = |record: &SignedRecordEnvelope, at| {
         let result = OpResult::Value { record: record.clone(), contacts: Vec::new() };
         let (node, outcome) = (contact(LIARS[0]).node, DhtOperationOutcome::Answered(result));
-        DhtQueryKind::Value(tally(), None).add_response(node, outcome, (at, key(NAME)), &rules)
+        DhtQueryKind::Value(tally(), None).add_response(node, outcome, at, key(NAME), &rules)
     };
     assert_eq!(respond(&signed, now), Ok((Vec::new(), true)));
     let expired = respond(&signed, earlier.kept_until());
@@ -243,7 +247,7 @@ fn persistent_forgers_are_ignored_and_removed_from_routing_table() {
     let record = forged(&mesh);
     for liar in LIARS {
         let answer = OpResult::Value { record: record.clone(), contacts: Vec::new() };
-        mesh.tell_to_lie(liar, key(NAME), answer);
+        mesh.set_lie(liar, key(NAME), answer);
     }
     for _ in 0..2 {
         assert_eq!(mesh.get(READER, key(NAME)).agreed, 10);
@@ -276,12 +280,12 @@ fn forged_provider_is_rejected_and_valid_providers_are_found() {
     let forged = from_body(&bytes, &Limits::default()).unwrap();
     let lie = OpResult::Providers { providers: vec![forged], total: 1, contacts: Vec::new() };
     for liar in LIARS {
-        mesh.tell_to_lie(liar, key("scoreboard"), lie.clone());
+        mesh.set_lie(liar, key("scoreboard"), lie.clone());
     }
     assert_eq!(mesh.find(Address(0), key("scoreboard")).len(), 2);
     for liar in LIARS.map(|liar| contact(liar).node) {
-        let told = (Address(0), liar, RecordRole::Reader, DhtRejectReason::Forged);
-        assert!(mesh.refused.contains(&told), "{:?}", mesh.refused);
+        let refusal = (Address(0), liar, RecordRole::Reader, DhtRejectReason::Forged);
+        assert!(mesh.refused.contains(&refusal), "{:?}", mesh.refused);
         assert!(mesh.blamed.contains(&(Address(0), liar, DhtPenaltyReason::Forged)));
     }
 }
@@ -310,7 +314,7 @@ fn search_prefers_members_to_providers_that_one_node_invents() {
     let (providers, contacts) = (invented.collect(), Vec::new());
     let lie = OpResult::Providers { providers, total: 20, contacts };
     for liar in LIARS {
-        mesh.tell_to_lie(liar, key("scoreboard"), lie.clone());
+        mesh.set_lie(liar, key("scoreboard"), lie.clone());
     }
     let found = mesh.find(READER, key("scoreboard"));
     let first: BTreeSet<_> = found.iter().take(2).map(|found| found.provider().node()).collect();
@@ -343,7 +347,7 @@ fn store_reports_silent_node_before_deadline() {
     for peer in 1..20 {
         node.handle(now, Input::Met(contact(Address(peer))));
     }
-    let (id, deadline) = (CommandId(1), now + WITHIN);
+    let (id, deadline) = (CommandId(1), now + COMMAND_TIMEOUT);
     let command = Command::Put { record, condition: RecordCondition::Any, quorum: Quorum::All };
     node.handle(now, Input::Command { id, command, deadline });
     let answer = loop {
@@ -355,7 +359,7 @@ fn store_reports_silent_node_before_deadline() {
                     node.handle(now, Input::Reply { from: to.node, id, results });
                 }
             }
-            Some(Output::Done { answer, .. }) => break answer,
+            Some(Output::Done { result: answer, .. }) => break answer,
             Some(_) => {}
             None => {
                 now = node.poll_timeout().expect("it waits for something").0.max(now);

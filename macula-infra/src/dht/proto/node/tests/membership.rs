@@ -6,7 +6,7 @@ use macula_core::sim::Address;
 
 use super::super::leaving::LEAVING;
 use super::super::{Command, CommandId, DhtMode, DhtQueryResult, Input, Output, Quorum};
-use super::mesh::{WITHIN, contact, key};
+use super::mesh::{COMMAND_TIMEOUT, contact, key};
 use super::scripted::{
     EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, issue, provide, put, signed, store_provider,
 };
@@ -37,15 +37,15 @@ fn name_with_closer_peers(closer: usize) -> (String, [Address; 4]) {
 }
 
 fn handoff(node: &mut ScriptedNode, restarted: Address) -> Vec<KademliaRpc> {
-    node.tell(Input::Begun(contact(restarted)));
+    node.input(Input::Begun(contact(restarted)));
     node.respond(&KEPT)
 }
 
 #[test]
 fn node_looks_up_own_key_only_with_its_first_peer() {
     let mut node = ScriptedNode::among(0, |_| {});
-    node.tell(Input::Met(contact(PEER)));
-    node.tell(Input::Met(contact(OTHER)));
+    node.input(Input::Met(contact(PEER)));
+    node.input(Input::Met(contact(OTHER)));
     assert_eq!(node.pending(), [(PEER, KademliaRpc::FindNode { target: key_of(OWN) })]);
 }
 
@@ -63,7 +63,7 @@ fn new_incarnation_continues_with_saved_peers_and_request_ids() {
 fn refresh_is_skipped_while_routing_table_has_all_members() {
     for (count, lookups) in [(0, 2), (1, 0), (2, 0), (3, 2)] {
         let mut node = ScriptedNode::among(2, |_| {});
-        node.tell(members(count));
+        node.input(members(count));
         if count == 3 {
             node.fail(Address(3));
         }
@@ -75,7 +75,7 @@ fn refresh_is_skipped_while_routing_table_has_all_members() {
 #[test]
 fn refresh_is_not_needed_for_members_in_replacement_caches() {
     let mut node = ScriptedNode::among(8, |config| config.table.k = 1);
-    node.tell(members(8));
+    node.input(members(8));
     assert_ne!(node.dht.stats().table.cached, 0);
     assert!(!node.dht.needs_refresh(node.at.now, key("a")));
 }
@@ -83,12 +83,12 @@ fn refresh_is_not_needed_for_members_in_replacement_caches() {
 #[test]
 fn refresh_is_needed_for_an_interval_and_a_quarter_after_members_change() {
     let mut node = ScriptedNode::new();
-    node.tell(members(2));
+    node.input(members(2));
     let changed_at = node.at.now;
     node.wait(secs(1));
     // Neither a known member nor the departure of a stranger is a change.
-    node.tell(members(2));
-    node.tell(Input::Gone(contact(Address(9)).node));
+    node.input(members(2));
+    node.input(Input::Gone(contact(Address(9)).node));
     for (key, time) in [(key_of(OWN), secs(750)), (key("a"), secs(4_500))] {
         assert!(node.dht.needs_refresh(changed_at + time - ms(1), key));
         assert!(!node.dht.needs_refresh(changed_at + time, key));
@@ -99,7 +99,7 @@ fn refresh_is_needed_for_an_interval_and_a_quarter_after_members_change() {
 fn failed_peer_stays_in_routing_table_only_if_it_may_be_a_member() {
     for (count, stays) in [(0, true), (1, false), (2, true)] {
         let mut node = ScriptedNode::among(2, |config| config.table.failures_max = 1);
-        node.tell(members(count));
+        node.input(members(count));
         node.command(Command::Lookup { key: key("a") });
         node.fail(OTHER);
         assert_eq!(node.dht.table().contains(&contact(OTHER).into()), stays, "{count} members");
@@ -122,7 +122,7 @@ fn stored_entries_are_handed_to_k_closest_nodes_by_closest_other_node() {
 fn published_entries_are_handed_to_k_closest_peers() {
     let (name, peers) = name_with_closer_peers(4);
     let mut node = ScriptedNode::among(4, |config| config.table.k = 3);
-    node.tell(Input::Mode(DhtMode::Client));
+    node.input(Input::Mode(DhtMode::Client));
     node.command(put(&name));
     node.command(provide(&name));
     node.respond(&KEPT);
@@ -135,7 +135,7 @@ fn published_entries_are_handed_to_k_closest_peers() {
 fn handoff_leaves_out_providers_that_are_no_members() {
     for (author, count) in [(OWN, 1), (PEER, 1), (OTHER, 0)] {
         let (mut node, provider) = (ScriptedNode::new(), store_provider(author, "a"));
-        node.tell(members(1));
+        node.input(members(1));
         node.serve(provider.clone());
         assert_eq!(handoff(&mut node, PEER), vec![provider; count]);
     }
@@ -144,12 +144,12 @@ fn handoff_leaves_out_providers_that_are_no_members() {
 #[test]
 fn leave_hands_over_providers_of_others_and_withdraws_its_own_from_remaining_peers() {
     let mut node = ScriptedNode::among(2, |_| {});
-    node.tell(members(2));
+    node.input(members(2));
     node.serve(store_provider(PEER, "a"));
     node.command(provide("a"));
     node.respond(&KEPT);
     node.answers.clear();
-    node.tell(Input::Gone(contact(OTHER).node));
+    node.input(Input::Gone(contact(OTHER).node));
     node.command(Command::Leave);
     let pending = node.pending();
     let [(PEER, handed), (PEER, KademliaRpc::Provide { provider })] = &pending[..] else {
@@ -184,10 +184,10 @@ fn leave_waits_for_withdrawal_in_progress_but_not_for_lookup() {
 fn leave_waits_for_signature_of_withdrawal_and_ends_if_that_is_invalid() {
     let mut node = ScriptedNode::among(0, |_| {});
     node.command(provide("a"));
-    let (id, deadline) = (CommandId(2), node.at.now + WITHIN);
+    let (id, deadline) = (CommandId(2), node.at.now + COMMAND_TIMEOUT);
     node.dht.handle(node.at.now, Input::Command { id, command: Command::Leave, deadline });
     assert!(matches!(node.dht.poll_output(), Some(Output::Sign { .. })));
     assert_eq!(node.dht.poll_output(), None);
-    node.tell(Input::Signed { key: key("a"), provider: issue(OWN, "another name", EPOCH) });
+    node.input(Input::Signed { key: key("a"), provider: issue(OWN, "another name", EPOCH) });
     assert_eq!(node.answers.last(), Some(&Ok(LEFT)));
 }

@@ -32,7 +32,7 @@ pub(crate) const NODES_MAX: u32 = 2_600;
 pub(crate) const SERVERS_MAX: u32 = 64;
 
 /// Timeout of a command.
-pub(crate) const WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keys are derived on first use, because most tests need only a few.
 static KEYS: LazyLock<Vec<OnceLock<Keypair>>> =
@@ -55,7 +55,7 @@ pub(crate) fn keypair(Address(number): Address) -> &'static Keypair {
     })
 }
 
-pub(crate) fn place(node: NodeId) -> Address {
+pub(crate) fn address_of(node: NodeId) -> Address {
     SERVERS.get(&node).copied().unwrap_or_else(|| CLIENTS[&node])
 }
 
@@ -120,14 +120,14 @@ impl macula_core::sim::MachineAdapter for Wiring {
         match output {
             Output::Send { id: RequestId(id), to, ops } => {
                 let body = Request { ops }.encode().unwrap();
-                OutputEffect::Send(place(to.node), Message { id, is_reply: false, body })
+                OutputEffect::Send(address_of(to.node), Message { id, is_reply: false, body })
             }
             Output::Reply { to, id, reply } => {
                 let body = reply.encode().unwrap();
-                OutputEffect::Send(place(to), Message { id, is_reply: true, body })
+                OutputEffect::Send(address_of(to), Message { id, is_reply: true, body })
             }
             Output::Sign { key, provider } => OutputEffect::Seen(Heard::Sign(key, provider)),
-            Output::Done { id, answer } => OutputEffect::Seen(Heard::Done(id, answer)),
+            Output::Done { id, result: answer } => OutputEffect::Seen(Heard::Done(id, answer)),
             Output::Refused { peer, side, refusal } => {
                 OutputEffect::Seen(Heard::Refused(peer, side, refusal))
             }
@@ -163,15 +163,15 @@ impl Mesh {
     ) -> Self {
         let lies: BTreeMap<Address, Lies> =
             (0..nodes).map(|number| (Address(number), Lies::default())).collect();
-        let told = lies.clone();
-        let make = move |birth: NodeStart<Kademlia>| {
-            let NodeStart { address, moment, entropy, .. } = birth;
+        let lies_by_node = lies.clone();
+        let make = move |start: NodeStart<Kademlia>| {
+            let NodeStart { address, moment, entropy, .. } = start;
             let at = ClockReading { now: moment.now, since_epoch: moment.since_epoch };
             let rules = Arc::new(RecordPolicy::new(realm()));
             let mode = if is_server(address) { DhtMode::Server } else { DhtMode::Client };
             let mut node =
                 Kademlia::new(at, contact(address), mode, rules, config(address), entropy);
-            node.lies = told[&address].clone();
+            node.lies = lies_by_node[&address].clone();
             node
         };
         let mut mesh = Self {
@@ -204,8 +204,8 @@ impl Mesh {
     }
 
     /// Makes a node return a false result for a key.
-    pub(crate) fn tell_to_lie(&self, liar: Address, key: KademliaId, answer: OpResult) {
-        self.lies[&liar].tell(key, answer);
+    pub(crate) fn set_lie(&self, liar: Address, key: KademliaId, answer: OpResult) {
+        self.lies[&liar].set(key, answer);
     }
 
     /// Notifies all other nodes that a node has restarted.
@@ -245,7 +245,8 @@ impl Mesh {
     pub(crate) fn command(&mut self, at: Address, command: Command) -> CommandId {
         self.next += 1;
         let id = CommandId(self.next);
-        let input = |moment: At| Input::Command { id, command, deadline: moment.now + WITHIN };
+        let input =
+            |moment: At| Input::Command { id, command, deadline: moment.now + COMMAND_TIMEOUT };
         assert!(self.sim.input(at, input), "{at:?} is down");
         id
     }
@@ -257,7 +258,7 @@ impl Mesh {
         command: Command,
     ) -> Result<DhtQueryResult, DhtQueryError> {
         let id = self.command(at, command);
-        let end = self.sim.now() + WITHIN + Duration::from_secs(1);
+        let end = self.sim.now() + COMMAND_TIMEOUT + Duration::from_secs(1);
         while !self.done.contains_key(&id) && self.sim.now() < end {
             self.run(Duration::from_millis(10));
         }
@@ -326,7 +327,7 @@ impl Mesh {
     }
 
     /// Returns the nodes that store a record.
-    pub(crate) fn keepers(&self, key: KademliaId) -> Vec<Address> {
+    pub(crate) fn replicas(&self, key: KademliaId) -> Vec<Address> {
         let now = self.now();
         let keeps = |node: &Kademlia| node.records.get(now, &key).is_some();
         self.sim.machines().filter(|(_, node)| keeps(node)).map(|(address, _)| address).collect()

@@ -8,7 +8,7 @@ use super::super::queries::OVERLOADED;
 use super::super::{
     Command, CommandId, DhtQueryError, DhtQueryResult, GetRecordOk, Input, RecordRole,
 };
-use super::mesh::{contact, key, place};
+use super::mesh::{address_of, contact, key};
 use super::scripted::{
     BUSY, EPOCH, NO_NODES, OTHER, PEER, ScriptedNode, issue, put, signed, store_provider, version,
 };
@@ -43,7 +43,7 @@ fn got(node: &mut ScriptedNode) -> (u64, usize, usize) {
 fn found(node: &mut ScriptedNode) -> (Vec<u32>, bool) {
     let Some(Ok(DhtQueryResult::Providers(list))) = node.answers.pop() else { panic!("no list") };
     let mut nodes: Vec<_> =
-        list.providers.iter().map(|one| place(one.provider().node()).0).collect();
+        list.providers.iter().map(|one| address_of(one.provider().node()).0).collect();
     nodes.sort_unstable();
     (nodes, list.is_complete)
 }
@@ -143,7 +143,7 @@ fn abandoned_command_ends_without_result_while_others_continue() {
     let mut node = ScriptedNode::new();
     node.command(Command::Lookup { key: key("b") });
     node.command(get(true));
-    node.tell(Input::Forget { id: CommandId(1) });
+    node.input(Input::Forget { id: CommandId(1) });
     node.respond(&value(1));
     assert_eq!(got(&mut node), (1, 1, 1));
     assert_eq!(node.answers, []);
@@ -152,7 +152,7 @@ fn abandoned_command_ends_without_result_while_others_continue() {
 #[test]
 fn find_ends_once_it_has_enough_members() {
     let mut node = ScriptedNode::among(4, |_| {});
-    node.tell(Input::Heard(vec![contact(PEER), contact(OTHER)]));
+    node.input(Input::Heard(vec![contact(PEER), contact(OTHER)]));
     node.command(find(2));
     node.reply(PEER, providers(&[1, 8, 9], 3));
     assert_eq!(node.answers, []);

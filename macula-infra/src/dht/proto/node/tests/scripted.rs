@@ -13,7 +13,7 @@ use super::super::{
     Command, CommandId, Config, DhtMode, DhtQueryError, DhtQueryResult, Input, Kademlia, Output,
     Quorum, RecordRole,
 };
-use super::mesh::{WITHIN, contact, keypair, place, realm};
+use super::mesh::{COMMAND_TIMEOUT, address_of, contact, keypair, realm};
 use super::provider;
 use crate::contact::Contact;
 use crate::dht::proto::density::Estimator;
@@ -95,7 +95,7 @@ impl ScriptedNode {
         let mut config = Config::default();
         change(&mut config);
         let mut node = Self::alone(config);
-        node.tell(Input::Begun(contact(PEER)));
+        node.input(Input::Begun(contact(PEER)));
         node.respond(&OpResult::Pong);
         node
     }
@@ -107,7 +107,7 @@ impl ScriptedNode {
         config.requests.window = 64;
         change(&mut config);
         let mut node = Self::alone(config);
-        (1..=peers).for_each(|peer| node.tell(Input::Met(contact(Address(peer)))));
+        (1..=peers).for_each(|peer| node.input(Input::Met(contact(Address(peer)))));
         node.wait(Duration::ZERO);
         node.route();
         node.dht.estimator = Estimator::default();
@@ -124,7 +124,7 @@ impl ScriptedNode {
         Self { dht, at, commands, outputs, answers, offences, refusals }
     }
 
-    pub(super) fn tell(&mut self, input: Input) {
+    pub(super) fn input(&mut self, input: Input) {
         self.dht.handle(self.at.now, input);
         self.collect();
     }
@@ -142,10 +142,10 @@ impl ScriptedNode {
                     let provider = provider.sign(keypair(OWN)).unwrap();
                     self.dht.handle(self.at.now, Input::Signed { key, provider });
                 }
-                Output::Done { answer, .. } => self.answers.push(answer),
+                Output::Done { result: answer, .. } => self.answers.push(answer),
                 Output::Misbehaved { offence, .. } => self.offences.push(offence),
                 Output::Refused { peer, side, refusal } => {
-                    self.refusals.push((place(peer), side, refusal));
+                    self.refusals.push((address_of(peer), side, refusal));
                 }
                 other => self.outputs.push(other),
             }
@@ -153,12 +153,12 @@ impl ScriptedNode {
     }
 
     pub(super) fn command(&mut self, command: Command) {
-        self.command_within(command, WITHIN);
+        self.command_within(command, COMMAND_TIMEOUT);
     }
 
     pub(super) fn command_within(&mut self, command: Command, within: Duration) {
         self.commands += 1;
-        self.tell(Input::Command {
+        self.input(Input::Command {
             id: CommandId(self.commands),
             command,
             deadline: self.at.now + within,
@@ -184,7 +184,7 @@ impl ScriptedNode {
                     result.clone()
                 }
             });
-            self.tell(Input::Reply { from: to.node, id, results: Some(results.collect()) });
+            self.input(Input::Reply { from: to.node, id, results: Some(results.collect()) });
         }
         asked
     }
@@ -202,7 +202,7 @@ impl ScriptedNode {
         let mut count = 0;
         while let Some(at) = self.outputs.iter().position(|output| routing(output).is_some()) {
             let (from, id, result) = routing(&self.outputs.remove(at)).unwrap();
-            self.tell(Input::Reply { from, id, results: Some(vec![result]) });
+            self.input(Input::Reply { from, id, results: Some(vec![result]) });
             count += 1;
         }
         count
@@ -213,7 +213,7 @@ impl ScriptedNode {
         let mut pending = Vec::new();
         for output in &self.outputs {
             let Output::Send { to, ops, .. } = output else { continue };
-            pending.extend(ops.iter().map(|op| (place(to.node), op.clone())));
+            pending.extend(ops.iter().map(|op| (address_of(to.node), op.clone())));
         }
         pending.sort_by_key(|(peer, _)| *peer);
         pending
@@ -222,18 +222,18 @@ impl ScriptedNode {
     /// Responds to the oldest request to a peer.
     pub(super) fn reply(&mut self, peer: Address, result: OpResult) {
         let id = self.take_request(peer);
-        self.tell(Input::Reply { from: contact(peer).node, id, results: Some(vec![result]) });
+        self.input(Input::Reply { from: contact(peer).node, id, results: Some(vec![result]) });
     }
 
     /// Fails the oldest request to a peer.
     pub(super) fn fail(&mut self, peer: Address) {
         let id = self.take_request(peer);
-        self.tell(Input::Undelivered { id, fault: DhtOutboundFailure::Unreachable });
+        self.input(Input::Undelivered { id, fault: DhtOutboundFailure::Unreachable });
     }
 
     fn take_request(&mut self, peer: Address) -> RequestId {
         let request = self.outputs.iter().enumerate().find_map(|(at, output)| match output {
-            Output::Send { id, to, .. } if place(to.node) == peer => Some((at, *id)),
+            Output::Send { id, to, .. } if address_of(to.node) == peer => Some((at, *id)),
             _ => None,
         });
         let (at, id) = request.expect("no request to the peer is pending");
@@ -248,7 +248,7 @@ impl ScriptedNode {
 
     pub(super) fn serve_as(&mut self, is_foreign: bool, op: KademliaRpc) -> OpResult {
         let from = Contact::new(contact(PEER).node, []);
-        self.tell(Input::Request { from, is_foreign, id: 1, ops: Some(vec![op]) });
+        self.input(Input::Request { from, is_foreign, id: 1, ops: Some(vec![op]) });
         let Some(Output::Reply { mut reply, .. }) = self.outputs.pop() else { panic!("no reply") };
         reply.results.remove(0)
     }

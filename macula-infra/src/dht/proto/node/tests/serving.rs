@@ -23,7 +23,12 @@ fn node_lookup_returns_known_peers_without_requester() {
 #[test]
 fn requester_with_addresses_enters_routing_table_after_ping() {
     let mut node = ScriptedNode::new();
-    node.tell(Input::Request { from: contact(OTHER), is_foreign: false, id: 1, ops: Some(vec![]) });
+    node.input(Input::Request {
+        from: contact(OTHER),
+        is_foreign: false,
+        id: 1,
+        ops: Some(vec![]),
+    });
     assert_eq!(node.pending(), [(OTHER, KademliaRpc::Ping)]);
     assert_eq!(node.dht.stats().table.entries, 1);
     node.reply(OTHER, OpResult::Pong);
@@ -61,7 +66,7 @@ fn client_neither_returns_records_nor_takes_providers() {
         (DhtMode::Client, [NO_NODES, OpResult::Refused(DhtRejectReason::Unsupported)]),
         (DhtMode::Server, [OpResult::Value { record: signed("a"), contacts: vec![] }, KEPT]),
     ] {
-        node.tell(Input::Mode(mode));
+        node.input(Input::Mode(mode));
         assert_eq!(ops.clone().map(|op| node.serve(op)), results);
     }
 }
@@ -106,13 +111,13 @@ fn node_drops_providers_from_the_future_when_its_clock_is_set_back() {
     for provider in [valid.clone(), ahead] {
         assert_eq!(node.serve(KademliaRpc::Provide { provider }), KEPT);
     }
-    node.tell(Input::Calendar(EPOCH - node.dht.rules.limits.skew_max));
+    node.input(Input::WallClock(EPOCH - node.dht.rules.limits.skew_max));
     let expected = OpResult::Providers { providers: vec![valid], total: 1, contacts: vec![] };
     assert_eq!(node.serve(find_providers("a")), expected);
 }
 
 #[test]
-fn provider_displaces_relayed_stranger_only_if_it_comes_from_its_author_or_a_member() {
+fn provider_displaces_relayed_non_member_only_if_it_comes_from_its_author_or_a_member() {
     let full = OpResult::Refused(DhtRejectReason::Full);
     for (author, members, result) in [
         (OTHER, vec![], full),
@@ -121,7 +126,7 @@ fn provider_displaces_relayed_stranger_only_if_it_comes_from_its_author_or_a_mem
         (OWN, vec![], KEPT),
     ] {
         let mut node = ScriptedNode::among(2, |config| config.providers.key_count_max = 1);
-        node.tell(Input::Heard(members));
+        node.input(Input::Heard(members));
         assert_eq!(node.serve(store_provider(Address(3), "a")), KEPT);
         assert_eq!(node.serve(store_provider(author, "a")), result, "{author:?}");
         assert_eq!(node.dht.stats().crowded_out, 1);

@@ -69,7 +69,7 @@ fn get_skips_signature_only_for_identical_copy_of_cached_record() {
     assert_only_identical_copy_passes(&record("a"), |node, known, record| {
         let known = Arc::new(known.revalidate(EPOCH, None, &node.dht.rules).unwrap());
         let value = GetRecordOk { record: Some(known), agreed: 1, answered: 1 };
-        node.dht.cache.keep(
+        node.dht.cache.insert(
             node.at.now,
             key("a"),
             SearchOutcome::Value { value, len: 1, ttl: MINUTE },

@@ -9,7 +9,7 @@ use super::super::{
     Command, CommandId, DhtDefect, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input,
     PutRecordOk,
 };
-use super::mesh::{WITHIN, contact, key, place};
+use super::mesh::{COMMAND_TIMEOUT, address_of, contact, key};
 use super::scripted::{BUSY, EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, provide, put, signed};
 use crate::dht::key::KademliaId;
 use crate::dht::validation::millis;
@@ -27,7 +27,7 @@ fn stored(node: &mut ScriptedNode) -> PutRecordOk {
 
 fn client(peers: usize) -> ScriptedNode {
     let mut node = ScriptedNode::among(u32::try_from(peers).unwrap(), |_| {});
-    node.tell(Input::Mode(DhtMode::Client));
+    node.input(Input::Mode(DhtMode::Client));
     node
 }
 
@@ -59,7 +59,7 @@ fn put_goes_to_k_closest_nodes_and_to_more_in_a_dense_region() {
         assert_eq!(node.route(), lookups);
         node.respond(&KEPT);
         let targets: Vec<_> =
-            stored(&mut node).nodes.iter().map(|(node, _)| place(*node)).collect();
+            stored(&mut node).nodes.iter().map(|(node, _)| address_of(*node)).collect();
         assert_eq!(targets, closest[..width]);
     }
 }
@@ -123,7 +123,7 @@ fn renewal_ends_if_most_nodes_have_a_newer_record_and_none_has_this_one() {
         ([OLDER, OLDER, OLDER, KEPT], 1),
     ] {
         let mut node = client(4);
-        node.tell(Input::Renew(signed("a")));
+        node.input(Input::Renew(signed("a")));
         complete(&mut node, &results);
         assert_eq!(node.dht.stats().published, published, "{results:?}");
     }
@@ -159,7 +159,7 @@ fn provider_is_reissued_after_clock_jumps_by_a_second() {
     for (jump_ms, is_reissued) in [(999, false), (1_000, true)] {
         let mut node = client_after(provide("a"), &[KEPT]);
         node.wait(secs(10));
-        node.tell(Input::Calendar(node.at.since_epoch + ms(jump_ms)));
+        node.input(Input::WallClock(node.at.since_epoch + ms(jump_ms)));
         assert_eq!(node.republishes_within(secs(2)), is_reissued);
     }
 }
@@ -168,9 +168,9 @@ fn provider_is_reissued_after_clock_jumps_by_a_second() {
 fn provider_is_reissued_when_a_node_that_stores_it_departs() {
     for (departed, is_reissued) in [(OTHER, true), (Address(9), false)] {
         let mut node = client_after(provide("a"), &[KEPT; 4]);
-        node.tell(Input::Heard(vec![contact(departed)]));
+        node.input(Input::Heard(vec![contact(departed)]));
         node.respond(&KEPT);
-        node.tell(Input::Gone(contact(departed).node));
+        node.input(Input::Gone(contact(departed).node));
         assert_eq!(node.republishes_within(secs(150)), is_reissued);
     }
 }
@@ -179,9 +179,9 @@ fn provider_is_reissued_when_a_node_that_stores_it_departs() {
 fn provide_that_is_abandoned_before_its_signature_gets_no_result() {
     for (abandoned, answers) in [(1, 0), (2, 1)] {
         let mut node = ScriptedNode::among(0, |_| {});
-        let (id, command, deadline) = (CommandId(1), provide("a"), node.at.now + WITHIN);
+        let (id, command, deadline) = (CommandId(1), provide("a"), node.at.now + COMMAND_TIMEOUT);
         node.dht.handle(node.at.now, Input::Command { id, command, deadline });
-        node.tell(Input::Forget { id: CommandId(abandoned) });
+        node.input(Input::Forget { id: CommandId(abandoned) });
         assert_eq!(node.answers.len(), answers);
     }
 }

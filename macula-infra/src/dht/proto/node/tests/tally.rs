@@ -12,7 +12,7 @@ use crate::dht::record::tests::{NOW, keypair, record, rules};
 fn add(tally: &mut QuorumTally, author: u8, sequence: u64) {
     let record = Record { value: "same".into(), ..record(author, "a", sequence) };
     let signed = record.sign(&keypair(author)).unwrap();
-    tally.has(record.author, signed.verify(NOW, None, &rules()).unwrap());
+    tally.add_record(record.author, signed.verify(NOW, None, &rules()).unwrap());
 }
 
 fn verified(seed: u8, provider: &DhtProviderRecord) -> VerifiedProviderEntry {
@@ -60,11 +60,12 @@ fn provider_list_has_first_of_newest_issues_and_no_withdrawn_provider() {
 
 #[test]
 fn provider_list_is_complete_only_if_all_nodes_were_asked_and_no_provider_is_cut_off() {
-    for (max, has_asked_all, is_complete) in [(2, true, true), (1, true, false), (2, false, false)]
+    for (max, has_queried_all, is_complete) in
+        [(2, true, true), (1, true, false), (2, false, false)]
     {
         let mut found = FoundProviders::default();
         (1..=2).for_each(|seed| found.add(verified(seed, &provider(seed, "a"))));
-        let list = found.take(max, has_asked_all, |node| node == keypair(1).node_id());
+        let list = found.take(max, has_queried_all, |node| node == keypair(1).node_id());
         assert_eq!((list.providers.len(), list.is_complete), (max, is_complete));
     }
 }

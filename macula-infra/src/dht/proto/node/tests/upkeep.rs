@@ -28,7 +28,7 @@ fn provide(mesh: &mut Mesh, ttl: Duration) {
     mesh.ask(PUBLISHER, Command::Provide { provider, ttl, quorum: Quorum::One }).unwrap();
 }
 
-fn keepers(mesh: &Mesh) -> Vec<Address> {
+fn replicas(mesh: &Mesh) -> Vec<Address> {
     let has_provider = |address: &Address| mesh.provided(*address, key("scoreboard")) > 0;
     mesh.sim.addresses().into_iter().filter(has_provider).collect()
 }
@@ -53,20 +53,20 @@ fn members_send_no_request_until_a_provider_is_about_to_expire() {
     mesh.run(MINUTE * 45);
     assert_eq!(requests(&mesh), before);
     mesh.run(HOUR * 2);
-    assert_eq!(keepers(&mesh).len(), 20);
+    assert_eq!(replicas(&mesh).len(), 20);
 }
 
 #[test]
-fn provider_is_stored_again_soon_after_a_keeper_has_departed() {
+fn provider_is_stored_again_soon_after_a_replica_has_departed() {
     let mut mesh = mesh_of_members();
     provide(&mut mesh, HOUR);
     // The first issue may go to more than k nodes.
     mesh.run(HOUR + MINUTE);
-    let keeper = keepers(&mesh).into_iter().find(|keeper| *keeper != PUBLISHER).unwrap();
-    crash(&mut mesh, keeper);
-    assert_eq!(keepers(&mesh).len(), 19);
+    let replica = replicas(&mesh).into_iter().find(|replica| *replica != PUBLISHER).unwrap();
+    crash(&mut mesh, replica);
+    assert_eq!(replicas(&mesh).len(), 19);
     mesh.run(MINUTE * 3);
-    assert_eq!(keepers(&mesh).len(), 20);
+    assert_eq!(replicas(&mesh).len(), 20);
 }
 
 #[test]
@@ -75,9 +75,9 @@ fn provider_outlasts_its_crashed_node_by_five_minutes() {
     provide(&mut mesh, HOUR);
     crash(&mut mesh, PUBLISHER);
     mesh.run(MINUTE * 4);
-    assert!(keepers(&mesh).len() >= 19);
+    assert!(replicas(&mesh).len() >= 19);
     mesh.run(MINUTE * 2);
-    assert_eq!(keepers(&mesh), []);
+    assert_eq!(replicas(&mesh), []);
 }
 
 #[test]
@@ -92,11 +92,11 @@ fn node_that_was_taken_for_crashed_provides_again_after_a_pause_or_a_partition()
             mesh.sim.input(address, |_| Input::Gone(contact(PUBLISHER).node));
         }
         mesh.run(MINUTE * 6);
-        assert!(keepers(&mesh).len() <= 1);
+        assert!(replicas(&mesh).len() <= 1);
         for input in inputs {
             mesh.sim.input(PUBLISHER, |_| input);
         }
         mesh.run(MINUTE * 3);
-        assert!(keepers(&mesh).len() >= 20);
+        assert!(replicas(&mesh).len() >= 20);
     }
 }

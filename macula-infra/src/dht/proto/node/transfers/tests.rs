@@ -28,11 +28,11 @@ fn transfer_keeps_64_entries_under_way_and_ends_with_last_response() {
     let (mut transfers, node) = (Transfers::default(), peer().node());
     push(&mut transfers, 66);
     assert_eq!(take(&mut transfers), (0..64).map(item).collect::<Vec<_>>());
-    transfers.sent(node);
+    transfers.complete(node);
     assert_eq!(take(&mut transfers), [item(64)]);
-    (0..64).for_each(|_| transfers.sent(node));
+    (0..64).for_each(|_| transfers.complete(node));
     assert_eq!((take(&mut transfers), transfers.is_empty()), (vec![item(65)], false));
-    transfers.sent(node);
+    transfers.complete(node);
     assert!(transfers.is_empty());
 }
 
@@ -45,8 +45,11 @@ fn transfer_pauses_four_times_for_busy_node_and_then_gives_up() {
         transfers.retry(now, node, item(0));
         now += ms(250);
         assert_eq!(transfers.poll_timeout(), Some((now, "handoff")));
-        assert_eq!((transfers.resumed(now - ms(1)), take(&mut transfers)), (None, vec![]));
-        assert_eq!((transfers.resumed(now), take(&mut transfers)), (Some(node), vec![item(0)]));
+        assert_eq!((transfers.next_resumed(now - ms(1)), take(&mut transfers)), (None, vec![]));
+        assert_eq!(
+            (transfers.next_resumed(now), take(&mut transfers)),
+            (Some(node), vec![item(0)])
+        );
     }
     transfers.retry(now, node, item(0));
     assert_eq!((transfers.is_empty(), transfers.poll_timeout()), (true, None));

@@ -41,7 +41,7 @@ impl Bench {
 
     fn answer(&mut self, id: RequestId, ops: &[KademliaRpc]) {
         let results = ops.iter().map(answer).collect();
-        self.requests.answered(self.now, self.peer, id, Some(results));
+        self.requests.on_response(self.now, self.peer, id, Some(results));
     }
 
     fn wait(&mut self, wait: Duration) {
@@ -54,7 +54,7 @@ impl Bench {
         let (_, rest) = self.drain();
         rest.into_iter()
             .filter_map(|output| match output {
-                Output::Done { ticket, outcome, .. } => Some((ticket, outcome)),
+                Output::Done { op_id, outcome, .. } => Some((op_id, outcome)),
                 _ => None,
             })
             .collect()
@@ -100,7 +100,7 @@ fn requests_in_flight_do_not_exceed_window() {
 #[test]
 fn responses_are_matched_to_operations() {
     let mut bench = Bench::new(with_window(1));
-    let tickets: Vec<DhtOperationId> =
+    let op_ids: Vec<DhtOperationId> =
         (0..20).map(|number| bench.submit(number, ms(5000))).collect();
     let mut ended = Vec::new();
     let mut sent = bench.sent();
@@ -111,14 +111,14 @@ fn responses_are_matched_to_operations() {
         let rest;
         (sent, rest) = bench.drain();
         ended.extend(rest.into_iter().map(|output| match output {
-            Output::Done { ticket, outcome, .. } => (ticket, outcome),
+            Output::Done { op_id, outcome, .. } => (op_id, outcome),
             other => panic!("{other:?}"),
         }));
     }
-    let right = |(n, ticket): (usize, &DhtOperationId)| {
-        (*ticket, DhtOperationOutcome::Answered(answer(&op(u64::try_from(n).unwrap()))))
+    let right = |(n, op_id): (usize, &DhtOperationId)| {
+        (*op_id, DhtOperationOutcome::Answered(answer(&op(u64::try_from(n).unwrap()))))
     };
-    assert_eq!(ended, tickets.iter().enumerate().map(right).collect::<Vec<_>>());
+    assert_eq!(ended, op_ids.iter().enumerate().map(right).collect::<Vec<_>>());
 }
 
 #[test]
@@ -138,10 +138,10 @@ fn requests_wait_for_configured_fixed_delay() {
 #[test]
 fn lost_request_is_retried_and_late_response_accepted() {
     let mut bench = Bench::new(with_window(1));
-    let ticket = bench.submit(0, ms(10_000));
+    let op_id = bench.submit(0, ms(10_000));
     let first = bench.sent();
     bench.wait(ms(999));
-    assert_eq!(bench.drain().1, [Output::Slow { ticket }]);
+    assert_eq!(bench.drain().1, [Output::Slow { op_id }]);
     bench.wait(ms(1));
     let second = bench.sent();
     assert_eq!(second.len(), 1, "after a second");
@@ -150,7 +150,7 @@ fn lost_request_is_retried_and_late_response_accepted() {
     assert_eq!(bench.sent(), [], "the second one has twice as long");
     bench.answer(first[0].0, &first[0].1);
     let expected = DhtOperationOutcome::Answered(answer(&op(0)));
-    assert_eq!(bench.ended(), [(ticket, expected)]);
+    assert_eq!(bench.ended(), [(op_id, expected)]);
     bench.answer(second[0].0, &second[0].1);
     assert_eq!(outputs(&mut bench.requests), [], "no harm, and no end twice");
     assert_eq!(bench.requests.stats().misbehaved, 0);
@@ -170,11 +170,11 @@ fn retries_are_limited_by_budget_and_attempts() {
     bench.wait(ms(3000));
     assert_eq!(bench.ended().len(), 10);
     let mut bench = Bench::new(Config { attempts_max: 2, ..Config::default() });
-    let ticket = bench.submit(0, ms(60_000));
+    let op_id = bench.submit(0, ms(60_000));
     bench.wait(ms(59_000));
     bench.wait(ms(1000));
     assert_eq!(bench.requests.stats().sent, 2);
-    assert_eq!(bench.ended(), [(ticket, DhtOperationOutcome::TimedOut)]);
+    assert_eq!(bench.ended(), [(op_id, DhtOperationOutcome::TimedOut)]);
 }
 
 #[test]
@@ -188,10 +188,10 @@ fn request_timeout_follows_round_trip_time_of_peer() {
         drop(bench.ended());
     }
     assert_eq!(bench.requests.rtt(bench.peer), Some(ms(20)));
-    let ticket = bench.submit(50, ms(5000));
+    let op_id = bench.submit(50, ms(5000));
     assert_eq!(bench.sent().len(), 1);
     bench.wait(ms(21));
-    assert_eq!(bench.drain().1, [Output::Slow { ticket }], "much later than most");
+    assert_eq!(bench.drain().1, [Output::Slow { op_id }], "much later than most");
     bench.wait(ms(178));
     assert_eq!(bench.sent().len(), 0);
     bench.wait(ms(1));
@@ -199,7 +199,7 @@ fn request_timeout_follows_round_trip_time_of_peer() {
     let other = contact(node(2));
     bench.requests.submit(bench.now, &other, op(51), bench.now + ms(5000));
     let slow_at = bench.requests.poll_timeout();
-    assert!(slow_at.is_some_and(|(at, why)| why == "slow" && at < bench.now + ms(25)));
+    assert!(slow_at.is_some_and(|(at, reason)| reason == "slow" && at < bench.now + ms(25)));
 }
 
 #[test]
@@ -207,69 +207,75 @@ fn undeliverable_request_fails_at_once() {
     let mut bench = Bench::new(with_window(1));
     let (first, second) = (bench.submit(0, ms(5000)), bench.submit(1, ms(5000)));
     let sent = bench.sent();
-    bench.requests.undelivered(bench.now, sent[0].0, DhtOutboundFailure::Unreachable);
+    bench.requests.on_undelivered(bench.now, sent[0].0, DhtOutboundFailure::Unreachable);
     let (sent, done) = bench.drain();
     assert!(
-        matches!(done.as_slice(), [Output::Done { ticket, outcome, .. }]
-            if *ticket == first && *outcome == DhtOperationOutcome::Undelivered(DhtOutboundFailure::Unreachable)),
+        matches!(done.as_slice(), [Output::Done { op_id, outcome, .. }]
+            if *op_id == first && *outcome == DhtOperationOutcome::Undelivered(DhtOutboundFailure::Unreachable)),
         "{done:?}"
     );
     assert_eq!(sent.len(), 1, "the next has its own try");
-    bench.requests.undelivered(bench.now, sent[0].0, DhtOutboundFailure::Lost);
+    bench.requests.on_undelivered(bench.now, sent[0].0, DhtOutboundFailure::Lost);
     assert_eq!(
         bench.ended(),
         [(second, DhtOperationOutcome::Undelivered(DhtOutboundFailure::Lost))]
     );
-    bench.requests.undelivered(bench.now, sent[0].0, DhtOutboundFailure::Lost);
+    bench.requests.on_undelivered(bench.now, sent[0].0, DhtOutboundFailure::Lost);
     assert_eq!(outputs(&mut bench.requests), []);
 }
 
 #[test]
 fn invalid_response_is_reported_as_misbehaviour() {
     let mut bench = Bench::new(with_window(8));
-    let mut bad = |results: fn(&[KademliaRpc]) -> Option<Vec<OpResult>>, what| {
-        let ticket = bench.submit(0, ms(5000));
+    let mut bad = |results: fn(&[KademliaRpc]) -> Option<Vec<OpResult>>, misbehaviour| {
+        let op_id = bench.submit(0, ms(5000));
         let sent = bench.sent();
         let results = results(&sent[0].1);
-        bench.requests.answered(bench.now, bench.peer, sent[0].0, results);
-        let [told, done] = <[Output; 2]>::try_from(bench.drain().1).unwrap();
-        assert_eq!(told, Output::Misbehaved { peer: bench.peer, what });
-        let outcome = DhtOperationOutcome::Misbehaved(what);
+        bench.requests.on_response(bench.now, bench.peer, sent[0].0, results);
+        let [violation, done] = <[Output; 2]>::try_from(bench.drain().1).unwrap();
+        assert_eq!(violation, Output::Misbehaved { peer: bench.peer, misbehaviour });
+        let outcome = DhtOperationOutcome::Misbehaved(misbehaviour);
         let took = Duration::ZERO;
-        assert_eq!(done, Output::Done { ticket, peer: bench.peer, outcome, took });
+        assert_eq!(done, Output::Done { op_id, peer: bench.peer, outcome, took });
     };
     bad(|_| None, Misbehaviour::Malformed);
-    bad(|_| Some(Vec::new()), Misbehaviour::WrongCount { asked: 1, got: 0 });
+    bad(|_| Some(Vec::new()), Misbehaviour::WrongCount { expected: 1, got: 0 });
     let twice = |ops: &[KademliaRpc]| Some(vec![answer(&ops[0]); 2]);
-    bad(twice, Misbehaviour::WrongCount { asked: 1, got: 2 });
+    bad(twice, Misbehaviour::WrongCount { expected: 1, got: 2 });
     bad(|_| Some(vec![OpResult::Pong]), Misbehaviour::WrongKind);
-    let stranger = node(2);
-    let ticket = bench.submit(0, ms(5000));
+    let other_peer = node(2);
+    let op_id = bench.submit(0, ms(5000));
     let sent = bench.sent();
     let results = || Some(vec![answer(&op(9))]);
-    bench.requests.answered(bench.now, stranger, sent[0].0, results());
-    let what = Misbehaviour::WrongPeer;
-    assert_eq!(outputs(&mut bench.requests), [Output::Misbehaved { peer: stranger, what }]);
+    bench.requests.on_response(bench.now, other_peer, sent[0].0, results());
+    let misbehaviour = Misbehaviour::WrongPeer;
+    assert_eq!(
+        outputs(&mut bench.requests),
+        [Output::Misbehaved { peer: other_peer, misbehaviour }]
+    );
     bench.answer(sent[0].0, &sent[0].1);
-    assert_eq!(bench.ended(), [(ticket, DhtOperationOutcome::Answered(answer(&op(0))))]);
-    bench.requests.answered(bench.now, bench.peer, sent[0].0, results());
-    let what = Misbehaviour::UnknownRequest;
-    assert_eq!(outputs(&mut bench.requests), [Output::Misbehaved { peer: bench.peer, what }]);
+    assert_eq!(bench.ended(), [(op_id, DhtOperationOutcome::Answered(answer(&op(0))))]);
+    bench.requests.on_response(bench.now, bench.peer, sent[0].0, results());
+    let misbehaviour = Misbehaviour::UnknownRequest;
+    assert_eq!(
+        outputs(&mut bench.requests),
+        [Output::Misbehaved { peer: bench.peer, misbehaviour }]
+    );
 }
 
 #[test]
 fn result_that_did_not_fit_is_requested_again_up_to_attempt_limit() {
     let mut bench = Bench::new(Config { attempts_max: 3, ..with_window(1) });
-    let ticket = bench.submit(0, ms(5000));
+    let op_id = bench.submit(0, ms(5000));
     let no_room = OpResult::Refused(DhtRejectReason::NoRoom);
     for _ in 0..2 {
         let sent = bench.sent();
         let results = Some(vec![no_room.clone()]);
-        bench.requests.answered(bench.now, bench.peer, sent[0].0, results);
+        bench.requests.on_response(bench.now, bench.peer, sent[0].0, results);
     }
     let sent = bench.sent();
-    bench.requests.answered(bench.now, bench.peer, sent[0].0, Some(vec![no_room.clone()]));
-    assert_eq!(bench.ended(), [(ticket, DhtOperationOutcome::Answered(no_room))]);
+    bench.requests.on_response(bench.now, bench.peer, sent[0].0, Some(vec![no_room.clone()]));
+    assert_eq!(bench.ended(), [(op_id, DhtOperationOutcome::Answered(no_room))]);
 }
 
 #[test]
@@ -280,11 +286,11 @@ fn results_that_exceed_one_response_arrive_in_several() {
     }
     let (mut ended, mut sent) = (0, bench.sent());
     while let Some((id, ops)) = sent.pop() {
-        let room_for = |(n, op)| {
+        let fitting_result = |(n, op)| {
             if n < 7 { answer(op) } else { OpResult::Refused(DhtRejectReason::NoRoom) }
         };
-        let results = ops.iter().enumerate().map(room_for).collect();
-        bench.requests.answered(bench.now, bench.peer, id, Some(results));
+        let results = ops.iter().enumerate().map(fitting_result).collect();
+        bench.requests.on_response(bench.now, bench.peer, id, Some(results));
         let rest;
         (sent, rest) = bench.drain();
         ended += rest.len();
@@ -302,23 +308,23 @@ fn full_queue_fails_operation_as_busy() {
         bench.submit(number, ms(5000));
     }
     assert_eq!(bench.sent().len(), 1);
-    let ticket = bench.submit(4, ms(5000));
-    assert_eq!(bench.ended(), [(ticket, DhtOperationOutcome::Busy(DhtRequestLimit::Peer))]);
+    let op_id = bench.submit(4, ms(5000));
+    assert_eq!(bench.ended(), [(op_id, DhtOperationOutcome::Busy(DhtRequestLimit::Peer))]);
     bench.peer = node(2);
     bench.submit(5, ms(5000));
     bench.submit(6, ms(5000));
     drop(bench.sent());
-    let ticket = bench.submit(7, ms(5000));
-    assert_eq!(bench.ended(), [(ticket, DhtOperationOutcome::Busy(DhtRequestLimit::All))]);
+    let op_id = bench.submit(7, ms(5000));
+    assert_eq!(bench.ended(), [(op_id, DhtOperationOutcome::Busy(DhtRequestLimit::All))]);
     bench.requests.cancel(DhtOperationId(1));
     bench.submit(8, ms(5000));
     assert_eq!(bench.ended(), [], "there is room again");
     let mut bench = Bench::new(Config { request_len_max: 10, ..Config::default() });
-    let ticket = bench.submit(0, ms(5000));
+    let op_id = bench.submit(0, ms(5000));
     let len = op(0).encoded_len();
-    assert_eq!(bench.ended(), [(ticket, DhtOperationOutcome::TooLong { len })]);
-    let ticket = Bench::new(Config::default()).submit(0, ms(0));
-    assert_eq!(ticket, DhtOperationId(0));
+    assert_eq!(bench.ended(), [(op_id, DhtOperationOutcome::TooLong { len })]);
+    let op_id = Bench::new(Config::default()).submit(0, ms(0));
+    assert_eq!(op_id, DhtOperationId(0));
 }
 
 #[test]
@@ -344,13 +350,13 @@ fn lost_connection_fails_sent_operations_and_keeps_queued_operations() {
     let sent = bench.sent();
     bench.submit(1, ms(5000));
     assert_eq!(bench.sent(), [], "the window is shut");
-    bench.requests.lost(bench.now, node(2), false);
+    bench.requests.on_connection_lost(bench.now, node(2), false);
     assert_eq!(bench.drain(), (vec![], vec![]), "another's connection");
-    bench.requests.lost(bench.now, bench.peer, false);
+    bench.requests.on_connection_lost(bench.now, bench.peer, false);
     let (again, rest) = bench.drain();
-    let [Output::Done { ticket, outcome, .. }] = rest.as_slice() else { panic!("{rest:?}") };
+    let [Output::Done { op_id, outcome, .. }] = rest.as_slice() else { panic!("{rest:?}") };
     assert_eq!(
-        (*ticket, outcome),
+        (*op_id, outcome),
         (first, &DhtOperationOutcome::Undelivered(DhtOutboundFailure::Lost))
     );
     assert_eq!(again.len(), 1, "the other goes now");
@@ -367,22 +373,22 @@ fn lost_connection_fails_sent_operations_and_keeps_queued_operations() {
 #[test]
 fn request_is_resent_over_second_connection_when_first_is_lost() {
     let mut bench = Bench::new(with_window(1));
-    let ticket = bench.submit(0, ms(5000));
+    let op_id = bench.submit(0, ms(5000));
     let first = bench.sent();
-    bench.requests.lost(bench.now, bench.peer, true);
+    bench.requests.on_connection_lost(bench.now, bench.peer, true);
     let again = bench.sent();
     assert_eq!(again.iter().map(|(_, ops)| ops).collect::<Vec<_>>(), [&first[0].1]);
     // The first request may have reached the peer after all. Both responses then arrive, and only
     // one counts.
     bench.answer(first[0].0, &first[0].1);
-    assert_eq!(bench.ended(), [(ticket, DhtOperationOutcome::Answered(answer(&op(0))))]);
+    assert_eq!(bench.ended(), [(op_id, DhtOperationOutcome::Answered(answer(&op(0))))]);
     bench.answer(again[0].0, &again[0].1);
     assert_eq!(bench.drain(), (vec![], vec![]));
     // Without a budget it waits for its timeout.
     let mut bench = Bench::new(Config { retry_per_mille: 0, retry_burst: 0, ..Config::default() });
     bench.submit(0, ms(5000));
     bench.sent();
-    bench.requests.lost(bench.now, bench.peer, true);
+    bench.requests.on_connection_lost(bench.now, bench.peer, true);
     assert_eq!(bench.sent(), []);
     assert_eq!(bench.requests.stats().retries_denied, 1);
 }
@@ -394,7 +400,7 @@ fn response_to_request_of_earlier_incarnation_is_ignored() {
     let (old, ops) = before.sent().remove(0);
     let mut after = Bench::new(Config::default());
     after.requests.resume(RequestId(old.0 + 1));
-    let ticket = after.submit(2, ms(60_000));
+    let op_id = after.submit(2, ms(60_000));
     let (new, _) = after.sent().remove(0);
     assert_ne!(new, old);
     after.answer(old, &ops);
@@ -402,6 +408,6 @@ fn response_to_request_of_earlier_incarnation_is_ignored() {
     assert_eq!(after.requests.stats().misbehaved, 0);
     after.answer(new, &[op(2)]);
     assert!(
-        matches!(after.ended().as_slice(), [(done, DhtOperationOutcome::Answered(_))] if *done == ticket)
+        matches!(after.ended().as_slice(), [(done, DhtOperationOutcome::Answered(_))] if *done == op_id)
     );
 }

@@ -97,15 +97,15 @@ impl World {
             Step::Undelivered(index) => {
                 if let Some(sent) = pick(&mut self.sent, index) {
                     sent.over = true;
-                    self.requests.undelivered(self.now, sent.id, DhtOutboundFailure::Lost);
+                    self.requests.on_undelivered(self.now, sent.id, DhtOutboundFailure::Lost);
                 }
             }
             Step::Cancel(index) => {
                 let open = self.asked.iter_mut().filter(|(_, asked)| !asked.ended);
                 let mut open: Vec<_> = open.collect();
-                if let Some((ticket, asked)) = pick(&mut open, index) {
+                if let Some((op_id, asked)) = pick(&mut open, index) {
                     asked.ended = true;
-                    self.requests.cancel(**ticket);
+                    self.requests.cancel(**op_id);
                 }
             }
         }
@@ -116,19 +116,19 @@ impl World {
     fn submit(&mut self, peer: usize, within: Duration) {
         let (peer, deadline) = (self.peers[peer], self.now + within);
         let number = u64::try_from(self.asked.len()).unwrap();
-        let ticket = self.requests.submit(self.now, &contact(peer), op(number), deadline);
+        let op_id = self.requests.submit(self.now, &contact(peer), op(number), deadline);
         let asked = Asked { peer, deadline, number, ended: false };
-        assert!(self.asked.insert(ticket, asked).is_none());
+        assert!(self.asked.insert(op_id, asked).is_none());
     }
 
-    fn answer(&mut self, index: prop::sample::Index, strangers: usize, missing: usize) {
+    fn answer(&mut self, index: prop::sample::Index, peer_offset: usize, missing: usize) {
         let Some(sent) = pick(&mut self.sent, index) else { return };
         let results = sent.ops.iter().skip(missing).map(answer).collect();
-        let place = self.peers.iter().position(|peer| *peer == sent.peer).unwrap();
-        let from = self.peers[(place + strangers) % self.peers.len()];
-        self.lies += u64::from(sent.over || strangers > 0 || missing > 0);
-        sent.over |= strangers == 0;
-        self.requests.answered(self.now, from, sent.id, Some(results));
+        let peer_index = self.peers.iter().position(|peer| *peer == sent.peer).unwrap();
+        let from = self.peers[(peer_index + peer_offset) % self.peers.len()];
+        self.lies += u64::from(sent.over || peer_offset > 0 || missing > 0);
+        sent.over |= peer_offset == 0;
+        self.requests.on_response(self.now, from, sent.id, Some(results));
     }
 
     /// Lets time pass, from deadline to deadline.
@@ -154,16 +154,16 @@ impl World {
                     assert!(!ops.is_empty() && ops.len() <= 4);
                     self.sent.push(Sent { id, peer: to.node, ops, over: false });
                 }
-                Output::Done { ticket, peer, outcome, .. } => self.done(ticket, peer, &outcome),
-                Output::Slow { ticket } => assert!(!self.asked[&ticket].ended),
+                Output::Done { op_id, peer, outcome, .. } => self.done(op_id, peer, &outcome),
+                Output::Slow { op_id } => assert!(!self.asked[&op_id].ended),
                 Output::Misbehaved { .. } => self.blamed += 1,
             }
         }
     }
 
-    fn done(&mut self, ticket: DhtOperationId, peer: NodeId, outcome: &DhtOperationOutcome) {
-        let asked = self.asked.get_mut(&ticket).unwrap();
-        assert!(!asked.ended, "{ticket:?} ends twice");
+    fn done(&mut self, op_id: DhtOperationId, peer: NodeId, outcome: &DhtOperationOutcome) {
+        let asked = self.asked.get_mut(&op_id).unwrap();
+        assert!(!asked.ended, "{op_id:?} ends twice");
         asked.ended = true;
         assert_eq!(asked.peer, peer);
         match outcome {
@@ -183,8 +183,8 @@ impl World {
             assert!(peer.queue.len() <= 6 + 8, "a retry comes on top of the queue");
         }
         let open = self.requests.requests.values().filter(|request| request.open).count();
-        let places: usize = self.requests.peers.values().map(|peer| peer.in_flight).sum();
-        assert_eq!(open, places, "each place in a window belongs to a request");
+        let in_flight: usize = self.requests.peers.values().map(|peer| peer.in_flight).sum();
+        assert_eq!(open, in_flight, "each place in a window belongs to a request");
     }
 
     fn finish(&mut self) {

@@ -10,7 +10,7 @@ fn rounds(seeds: &[KeyedContact], config: Config) -> (Vec<usize>, DhtStopReason)
         assert!(!round.is_empty(), "the lookup is stuck");
         for output in &round {
             match output {
-                Output::Ask { peer, .. } => lookup.handle(now, answered(peer, &[])),
+                Output::Query { peer, .. } => lookup.handle(now, answered(peer, &[])),
                 Output::Done(outcome) => return (rounds, outcome.end),
             }
         }

@@ -41,8 +41,8 @@ fn ping_after_failure_blocks_further_pings_for_a_minute_even_if_other_peers_fail
     let (now, peers) = (begin(), far(3));
     let mut table = table(now, Config { fresh: Duration::ZERO, ..small(1) });
     table.on_alive(now, &peers[0]);
-    table.failed(now, &peers[0]);
-    table.failed(now, &peers[2]);
+    table.on_failure(now, &peers[0]);
+    table.on_failure(now, &peers[2]);
     assert_eq!(outputs(&mut table), [ping(&peers[0])]);
     for (after_ms, pings) in [(59_999, 0), (60_000, 1)] {
         table.on_alive(now + ms(after_ms), &peers[1]);
@@ -67,7 +67,7 @@ fn replacement_cache_keeps_most_recent_peers_that_have_not_failed() {
         let mut table = table(now, Config { cache_len, ..small(1) });
         enter(&mut table, now, &peers[..5]);
         assert_eq!(table.stats().cached, cache_len);
-        table.failed(now, &peers[4]);
+        table.on_failure(now, &peers[4]);
         table.forget(&peers[0]);
         assert_eq!(table.entries().next(), successor);
     }
@@ -78,7 +78,7 @@ fn newcomer_that_displaces_questionable_entry_counts_as_replacement() {
     let (now, peers) = (begin(), far(2));
     let mut table = table(now, Config { failures_max: 1, ..small(1) });
     table.on_alive(now, &peers[0]);
-    table.failed(now, &peers[0]);
+    table.on_failure(now, &peers[0]);
     assert_eq!(table.on_alive(now, &peers[1]), PeerInsertResult::Entered);
     assert_eq!(table.stats().replaced, 1);
 }
@@ -90,7 +90,7 @@ fn seeds_are_three_times_k_closest_entries_with_k_reliable_ones_first() {
         let mut table = table(now, Config { failures_max: 1, ..small(20) });
         enter(&mut table, now, &peers);
         peers.sort_by_key(|peer| key.distance(&peer.key()));
-        table.failed(now, &peers[0]);
+        table.on_failure(now, &peers[0]);
         assert_eq!(table.seeds(key, 2), [1, 2, 0, 3, 4, 5].map(|at| peers[at].clone()));
     }
 }
@@ -101,7 +101,7 @@ fn lookup_of_own_key_postpones_refresh_of_neighbourhood() {
     let mut table = table(now, small(1));
     enter(&mut table, now, &far(1));
     assert_eq!(table.poll_timeout(), Some((now + 10 * MINUTE, "refresh")));
-    table.looked_up(now + 5 * MINUTE, own());
+    table.on_lookup_started(now + 5 * MINUTE, own());
     let wait = table.poll_timeout().unwrap().0 - now;
     assert!((14 * MINUTE..=16 * MINUTE).contains(&wait), "{wait:?}");
 }

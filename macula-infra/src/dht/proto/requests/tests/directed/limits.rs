@@ -37,8 +37,8 @@ fn operations_are_taken_up_to_size_limits_and_counted() {
     let len = op(0).encoded_len();
     let mut bench =
         Bench::new(Config { request_len_max: len, bytes_max: 2 * len, ..with_window(1) });
-    let tickets = [0, 1, 2].map(|number| bench.submit(number, ms(100)));
-    assert_eq!(bench.ended(), [(tickets[2], DhtOperationOutcome::Busy(DhtRequestLimit::All))]);
+    let op_ids = [0, 1, 2].map(|number| bench.submit(number, ms(100)));
+    assert_eq!(bench.ended(), [(op_ids[2], DhtOperationOutcome::Busy(DhtRequestLimit::All))]);
     let stats = bench.requests.stats();
     assert_eq!((stats.submitted, stats.busy, stats.timed_out), (3, 1, 0));
     assert_eq!((stats.pending, stats.pending_bytes, stats.peers), (2, 2 * len, 1));
@@ -60,8 +60,8 @@ fn sent_queued_and_overdue_operations_time_out_at_their_deadlines() {
 fn batch_skips_cancelled_operation_and_stays_within_request_size() {
     let mut bench =
         Bench::new(Config { request_len_max: 2 * op(0).encoded_len(), ..with_window(1) });
-    let tickets = [0, 1, 2, 3, 4].map(|number| bench.submit(number, ms(5000)));
-    bench.requests.cancel(tickets[2]);
+    let op_ids = [0, 1, 2, 3, 4].map(|number| bench.submit(number, ms(5000)));
+    bench.requests.cancel(op_ids[2]);
     let (id, ops) = bench.sent().remove(0);
     bench.answer(id, &ops);
     assert_eq!(bench.drain().0, [(RequestId(1), vec![op(1), op(3)])]);
@@ -70,7 +70,8 @@ fn batch_skips_cancelled_operation_and_stays_within_request_size() {
 #[test]
 fn operations_wait_beyond_half_the_burst_of_peer() {
     let (mut bench, cost) = (Bench::new(with_window(8)), op(0).cost());
-    bench.requests = bench.requests.below(TokenRate { per_s: 10 * cost, burst: 4 * cost });
+    bench.requests =
+        bench.requests.with_rate_limit(TokenRate { per_s: 10 * cost, burst: 4 * cost });
     for number in 0..3 {
         bench.submit(number, ms(5000));
     }
@@ -85,7 +86,7 @@ fn failure_of_earlier_request_does_not_end_retried_operation() {
     let mut bench = Bench::new(with_window(1));
     bench.submit(0, ms(5000));
     bench.wait(ms(1000));
-    bench.requests.undelivered(bench.now, RequestId(0), DhtOutboundFailure::Lost);
+    bench.requests.on_undelivered(bench.now, RequestId(0), DhtOutboundFailure::Lost);
     assert_eq!(bench.ended(), []);
 }
 

@@ -1,4 +1,4 @@
-//! Brokers on a faulty network, against what their subscribers see.
+//! State machines on a faulty network, checked by the events of their subscribers.
 
 mod archive;
 mod assignment;
@@ -23,7 +23,7 @@ mod receiver_session;
 mod receiving;
 mod replicas;
 mod retained;
-mod scripted;
+pub(super) mod scripted;
 mod send_queue;
 mod sender_session;
 mod sending;

@@ -9,12 +9,13 @@ use super::super::super::message::{
 use super::super::super::signature::{Leaf, sign};
 use super::super::super::tests::ReadEvent::{Gap, Message};
 use super::super::super::tests::{SUB, content, key, node, read, tree_id, unsigned};
+use super::super::ReceivedTreeMessage;
 use super::TreeEffect::{self, Ended, Misbehaved, Sent, Started};
 use super::{TreeHost, invitation, leave};
 use crate::pubsub::message::{GapReason, Qos};
 
 fn invite(host: &mut TreeHost, from: usize, invite: TreeInvite) -> Vec<TreeEffect> {
-    host.broadcasts.invited(host.now, node(from), invite, &mut host.subscribers);
+    host.broadcasts.on_invite(host.now, node(from), invite, &mut host.subscribers);
     host.effects()
 }
 
@@ -114,12 +115,13 @@ fn member_removes_neighbours_that_forge_lack_permission_or_leave() {
     }
     let message = signed(id, 1, None);
     assert_eq!(host.receive(2, id, unsigned(1, None, content(1, 10))), [Misbehaved(2)]);
-    host.broadcasts.received(
-        host.now,
-        (node(3), id),
-        (message.clone(), true),
-        &mut host.subscribers,
-    );
+    let forbidden = ReceivedTreeMessage {
+        from: node(3),
+        tree: id,
+        message: message.clone(),
+        is_forbidden: true,
+    };
+    host.broadcasts.on_message(host.now, forbidden, &mut host.subscribers);
     assert_eq!(host.receive_leave(4, id), []);
     assert_eq!(read(&mut host.subscribers), []);
     assert_eq!(
@@ -175,4 +177,32 @@ fn member_at_shared_limit_stores_nothing_for_neighbours() {
         let request = PlumtreeMessage::Graft { origin: id.origin(), messages: vec![1] };
         assert_eq!(host.receive(2, id, request).len(), responses);
     }
+}
+
+#[test]
+fn member_refuses_invitation_that_leaves_no_sequence_numbers() {
+    let (mut host, id) = (TreeHost::new(1), tree_id(Qos::AtLeastOnce));
+    for from in [u64::MAX, u64::MAX / 2 + 1] {
+        assert_eq!(invite(&mut host, 0, invitation(id, from)), [Misbehaved(0)]);
+        assert_eq!(host.receive(0, id, signed(id, from, None)), []);
+    }
+    let greatest = u64::MAX / 2;
+    assert_eq!(invite(&mut host, 0, invitation(id, greatest)), [Started(id)]);
+    host.receive(0, id, signed(id, greatest, None));
+    assert_eq!(read(&mut host.subscribers), [Message(greatest)]);
+}
+
+#[test]
+fn member_refuses_low_watermark_that_leaves_no_sequence_numbers() {
+    let (mut host, id) = member(Qos::AtLeastOnce);
+    let watermark = |oldest| PlumtreeMessage::LowWatermark { origin: id.origin(), oldest };
+    for oldest in [u64::MAX, u64::MAX / 2 + 1] {
+        let effects = host.receive(0, id, watermark(oldest));
+        assert_eq!(host.receive(0, id, signed(id, oldest, None)), []);
+        assert_eq!(effects, [Misbehaved(0)]);
+    }
+    assert_eq!(read(&mut host.subscribers), []);
+    let greatest = u64::MAX / 2;
+    host.receive(0, id, watermark(greatest));
+    assert_eq!(read(&mut host.subscribers), [Gap(1, greatest - 1, GapReason::OutOfReach)]);
 }

@@ -107,6 +107,17 @@ mod tests {
         assert!(!moved.is_copy());
     }
 
+    #[cfg(unix)]
+    #[test]
+    fn folder_mark_is_private_with_any_umask() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let files = Files::new("mark-mode");
+        std::fs::create_dir_all(&files.0).unwrap();
+        FolderMark(files.0.clone()).accept();
+        let mode = std::fs::metadata(files.0.join(FILE)).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+    }
+
     #[test]
     fn accepted_folder_is_no_copy_when_its_mark_cannot_be_written() {
         let files = Files::new("unwritable-mark");

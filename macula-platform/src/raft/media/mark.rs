@@ -4,12 +4,12 @@
 //! times. [Generations](crate::raft::generations) detect the other copies.
 
 use std::fmt::Debug;
-use std::fs::File;
+use std::fs::OpenOptions;
 use std::io::{ErrorKind, Result, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use macula_core::os::{self, FolderHandle};
+use macula_core::os::{self, FolderHandle, PRIVATE_MODE};
 
 /// Detects that the files of a storage are a copy.
 pub trait CopyDetector: Debug + Send + Sync + 'static {
@@ -47,7 +47,9 @@ impl FolderMark {
 
     fn mark(&self) -> Result<()> {
         let new = self.0.join(NEW_FILE);
-        let mut file = File::create(&new)?;
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true);
+        let mut file = os::create_file(&options, &new, PRIVATE_MODE)?;
         let created = created(&new)?;
         file.write_all(text(created).as_bytes())?;
         file.sync_all()?;

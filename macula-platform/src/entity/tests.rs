@@ -5,7 +5,6 @@ mod addresses;
 mod balance;
 mod cluster;
 mod failures;
-mod host;
 mod limits;
 mod moves;
 mod stores;

@@ -8,3 +8,4 @@ mod outcomes;
 mod placement;
 mod plans;
 mod shards;
+mod wakeups;

@@ -75,16 +75,23 @@ pub(super) fn with(mut outcome: JobOutcome, act: impl FnOnce(&mut JobActions)) -
 pub(super) struct HostDriver {
     host: ShardHost,
     pub(super) now: Instant,
+    /// Client of the next call.
+    pub(super) client: u64,
     /// Serial of the last call.
     pub(super) serial: u64,
     /// Shards, each named after its first entity.
     shards: BTreeMap<ShardId, String>,
-    activations: BTreeMap<String, ActivationId>,
+    pub(super) activations: BTreeMap<String, ActivationId>,
     /// Last job of each entity.
     pub(super) jobs: BTreeMap<String, EntityJob>,
     /// Commits in flight, the oldest first.
     pub(super) commits: VecDeque<(u64, StoreCommit)>,
     pub(super) last_error: String,
+    pub(super) last_response: Option<Response>,
+    pub(super) last_problem: String,
+    pub(super) last_publication: Bytes,
+    /// Bounds of the last read of a range.
+    pub(super) last_range: (String, String),
     /// Reports and sweeps are periodic, so the texts omit them.
     pub(super) last_report: Option<KindReport>,
     pub(super) sweeps: usize,
@@ -101,12 +108,17 @@ impl HostDriver {
         let mut driver = Self {
             host: ShardHost::new(Config { entities_max, ..Config::default() }, (now, ms(START_MS))),
             now,
+            client: 1,
             serial: 0,
             shards: BTreeMap::new(),
             activations: BTreeMap::new(),
             jobs: BTreeMap::new(),
             commits: VecDeque::new(),
             last_error: String::new(),
+            last_response: None,
+            last_problem: String::new(),
+            last_publication: Bytes::new(),
+            last_range: Default::default(),
             last_report: None,
             sweeps: 0,
         };
@@ -187,7 +199,7 @@ impl HostDriver {
         let attempt = CallAttempt {
             to: address(id),
             message: message("call"),
-            id: EntityCallId { client: 1, serial: self.serial },
+            id: EntityCallId { client: self.client, serial: self.serial },
             done_below: self.serial,
             once: once.map(str::to_owned),
             is_retry,
@@ -244,6 +256,15 @@ impl HostDriver {
         assert_eq!(self.finish(id, read()), "done");
     }
 
+    /// Returns a host whose entity `a` is not stored, has an actor, and waits for its inbox.
+    pub(super) fn notified() -> Self {
+        let mut driver = Self::new();
+        driver.notify("a");
+        driver.loaded("a", Ok(None));
+        driver.actor("a", ActorEvent::Started);
+        driver
+    }
+
     /// Lets a scan find an entity that is due, and loads its record.
     #[track_caller]
     pub(super) fn wake(&mut self, id: &str, record: &EntityRecord) -> String {
@@ -270,14 +291,17 @@ impl HostDriver {
                 self.activations.insert(id.address.id().to_owned(), id.clone());
                 format!("load {}", id.address.id())
             }
-            Output::Range { purpose, .. } => match purpose {
-                RangePurpose::Inbox(id) => format!("inbox {}", id.address.id()),
-                RangePurpose::Dues { shard, .. } => format!("scan {}", self.shards[&shard]),
-                RangePurpose::Inboxes(_) => {
-                    self.sweeps += 1;
-                    return None;
+            Output::Range { purpose, from, to } => {
+                self.last_range = (from, to);
+                match purpose {
+                    RangePurpose::Inbox(id) => format!("inbox {}", id.address.id()),
+                    RangePurpose::Dues { shard, .. } => format!("scan {}", self.shards[&shard]),
+                    RangePurpose::Inboxes(_) => {
+                        self.sweeps += 1;
+                        return None;
+                    }
                 }
-            },
+            }
             Output::Commit(number, commit) => {
                 self.commits.push_back((number, commit));
                 "commit".to_owned()
@@ -293,8 +317,14 @@ impl HostDriver {
                 format!("stop {id}")
             }
             Output::Notify(_) => "notify".to_owned(),
-            Output::Publish(topic, _) => format!("publish {topic}"),
-            Output::Problem(address, _) => format!("problem {}", address.id()),
+            Output::Publish(topic, body) => {
+                self.last_publication = body;
+                format!("publish {topic}")
+            }
+            Output::Problem(address, reason) => {
+                self.last_problem = reason;
+                format!("problem {}", address.id())
+            }
             Output::Report(report) => {
                 self.last_report = Some(report);
                 return None;
@@ -304,6 +334,7 @@ impl HostDriver {
 
     /// Returns the text of a response. An error appears as the name of its variant.
     fn take_response(&mut self, response: Response) -> String {
+        self.last_response = Some(response.clone());
         match response {
             Response::Done(Ok(_)) => "done".to_owned(),
             Response::Done(Err(error)) | Response::Refused(error) => {

@@ -2,7 +2,7 @@
 
 use super::driver::{HostDriver, START_MS, address, read, record, reminder, write};
 use crate::entity::proto::host::{ActorEvent, CallResponder, Input};
-use crate::entity::wire::EntityCallId;
+use crate::entity::wire::{EntityCallId, Response};
 
 fn start_failure() -> ActorEvent {
     ActorEvent::StartFailed("no capacity".to_owned())
@@ -115,4 +115,17 @@ fn withdrawal_fails_only_a_queued_call() {
         assert_eq!(host.handle(Input::Withdraw { to: address("a"), id, cycle: vec![] }), expected);
     }
     assert_eq!(host.finish("a", read()), "done");
+}
+
+#[test]
+fn call_waits_for_actor_that_does_not_start_and_gets_the_reason() {
+    let mut host = HostDriver::new();
+    host.call("a");
+    host.loaded("a", Ok(None));
+    host.actor("a", start_failure());
+    let waiters = Input::Waiters(address("a"), CallResponder(Box::new(drop)));
+    assert_eq!(host.handle(waiters), "1 waiting");
+    assert_eq!(host.last_response, Some(Response::Waiters(vec![address("caller")])));
+    assert_eq!(host.pass(500), "Unavailable");
+    assert_eq!(host.last_error, "account/a fails: its actor does not start: no capacity");
 }

@@ -4,8 +4,9 @@ use macula_core::settings::ms;
 
 use super::driver::{HostDriver, KIND, START_MS, address, message, read, record, with, write};
 use crate::entity::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::entity::proto::host::Input;
-use crate::entity::{JobOutcome, KindOptions};
+use crate::entity::proto::host::{ActorEvent, Input};
+use crate::entity::wire::Response;
+use crate::entity::{Error, JobOutcome, KindOptions};
 
 /// Bytes that a record counts for each reminder, reply and session.
 const OVERHEAD_LEN: usize = 96;
@@ -119,4 +120,35 @@ fn error_of_retry_is_stored_only_if_it_fits() {
         host.call_with("a", None, true);
         assert_eq!(host.fail("a"), expected);
     }
+}
+
+#[test]
+fn host_ignores_result_of_another_job() {
+    let mut host = HostDriver::notified();
+    host.call("a");
+    assert_eq!(host.actor("a", ActorEvent::Finished(0, Ok(Box::default()))), "");
+}
+
+#[test]
+fn publication_without_changes_needs_no_commit() {
+    let mut host = HostDriver::notified();
+    host.call("a");
+    let outcome = with(read(), |actions| actions.publish("topic", "body".into()));
+    assert_eq!(host.finish("a", outcome), "publish topic, done");
+    assert_eq!(host.last_publication, "body");
+    assert_eq!(host.last_response, Some(Response::Done(Ok("".into()))));
+}
+
+#[test]
+fn record_full_of_replies_stores_no_further_reply_or_error() {
+    let (mut host, half) = (HostDriver::notified(), "x".repeat(RECORD_LEN_MAX / 2));
+    for expected in ["done", "Overloaded"] {
+        host.call_with("a", None, true);
+        assert_eq!(host.finish("a", JobOutcome { reply: half.clone().into(), ..read() }), "commit");
+        assert_eq!(host.committed(Ok(())), expected);
+        host.client += 1;
+    }
+    host.call_with("a", None, true);
+    let failed = ActorEvent::Finished(host.jobs["a"].number, Err(Error::Failed(half)));
+    assert_eq!(host.actor("a", failed), "Unknown");
 }

@@ -8,7 +8,7 @@ use crate::crdt::ConsistencyLevel;
 use crate::crdt::tests::{Mesh, settings, until};
 use crate::election::tests::world::{NAME, Nodes, TTL, options};
 use crate::election::{Event, LossReason};
-use crate::kv::tests::world::{World, soon};
+use crate::kv::tests::world::World;
 use crate::raft::actor::{RaftNodeStatus, RaftSlot};
 use crate::raft::tests::harness::node;
 use crate::raft::timer::now;
@@ -97,7 +97,7 @@ async fn deprecated_names_report_state_of_voters() {
     member.read_point().await.unwrap();
     assert!(member.is_in_touch());
     world.cut(leader);
-    soon(|| !member.is_in_touch()).await;
+    raft::tests::harness::until(|| !member.is_in_touch()).await;
     member.read_point().await.unwrap_err();
     let slot = RaftSlot::default();
     slot.put(Some(Arc::clone(member)));

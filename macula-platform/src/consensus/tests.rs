@@ -17,18 +17,17 @@ use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::network::RequestClient;
 use macula_core::supervision::{RunningTree, Start, Supervisor, TreeOptions, Worker};
-use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 
 use super::{
     ClusterFormation, ClusterRole, Config, Consensus, MeshView, RaftKvParts, RebuildError,
     RecoverError, supervisor,
 };
-use crate::election::{Event, FencingToken, LossReason, Options};
-use crate::kv::tests::world::{Board, soon};
+use crate::election::tests::campaigns::{EventLog, EventRecorder, RecorderMsg};
+use crate::election::{Event, LossReason, Options};
+use crate::kv::tests::world::Board;
 use crate::raft::tests::LOG;
-use crate::raft::tests::harness::{Files, From, Lane, Wires, node};
+use crate::raft::tests::harness::{Files, From, Lane, Wires, node, until};
 
 /// A realm of nodes that reach one another.
 #[derive(Default)]
@@ -108,11 +107,11 @@ async fn single_voter_keeps_data_across_actor_restarts() {
         if round % 2 == 0 {
             voter.raft.actor_ref().unwrap().kill();
             // Actors that depend on the Raft actor restart with it.
-            soon(|| voter.raft.incarnation() > raft).await;
+            until(|| voter.raft.incarnation() > raft).await;
         } else {
             voter.counting.actor_ref().unwrap().kill();
         }
-        soon(|| voter.counting.incarnation() > counting && voter.counting.actor_ref().is_some())
+        until(|| voter.counting.incarnation() > counting && voter.counting.actor_ref().is_some())
             .await;
         kv.get("key").await.unwrap();
     }
@@ -148,7 +147,7 @@ async fn candidates_step_down_and_campaign_again_when_election_actor_restarts() 
         let Some(Event::Deposed { token, why }) = candidacy.next().await else { panic!() };
         assert_eq!((Some(token), why), (last, LossReason::Interrupted));
         assert!(!leadership.is_valid());
-        soon(|| actor.incarnation() > life).await;
+        until(|| actor.incarnation() > life).await;
     }
     assert_eq!(kv.get("key").await.unwrap().unwrap().version, 4);
     // A crash of a voter's Raft actor deposes no elected leader.
@@ -156,7 +155,7 @@ async fn candidates_step_down_and_campaign_again_when_election_actor_restarts() 
     let Some(Event::Elected(leadership)) = candidacy.next().await else { panic!() };
     let life = voter.raft.incarnation();
     voter.raft.actor_ref().unwrap().kill();
-    soon(|| voter.raft.incarnation() > life).await;
+    until(|| voter.raft.incarnation() > life).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(leadership.is_valid());
     drop(leadership);
@@ -195,63 +194,37 @@ async fn leadership_alternates_between_two_nodes_on_many_threads() {
     alone.root.stop().await;
 }
 
-/// Events by incarnation of the actor: a token, or `None` for the end of a leadership.
-type All = Arc<Mutex<Vec<(u64, Option<FencingToken>)>>>;
-
-/// Actor that records its elections and depositions.
-struct Told(All, u64);
-
-impl Actor for Told {
-    type Msg = Option<Event>;
-    type State = ();
-    type Arguments = ();
-
-    async fn pre_start(&self, _: ActorRef<Self::Msg>, (): ()) -> Result<(), ActorProcessingErr> {
-        Ok(())
-    }
-
-    async fn handle(
-        &self,
-        _: ActorRef<Self::Msg>,
-        event: Self::Msg,
-        (): &mut (),
-    ) -> Result<(), ActorProcessingErr> {
-        let token = match event {
-            Some(Event::Elected(leadership)) => Some(leadership.check().unwrap()),
-            Some(Event::Deposed { .. }) => None,
-            None => return Err("it crashes".into()),
-        };
-        self.0.lock().push((self.1, token));
-        Ok(())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn actor_receives_only_elections_of_its_current_incarnation() {
     let realm = Realm::default();
     let alone = realm.start(1, &Config::default(), false).await;
-    let told = All::default();
-    let shared = Arc::clone(&told);
-    let worker = Worker::with("told", move |context| {
-        Ok(Start::Run(Told(Arc::clone(&shared), context.incarnation), ()))
+    let events = EventLog::default();
+    let shared = Arc::clone(&events);
+    let worker = Worker::with("recorder", move |context| {
+        Ok(Start::Run(
+            EventRecorder { events: Arc::clone(&shared), incarnation: context.incarnation },
+            (),
+        ))
     });
     let (spec, handle) = worker.unwrap().split();
     let elections = alone.consensus.elections.clone();
     let options = Options { ttl_ms: 1_000 };
-    let nomination = elections.campaign_for("a", options, handle.clone(), Some).unwrap();
+    let campaign =
+        elections.campaign_for("a", options, handle.clone(), RecorderMsg::Event).unwrap();
     alone.root.handle().start_child(spec).await.unwrap();
-    soon(|| told.lock().len() == 1).await;
-    assert_eq!(elections.resign("a").await.unwrap(), told.lock()[0].1);
-    soon(|| told.lock().len() == 3).await;
-    handle.cast(None).unwrap();
-    soon(|| told.lock().len() == 4).await;
-    drop(nomination);
+    until(|| events.lock().len() == 1).await;
+    assert_eq!(elections.resign("a").await.unwrap(), events.lock()[0].1);
+    until(|| events.lock().len() == 3).await;
+    handle.cast(RecorderMsg::Crash).unwrap();
+    until(|| events.lock().len() == 4).await;
+    drop(campaign);
     let mut observed = elections.observe("a").unwrap();
     while observed.next().await.unwrap().leader.is_some() {}
-    let told = told.lock().clone();
-    let lives: Vec<_> = told.iter().map(|(life, token)| (*life, token.is_some())).collect();
-    assert_eq!(lives, [(1, true), (1, false), (1, true), (2, true)]);
-    assert!(told[0].1 < told[2].1 && told[2].1 < told[3].1);
+    let events = events.lock().clone();
+    let kinds: Vec<_> =
+        events.iter().map(|(incarnation, token)| (*incarnation, token.is_some())).collect();
+    assert_eq!(kinds, [(1, true), (1, false), (1, true), (2, true)]);
+    assert!(events[0].1 < events[2].1 && events[2].1 < events[3].1);
     alone.root.stop().await;
 }
 
@@ -270,7 +243,7 @@ async fn nodes_with_seeds_are_clients_or_join_as_voters() {
         kv.operator().add_voter(node(number)).await.unwrap();
     }
     let expected = [1, 3, 4].map(node).into();
-    soon(|| realm.board.nodes() == expected).await;
+    until(|| realm.board.nodes() == expected).await;
     assert_eq!(second.consensus.kv.get("a").await.unwrap().unwrap().value, "1");
     // The founder ends, and the others go on.
     founder.root.stop().await;
@@ -307,7 +280,7 @@ async fn two_clusters_that_meet_report_each_other_and_keep_their_data() {
     other.consensus.kv.put("a", "of the other").await.unwrap();
     let voter = |node: &Node| node.consensus.voter.clone().unwrap().service;
     let strangers = |node: &Node| voter(node).status().unwrap().strangers;
-    soon(|| !strangers(&one).is_empty() && !strangers(&other).is_empty()).await;
+    until(|| !strangers(&one).is_empty() && !strangers(&other).is_empty()).await;
     for (own, theirs, number) in [(&one, &other, 2), (&other, &one, 1)] {
         let [stranger] = strangers(own)[..] else { panic!("{:?}", strangers(own)) };
         assert_eq!(stranger.node(), Ok(node(number)));
@@ -331,7 +304,7 @@ async fn two_clusters_that_meet_report_each_other_and_keep_their_data() {
     let again = realm.start(2, &joins, true).await;
     one.consensus.kv.operator().add_voter(node(2)).await.unwrap();
     assert_eq!(again.consensus.kv.get("a").await.unwrap().unwrap().value, "of one");
-    soon(|| strangers(&one).is_empty() && strangers(&again).is_empty()).await;
+    until(|| strangers(&one).is_empty() && strangers(&again).is_empty()).await;
     for node in [one, early, late, again] {
         node.root.stop().await;
     }

@@ -1,6 +1,6 @@
 //! Elections, from one machine to worlds of nodes.
 
-mod campaigns;
+pub(crate) mod campaigns;
 mod clients;
 mod machine;
 pub(crate) mod world;

@@ -11,7 +11,7 @@ use macula_core::supervision::Restart;
 
 use crate::election::tests::world::{NAME, TTL, options};
 use crate::election::{Error, Options};
-use crate::kv::tests::world::soon;
+use crate::raft::tests::harness::until;
 use crate::raft::timer;
 
 use super::{ElectedChildError, Singleton};
@@ -24,7 +24,7 @@ async fn child_runs_on_leader_and_restarts_under_same_token() {
     stage.start(12, Habit::default()).await;
     let first = stage.running().await;
     stage.crash(first.number);
-    soon(|| stage.started() == 2).await;
+    until(|| stage.started() == 2).await;
     let again = stage.running().await;
     assert_eq!((again.number, again.token), (first.number, first.token));
     stage.tidy();
@@ -39,9 +39,9 @@ async fn repeated_child_crashes_move_singleton_to_another_node() {
     for crash in 1..=2 {
         let started = stage.started();
         stage.crash(first.number);
-        soon(|| crash == 2 || stage.started() > started).await;
+        until(|| crash == 2 || stage.started() > started).await;
     }
-    soon(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
+    until(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
     assert!(stage.running().await.token > first.token);
     stage.tidy();
 }
@@ -54,7 +54,7 @@ async fn finished_child_yields_leadership_to_another_node() {
     let first = stage.running().await;
     stage.start(12, habit).await;
     stage.finish(first.number);
-    soon(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
+    until(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
     stage.tidy();
 }
 
@@ -63,10 +63,10 @@ async fn finished_child_yields_leadership_to_another_node() {
 async fn is_taken_over(stage: &Stage, first: u8) {
     stage.nodes.cut(11);
     let cut = timer::now();
-    soon(|| stage.seen().is_none_or(|seen| seen.number != first)).await;
+    until(|| stage.seen().is_none_or(|seen| seen.number != first)).await;
     let took = timer::now() - cut;
     assert!(took < TTL, "{took:?}");
-    soon(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
+    until(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
     assert!(timer::now() - cut > TTL * 9 / 10);
 }
 
@@ -110,7 +110,7 @@ async fn child_that_crashes_after_lease_expiry_is_not_restarted() {
     tokio::time::sleep(TTL).await;
     assert_eq!(stage.started(), 1);
     stage.go_on(11);
-    soon(|| stage.started() == 2).await;
+    until(|| stage.started() == 2).await;
     stage.tidy();
 }
 
@@ -124,7 +124,7 @@ async fn lease_is_held_until_child_without_leadership_clone_has_stopped() {
     tokio::time::sleep(TTL).await;
     let asked = timer::now();
     stage.ask_to_resign().await;
-    soon(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
+    until(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
     // The child did not stop, and was killed at its shutdown bound. Then the lease was revoked.
     let took = timer::now() - asked;
     assert!((TTL / 4..TTL / 2).contains(&took), "{took:?}");
@@ -139,7 +139,7 @@ async fn child_is_stopped_when_singleton_actor_ends() {
     stage.running().await;
     stage.start(12, careless).await;
     stage.end_keeper(11).await;
-    soon(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
+    until(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
     stage.tidy();
 }
 
@@ -152,7 +152,7 @@ async fn orderly_node_stop_hands_singleton_over_immediately() {
     tokio::time::sleep(TTL).await;
     let began = timer::now();
     stage.stop_in_order(11).await;
-    soon(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
+    until(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
     assert!(timer::now() - began < TTL / 2);
     stage.tidy();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use macula_core::counters::Counters;
 
-use super::{Realm, RecoverError, soon};
+use super::{Realm, RecoverError, until};
 use crate::consensus::{ClusterRole, Config};
 use crate::election::{Event, Options};
 use crate::kv::Consistency;
@@ -64,7 +64,7 @@ async fn recovery_succeeds_only_on_surviving_voter_without_majority() {
     realm.wires.isolated.lock().insert(node(1));
     founder.root.stop().await;
     let status = || second.consensus.voter.as_ref().unwrap().service.status().unwrap();
-    soon(|| !status().is_in_touch).await;
+    until(|| !status().is_in_touch).await;
     let kv = &second.consensus.kv;
     assert!(kv.timeout(Duration::from_secs(2)).put("a", "2").await.is_err());
     let found = second.consensus.recovery().await.unwrap();
@@ -95,7 +95,7 @@ async fn voter_that_never_led_stores_longest_election_ttl() {
     let options = Options { ttl_ms: 20_000 };
     let mut candidacy = founder.consensus.elections.campaign("job", options).unwrap();
     let Some(Event::Elected(_leadership)) = candidacy.next().await else { panic!("not elected") };
-    soon(|| counters.last("lease_ttl_ms") == 20_000).await;
+    until(|| counters.last("lease_ttl_ms") == 20_000).await;
     for node in [second, founder] {
         node.root.stop().await;
     }

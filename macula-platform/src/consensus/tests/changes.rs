@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::formation::{formed, problem, stop};
-use super::{Node, Realm, soon};
+use super::{Node, Realm, until};
 use crate::consensus::{Config, VoterProblem};
 use crate::kv::Error;
 use crate::raft::tests::harness::{SETTLED, node};
@@ -41,7 +41,7 @@ async fn removal_or_drain_that_costs_quorum_is_refused_unless_forced() {
     assert_refused(nodes[&healthy].consensus.try_begin_drain().await, "is drained");
     assert_refused(kv.operator().remove(node(healthy)).await, "is drained");
     kv.operator().force().remove(node(healthy)).await.unwrap();
-    soon(|| problem(&nodes[&healthy]) == Some(VoterProblem::Removed)).await;
+    until(|| problem(&nodes[&healthy]) == Some(VoterProblem::Removed)).await;
     // The removal of a voter that is about to stop costs nothing.
     kv.operator().remove(node(down)).await.unwrap();
     kv.put("a", "3").await.unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::formation::{formed, problem, stop};
-use super::{Node, Realm, soon};
+use super::{Node, Realm, until};
 use crate::consensus::departure::RETURN_WITHIN;
 use crate::consensus::{ClusterRole, Config, VoterProblem};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
@@ -21,7 +21,7 @@ impl Realm {
     /// Starts a node, and waits until it votes.
     async fn add(&mut self, nodes: &mut BTreeMap<u8, Node>, number: u8, config: &Config) {
         let added = self.start_empty(number, config).await;
-        soon(|| problem(&added).is_none()).await;
+        until(|| problem(&added).is_none()).await;
         nodes.insert(number, added);
     }
 }
@@ -62,7 +62,7 @@ async fn store_serves_client_while_all_voters_get_new_identities() {
         let member =
             nodes[&(deploys + 1)].consensus.voter.as_ref().unwrap().group.member().unwrap();
         let has_key = |number: &u8| member.state().get(&departed_key(node(*number))).is_some();
-        soon(|| (1..=deploys).filter(has_key).eq(7..=deploys)).await;
+        until(|| (1..=deploys).filter(has_key).eq(7..=deploys)).await;
         client.root.stop().await;
         stop(nodes).await;
     }
@@ -106,7 +106,7 @@ async fn released_voter_joins_again_unless_operator_has_removed_it() {
     realm.depart(&mut nodes, 4).await;
     kv.operator().remove(node(4)).await.unwrap();
     let removed = realm.start_empty(4, &stored).await;
-    soon(|| problem(&removed) == Some(VoterProblem::Removed)).await;
+    until(|| problem(&removed) == Some(VoterProblem::Removed)).await;
     removed.root.stop().await;
     stop(nodes).await;
 }

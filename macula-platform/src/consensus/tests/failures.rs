@@ -5,7 +5,7 @@ use std::sync::Arc;
 use macula_core::network::{CallerRights, ReservedOperation};
 
 use super::formation::problem;
-use super::{Realm, RecoverError, damage, soon};
+use super::{Realm, RecoverError, damage, until};
 use crate::consensus::{ClusterRole, Config, VoterProblem};
 use crate::kv::client::known_voters::voters_known_to;
 use crate::kv::limits::departed_key;
@@ -43,7 +43,7 @@ async fn voter_of_other_founder_neither_joins_nor_recovers_nor_departs() {
     let founder = realm.start(1, &Config::default(), false).await;
     founder.consensus.kv.put("a", "1").await.unwrap();
     let other = realm.start(2, &joining(9), true).await;
-    soon(|| matches!(problem(&other), Some(VoterProblem::WithoutCluster(why)) if why.contains("no leader"))).await;
+    until(|| matches!(problem(&other), Some(VoterProblem::WithoutCluster(why)) if why.contains("no leader"))).await;
     assert_eq!(other.consensus.recovery().await, Err(RecoverError::NoVoter));
     let member = other.consensus.voter.as_ref().unwrap().group.member().unwrap();
     assert_eq!(other.consensus.departures.depart(&member).await, Ok(()));
@@ -57,7 +57,7 @@ async fn voter_without_right_to_its_key_stops_without_departure() {
     let realm = Realm::default();
     let founder = realm.start(1, &Config::default(), false).await;
     let second = realm.start(2, &joining(1), true).await;
-    soon(|| problem(&second).is_none()).await;
+    until(|| problem(&second).is_none()).await;
     realm.wires.rights.lock().insert(node(2), Arc::new(RightsWithoutKeys));
     second.consensus.depart().await;
     assert_eq!(second.consensus.departures.has_departed().await, Ok(false));
@@ -77,7 +77,7 @@ async fn voter_restarts_with_its_data_when_raft_ends() {
     kv.put("a", "1").await.unwrap();
     let incarnation = voter.raft.incarnation();
     voter.group.member().unwrap().stop().await;
-    soon(|| voter.raft.incarnation() > incarnation).await;
+    until(|| voter.raft.incarnation() > incarnation).await;
     assert_eq!(kv.get("a").await.unwrap().unwrap().value, "1");
     alone.root.stop().await;
 }

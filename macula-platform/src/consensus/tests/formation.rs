@@ -6,7 +6,7 @@ use std::time::Duration;
 use macula_core::counters::Counters;
 use macula_core::random::SeededRng;
 
-use super::{Node, Realm, soon};
+use super::{Node, Realm, until};
 use crate::consensus::{ClusterRole, Config, VoterProblem, has_voter_files};
 use crate::raft::tests::harness::{Files, SETTLED, node};
 use crate::raft::types::MemberId;
@@ -259,7 +259,7 @@ async fn voter_with_files_stays_voter_as_client_until_it_is_removed() {
         assert!(nodes[&2].consensus.voter.as_ref().unwrap().contradicts_configuration());
     }
     nodes[&1].consensus.kv.operator().remove(node(2)).await.unwrap();
-    soon(|| !has_voter_files(&files.0) && problem(&nodes[&2]).is_none()).await;
+    until(|| !has_voter_files(&files.0) && problem(&nodes[&2]).is_none()).await;
     assert!(is_written(&nodes[&2], "client").await);
     stop(nodes).await;
 }

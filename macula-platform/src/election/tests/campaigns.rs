@@ -9,14 +9,25 @@ use tokio::time::sleep;
 
 use super::world::{NAME, Nodes, TTL, options};
 use crate::election::{Event, FencingToken};
-use crate::kv::tests::world::soon;
+use crate::raft::tests::harness::until;
 
-/// Records the token of each election, and `None` for each loss. A message without an event keeps the actor busy.
-#[derive(Clone, Default)]
-struct EventRecorder(Arc<Mutex<Vec<Option<FencingToken>>>>);
+/// Events with the incarnation of their receiver: a token, or `None` for the end of a leadership.
+pub(crate) type EventLog = Arc<Mutex<Vec<(u64, Option<FencingToken>)>>>;
+
+/// Actor that records its elections and depositions.
+pub(crate) struct EventRecorder {
+    pub(crate) events: EventLog,
+    pub(crate) incarnation: u64,
+}
+
+pub(crate) enum RecorderMsg {
+    Event(Event),
+    Sleep,
+    Crash,
+}
 
 impl Actor for EventRecorder {
-    type Msg = Option<Event>;
+    type Msg = RecorderMsg;
     type State = ();
     type Arguments = ();
 
@@ -27,25 +38,31 @@ impl Actor for EventRecorder {
     async fn handle(
         &self,
         _: ActorRef<Self::Msg>,
-        event: Self::Msg,
+        message: Self::Msg,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        match event {
-            Some(Event::Elected(held)) => self.0.lock().push(Some(held.token())),
-            Some(Event::Deposed { .. }) => self.0.lock().push(None),
-            None => sleep(TTL * 2).await,
-        }
+        let token = match message {
+            RecorderMsg::Event(Event::Elected(leadership)) => Some(leadership.check().unwrap()),
+            RecorderMsg::Event(Event::Deposed { .. }) => None,
+            RecorderMsg::Sleep => {
+                sleep(TTL * 2).await;
+                return Ok(());
+            }
+            RecorderMsg::Crash => return Err("crash on request".into()),
+        };
+        self.events.lock().push((self.incarnation, token));
         Ok(())
     }
 }
 
 /// Starts an actor whose mailbox is full for some time.
-async fn busy_actor(recorder: EventRecorder) -> (RunningTree, Handle<Option<Event>>) {
-    let worker = Worker::new("actor", move || (recorder.clone(), ())).unwrap();
+async fn busy_actor(events: EventLog) -> (RunningTree, Handle<RecorderMsg>) {
+    let recorder = move || (EventRecorder { events: Arc::clone(&events), incarnation: 0 }, ());
+    let worker = Worker::new("actor", recorder).unwrap();
     let (spec, actor) = worker.mailbox(Mailbox { capacity: 1, ..Mailbox::default() }).split();
     let root = Supervisor::new("root").unwrap().child(spec);
     let root = root.start(TreeOptions::default()).await.unwrap();
-    while actor.cast(None).is_ok() {
+    while actor.cast(RecorderMsg::Sleep).is_ok() {
         sleep(TTL / 100).await;
     }
     (root, actor)
@@ -54,31 +71,33 @@ async fn busy_actor(recorder: EventRecorder) -> (RunningTree, Handle<Option<Even
 #[tokio::test(start_paused = true)]
 async fn actor_campaign_skips_leadership_that_was_not_delivered() {
     for restarts in [false, true] {
-        let (mut nodes, recorder) = (Nodes::new(1, None).await, EventRecorder::default());
-        let (elections, (_root, actor)) = (nodes.boot(11), busy_actor(recorder.clone()).await);
-        let _campaign = elections.campaign_for(NAME, options(), actor.clone(), Some).unwrap();
-        soon(|| !elections.leads().is_empty()).await;
+        let (mut nodes, events) = (Nodes::new(1, None).await, EventLog::default());
+        let (elections, (_root, actor)) = (nodes.boot(11), busy_actor(Arc::clone(&events)).await);
+        let _campaign =
+            elections.campaign_for(NAME, options(), actor.clone(), RecorderMsg::Event).unwrap();
+        until(|| !elections.leads().is_empty()).await;
         let missed = elections.leads().pop();
         if restarts {
             actor.actor_ref().unwrap().kill();
         } else {
             assert_eq!(elections.resign(NAME).await, Ok(missed));
         }
-        soon(|| !recorder.0.lock().is_empty()).await;
-        assert!(recorder.0.lock()[0] > missed, "restarts: {restarts}");
+        until(|| !events.lock().is_empty()).await;
+        assert!(events.lock()[0].1 > missed, "restarts: {restarts}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn actor_campaign_ends_with_its_actor() {
     let mut nodes = Nodes::new(1, None).await;
-    let (elections, (root, actor)) = (nodes.boot(11), busy_actor(EventRecorder::default()).await);
-    let _campaign = elections.campaign_for(NAME, options(), actor.clone(), Some).unwrap();
-    soon(|| !elections.leads().is_empty()).await;
+    let (elections, (root, actor)) = (nodes.boot(11), busy_actor(EventLog::default()).await);
+    let _campaign =
+        elections.campaign_for(NAME, options(), actor.clone(), RecorderMsg::Event).unwrap();
+    until(|| !elections.leads().is_empty()).await;
     root.kill();
-    soon(|| elections.0.candidacies.lock().is_empty()).await;
-    let _late = elections.campaign_for(NAME, options(), actor, Some).unwrap();
-    soon(|| elections.0.candidacies.lock().is_empty()).await;
+    until(|| elections.0.candidacies.lock().is_empty()).await;
+    let _late = elections.campaign_for(NAME, options(), actor, RecorderMsg::Event).unwrap();
+    until(|| elections.0.candidacies.lock().is_empty()).await;
     let mut next = elections.campaign(NAME, options()).unwrap();
     assert!(matches!(next.next().await, Some(Event::Elected(_))));
     assert_eq!(next.name(), NAME);

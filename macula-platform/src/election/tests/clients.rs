@@ -5,7 +5,7 @@ use crate::election::fence::GuardError;
 use crate::election::observation::LeaderUpdate;
 use crate::election::{Error, Event, Leadership, LossReason, Options};
 use crate::kv::command::{Compare, Txn, TxnCondition, TxnOp};
-use crate::kv::tests::world::soon;
+use crate::raft::tests::harness::until;
 
 async fn leadership(candidacy: &mut crate::election::Candidacy) -> Leadership {
     match candidacy.next().await {
@@ -30,7 +30,7 @@ async fn second_candidate_leads_after_leader_resigns() {
     let early = tokio::time::timeout(TTL * 3, second.next()).await;
     assert!(early.is_err() && held.is_valid() && second.leads().is_none());
     let resigned = tokio::spawn(first.resign());
-    soon(|| !held.is_valid()).await;
+    until(|| !held.is_valid()).await;
     // A clone of the leadership remains, so another node leads only after the lease has expired.
     tokio::time::sleep(TTL / 4).await;
     assert!(second.leads().is_none() && !resigned.is_finished());
@@ -178,7 +178,7 @@ async fn campaign_rejects_invalid_name_ttl_and_excess_candidacies() {
         .collect();
     assert!(matches!(one.campaign("a", options()), Err(Error::TooMany(_))));
     drop(all);
-    soon(|| one.campaign("a", options()).is_ok()).await;
+    until(|| one.campaign("a", options()).is_ok()).await;
 }
 
 #[tokio::test(start_paused = true)]

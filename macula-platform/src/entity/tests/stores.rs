@@ -10,7 +10,7 @@ use super::moves::SteadyLoad;
 use crate::entity::table::{COPY_KEY, StoreMarker};
 use crate::entity::{Error, directory};
 use crate::kv::limits::{ENTITIES, PLACEMENT};
-use crate::kv::tests::world::soon;
+use crate::raft::tests::harness::until;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -137,7 +137,7 @@ async fn copy_that_loses_its_lease_keeps_the_old_store() {
         let mut copy = Box::pin(cluster.caller.copy_to("memory", false));
         let reached = async {
             while kv.get(COPY_KEY).await.unwrap().is_none() {}
-            soon(|| !has_written || !cluster.memory.rows.lock().is_empty()).await;
+            until(|| !has_written || !cluster.memory.rows.lock().is_empty()).await;
         };
         // The copy is suspended from here until its lease has ended.
         tokio::select! {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::world::{World, soon};
+use super::world::World;
 use crate::kv::{Error, Kv, VoterHealth};
 use crate::raft;
-use crate::raft::tests::harness::node;
+use crate::raft::tests::harness::{node, until};
 
 fn base() -> raft::Config {
     raft::Config { snapshot_entries: 40, kept_entries: 5, ..raft::Config::default() }
@@ -44,7 +44,7 @@ impl Load {
     }
 
     async fn end(self) {
-        soon(|| self.count.load(Ordering::Relaxed) > 20).await;
+        until(|| self.count.load(Ordering::Relaxed) > 20).await;
         self.stop.notify_one();
         self.writing.await.unwrap();
         let count = self.count.load(Ordering::Relaxed);
@@ -101,7 +101,7 @@ async fn voters_and_leader_change_while_clients_write() {
     assert_eq!(voters(&kv).await, expected);
     // Voters are announced, and former voters are not.
     let board = world.board.clone();
-    soon(|| board.nodes() == expected).await;
+    until(|| board.nodes() == expected).await;
     load.end().await;
 }
 
@@ -147,7 +147,7 @@ async fn membership_changes_are_exclusive_and_keep_last_voter() {
     let gone = tokio::time::timeout(Duration::from_millis(4), other.add_voter(node(left))).await;
     assert!(gone.is_err());
     let member = Arc::clone(&world.group.members[&1]);
-    soon(|| member.members().voters.len() == 3 && !member.members().is_changing).await;
+    until(|| member.members().voters.len() == 3 && !member.members().is_changing).await;
     // A change that is already made returns at once.
     operator.add_voter(node(3)).await.unwrap();
     // The requested node makes the snapshot.
@@ -299,7 +299,7 @@ async fn failed_transfer_keeps_leader_without_lease() {
     let operator = kv.operator();
     let transfer = tokio::spawn(async move { operator.transfer(node(other)).await });
     // The target answers at first, and is then disconnected.
-    soon(|| member.lease_until().is_none()).await;
+    until(|| member.lease_until().is_none()).await;
     world.part(other);
     let failed = transfer.await.unwrap().unwrap_err();
     assert!(matches!(failed, Error::NoChange(_)), "{failed:?}");
@@ -326,14 +326,14 @@ async fn leader_with_incomplete_removal_transfers_leadership_first() {
         let (member, others) = (Arc::clone(&member), others.clone());
         async move { member.set_voters(others).await }
     });
-    soon(|| member.members().is_changing).await;
+    until(|| member.members().is_changing).await;
     changing.abort();
     world.mend();
     // The next leader completes the change when it begins to lead, perhaps before this request.
     drop(kv.operator().remove(node(leader)).await);
     let next = Arc::clone(&world.group.members[&world.leader().await]);
     assert_ne!(next.id(), member.id());
-    soon(|| !next.members().is_changing).await;
+    until(|| !next.members().is_changing).await;
     assert_eq!(next.members().voters, others.into_iter().collect());
     kv.put("a", "1").await.unwrap();
 }

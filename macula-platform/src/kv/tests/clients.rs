@@ -6,14 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::network::RequestHandler as _;
 
-use super::world::{Skewed, World, answered, soon};
+use super::world::{Skewed, World, answered};
 use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{KEY_LEN_MAX, PAGE_MAX, VALUE_LEN_MAX};
 use crate::kv::wire::{KvErrorResponse, KvRequest, KvResponse};
 use crate::kv::{Config, Consistency, Error};
 use crate::raft;
-use crate::raft::tests::harness::Lane;
 use crate::raft::tests::harness::node;
+use crate::raft::tests::harness::{Lane, until};
 
 fn base() -> raft::Config {
     raft::Config::default()
@@ -243,7 +243,7 @@ async fn lease_read_skips_quorum_only_while_lease_is_valid() {
     world.cut(leader);
     let until = member.lease_until().unwrap();
     assert!(until - member.now() < Duration::from_millis(450));
-    soon(|| member.lease_until().is_none_or(|until| until <= member.now())).await;
+    until(|| member.lease_until().is_none_or(|until| until <= member.now())).await;
     assert!(
         world
             .group
@@ -332,13 +332,13 @@ async fn leader_lease_ends_in_time_with_fast_or_slow_clock() {
         let mut world = world.grown(3).await;
         let kv = world.client();
         kv.operator().transfer(node(1)).await.ok();
-        soon(|| world.group.members[&1].leader() == Some(world.group.members[&1].id())).await;
+        until(|| world.group.members[&1].leader() == Some(world.group.members[&1].id())).await;
         let member = Arc::clone(&world.group.members[&1]);
         member.read_index().await.unwrap();
         world.cut(1);
         let mut ended = None;
         let began = raft::timer::now();
-        soon(|| {
+        until(|| {
             let now = raft::timer::now();
             if ended.is_none() && member.lease_until().is_none_or(|until| until <= member.now()) {
                 ended = Some(now);

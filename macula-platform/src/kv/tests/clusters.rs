@@ -8,12 +8,12 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal};
 
-use super::world::{World, soon};
+use super::world::World;
 use crate::kv::voters::{NAME, announcement};
 use crate::kv::wire::{self, ClusterMemberStatus, KvRequest, KvResponse};
 use crate::kv::{Consistency, Error, WatchError};
 use crate::raft;
-use crate::raft::tests::harness::{Lane, node};
+use crate::raft::tests::harness::{Lane, node, until};
 use crate::raft::types::MemberId;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -155,7 +155,7 @@ async fn new_client_uses_cluster_with_most_voters_when_a_member_founds_another()
     world.lose(1).await;
     assert_ne!(cluster(&world, 1), cluster(&world, 2));
     // Node 1 announces its own cluster, and the directory has both.
-    soon(|| world.board.nodes().len() == 3).await;
+    until(|| world.board.nodes().len() == 3).await;
     for _ in 0..8 {
         assert_eq!(world.client().get("a").await.unwrap().unwrap().value, "1");
     }
@@ -256,7 +256,7 @@ async fn client_uses_no_false_voter_while_the_others_are_unreachable() {
     kv.put("a", "1").await.unwrap();
     let requests = pose(&world, &[50]).await;
     // Followers learn a little later that a write is committed.
-    soon(|| world.group.members[&3].state().get(b"a").is_some()).await;
+    until(|| world.group.members[&3].state().get(b"a").is_some()).await;
     (1..=3).for_each(|number| world.cut(number));
     kv.get("a").await.unwrap_err();
     // One voter is enough for stale reads.
@@ -280,7 +280,7 @@ async fn clients_follow_replaced_voters_and_no_false_one() {
         kv.operator().replace(node(number), node(number + 3)).await.unwrap();
     }
     let new: Vec<_> = [4, 5, 6, 50].map(node).into();
-    soon(|| world.board.nodes() == new.iter().copied().collect()).await;
+    until(|| world.board.nodes() == new.iter().copied().collect()).await;
     world.kill_all(&[1, 2, 3]).await;
     for kv in [kv, world.client()] {
         assert_eq!(kv.get("a").await.unwrap().unwrap().value, "1");
@@ -302,7 +302,7 @@ async fn clients_find_new_voters_while_replaced_ones_are_still_announced() {
         world.start(number + 3).await.unwrap();
         operator.replace(node(number), node(number + 3)).await.unwrap();
     }
-    soon(|| world.board.nodes() == [4, 5, 6].map(node).into()).await;
+    until(|| world.board.nodes() == [4, 5, 6].map(node).into()).await;
     for number in 1..=3 {
         world.board.at(node(number)).announce(NAME, announcement(cluster)).await.unwrap();
         // The node does not respond any more.

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use super::scripted::single;
-use super::world::{World, soon};
+use super::world::World;
 use crate::kv::voters::announcement;
 use crate::kv::wire::{KvRequest, KvResponse};
 use crate::kv::{Error, NAME};
 use crate::raft;
 use crate::raft::bootstrap::Beginning;
-use crate::raft::tests::harness::{assert_fails, node};
+use crate::raft::tests::harness::{assert_fails, node, until};
 use crate::raft::types::MemberId;
 
 /// Replaces the announcement of voter 1 by announcements of these nodes.
 async fn announce_instead(world: &World, numbers: &[u8], group: Option<MemberId>) {
-    soon(|| world.board.nodes().contains(&node(1))).await;
+    until(|| world.board.nodes().contains(&node(1))).await;
     world.board.at(node(1)).withdraw(NAME).await.unwrap();
     for number in numbers {
         world.board.at(node(*number)).announce(NAME, announcement(group)).await.unwrap();

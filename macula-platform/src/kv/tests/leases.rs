@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::world::{Skewed, World, answered, soon};
+use super::world::{Skewed, World, answered};
 use crate::kv::command::KvRejection;
 use crate::kv::{Error, Kv, LeaseGrant, Watch};
 use crate::raft;
-use crate::raft::tests::harness::node;
+use crate::raft::tests::harness::{node, until};
 
 const TTL: Duration = Duration::from_secs(2);
 
@@ -191,7 +191,7 @@ async fn deposed_leader_renews_no_lease() {
     // The client sends its request to another voter.
     kv.keep_alive(held.lease).await.unwrap();
     world.mend();
-    soon(|| world.group.members[&old].leader() != Some(world.group.members[&old].id())).await;
+    until(|| world.group.members[&old].leader() != Some(world.group.members[&old].id())).await;
 }
 
 #[test]

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::scripted::{ScriptedReply, declined, denied, single};
-use super::world::{World, soon};
+use super::world::World;
 use crate::kv::command::KvRejection;
 use crate::kv::state::{Events, KeyPage};
 use crate::kv::wire::{KvRequest, KvResponse};
 use crate::kv::{Error, Kv, WatchError, encode_value};
-use crate::raft::tests::harness::assert_fails;
+use crate::raft::tests::harness::{assert_fails, until};
 
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -97,9 +97,9 @@ async fn presence_clone_outlives_original_and_is_outdated_without_voter() {
     drop(original);
     assert!(presence.is_current());
     world.reply_always(is_events, Some(Ok(KvResponse::Changed)));
-    soon(|| !presence.is_current()).await;
+    until(|| !presence.is_current()).await;
     world.script(1, |_| None);
-    soon(|| presence.is_current()).await;
+    until(|| presence.is_current()).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,7 +8,7 @@ use imbl::{OrdMap, OrdSet};
 use macula_core::network::{CallerRights, OPERATOR, ReservedOperation, VOTER};
 use parking_lot::Mutex;
 
-use super::world::{World, answered, soon};
+use super::world::{World, answered};
 use crate::kv::command::{
     Command, Compare, KvRejection, KvSessionRequest, Txn, TxnCondition, TxnOp,
 };
@@ -19,7 +19,7 @@ use crate::kv::{Consistency, Error, Kv};
 use crate::raft;
 use crate::raft::ReplicatedState as _;
 use crate::raft::bootstrap::Beginning;
-use crate::raft::tests::harness::node;
+use crate::raft::tests::harness::{node, until};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -235,7 +235,7 @@ async fn watches_of_one_node_make_room_for_those_of_others() {
         watches.spawn(async move { (watch.next().await, watch.is_overloaded()) });
     }
     let service = &world.services[&1];
-    soon(|| service.watches() == 7).await;
+    until(|| service.watches() == 7).await;
     // Two other nodes need places, and only one is free.
     let mut others = tokio::task::JoinSet::new();
     for number in [51, 52] {
@@ -243,7 +243,7 @@ async fn watches_of_one_node_make_room_for_those_of_others() {
         others.spawn(async move { watch.next().await });
     }
     // The greedy node keeps its share.
-    soon(|| service.watches() == 3).await;
+    until(|| service.watches() == 3).await;
     greedy.put("b", "1").await.unwrap();
     while let Some(seen) = others.join_next().await {
         assert_eq!(seen.unwrap().unwrap().key, "b");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use super::world::{World, soon};
+use super::world::World;
 use crate::kv::StoreSize;
 use crate::kv::command::KvRejection;
 use crate::kv::limits::PRESENCE;
@@ -13,7 +13,7 @@ use crate::kv::{Error, Kv};
 use crate::raft;
 use crate::raft::snapshots::Snapshots;
 use crate::raft::tests::faulty::Faulty;
-use crate::raft::tests::harness::node;
+use crate::raft::tests::harness::{node, until};
 use crate::raft::types::SnapshotMeta;
 
 const MB: usize = 1_000_000;
@@ -81,7 +81,7 @@ async fn files_stay_small_under_rewriting_and_shrink_after_deletion() {
         kv.delete(format!("key/{number}")).await.unwrap();
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    soon(|| snapshots_len(&world) < 12 * MB).await;
+    until(|| snapshots_len(&world) < 12 * MB).await;
     world.kill(1).await;
     world.start(1).await.unwrap();
     assert_eq!(kv.get("document").await.unwrap().unwrap().value, value(MB));
@@ -104,7 +104,7 @@ async fn space_of_replaced_snapshot_is_returned_after_its_last_reader() {
     drop(reader);
     tokio::select! {
         () = snapshots.clone().reclaim_when_released() => unreachable!(),
-        () = soon(|| disk.files_len() < 8 * MB) => {}
+        () = until(|| disk.files_len() < 8 * MB) => {}
     }
 }
 
@@ -119,7 +119,7 @@ async fn voter_reports_progress_while_it_copies_the_store() {
     world.start(2).await.unwrap();
     world.group.wires.slow_pair(1, 2, Duration::from_millis(5), 500_000);
     let (operator, member) = (kv.operator(), &world.group.members[&2]);
-    let halfway = soon(|| member.copied().is_some_and(|percent| (40..60).contains(&percent)));
+    let halfway = until(|| member.copied().is_some_and(|percent| (40..60).contains(&percent)));
     tokio::join!(operator.add_learner(node(2)), halfway).0.unwrap();
     assert_eq!(member.copied(), None);
 }

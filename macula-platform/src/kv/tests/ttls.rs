@@ -6,14 +6,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use imbl::{OrdMap, OrdSet};
 
-use super::world::{World, soon};
+use super::world::World;
 use crate::election::tests::world::{NAME, Nodes, options};
 use crate::kv::command::KvRejection;
 use crate::kv::limits::{LEASES_MAX, PAGE_MAX};
 use crate::kv::state::Lease;
 use crate::kv::{Error, Kv};
 use crate::raft;
-use crate::raft::tests::harness::node;
+use crate::raft::tests::harness::{node, until};
 
 const TTL: Duration = Duration::from_secs(600);
 
@@ -129,7 +129,7 @@ async fn candidate_without_lease_reports_reason_until_it_is_elected() {
 
     let mut candidacy = nodes.boot(11).campaign(NAME, options()).unwrap();
     let obstacle = candidacy.obstacle();
-    soon(|| matches!(*obstacle.borrow(), Some(Error::Refused(KvRejection::Full { .. })))).await;
+    until(|| matches!(*obstacle.borrow(), Some(Error::Refused(KvRejection::Full { .. })))).await;
     service.0.leases.replace_known(&mut known, OrdMap::new());
     assert!(candidacy.next().await.is_some());
     assert_eq!(*obstacle.borrow(), None);

@@ -20,7 +20,7 @@ use crate::raft;
 use crate::raft::ConsensusStartError;
 use crate::raft::actor;
 use crate::raft::tests::harness::Lane;
-use crate::raft::tests::harness::{From, Group, SETTLED, node};
+use crate::raft::tests::harness::{From, Group, node};
 use crate::raft::timer::Timer;
 
 /// A clock that runs at another rate than all others'.
@@ -281,14 +281,4 @@ impl World {
 /// Sends a request of a node directly to a service.
 pub(in crate::kv) async fn answered(service: &StoreServer, from: u8, ask: KvRequest) -> KvResponse {
     service.answer(&Caller::unrestricted(node(from)), ask).await
-}
-
-/// Waits until something is so.
-pub(crate) async fn soon(mut is_so: impl FnMut() -> bool) {
-    let so = async {
-        while !is_so() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(SETTLED * 4, so).await.expect("it does not come to be so");
 }

@@ -7,21 +7,12 @@ use bytes::Bytes;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 
 use super::faulty::Faulty;
-use super::harness::{Group, SETTLED};
+use super::harness::{Group, SETTLED, until_timeout};
 use super::{Sum, all, entry, open, vote};
 use crate::raft::{Config, ConsensusNode, ProposeError};
 
 /// Timeout that is longer than the longest delay between attempts on a full disk.
-const WITHIN: Duration = Duration::from_secs(30);
-
-async fn soon(what: impl Fn() -> bool) {
-    let so = async {
-        while !what() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(WITHIN, so).await.expect("it does not come to be so");
-}
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fills the disk before one entry of a log, for a while.
 async fn filled_at(at: u64) {
@@ -50,7 +41,7 @@ async fn filled_at(at: u64) {
             }
         }
     }
-    tokio::time::timeout(WITHIN, log.flushed()).await.expect("no write goes on").unwrap();
+    tokio::time::timeout(TIMEOUT, log.flushed()).await.expect("no write goes on").unwrap();
     assert!(was_full, "the disk was never full, from entry {at} on");
     assert_eq!(log.disk_full(), None);
     drop(log);
@@ -100,7 +91,7 @@ async fn single_voter_serves_reads_on_full_disk_and_writes_afterwards() {
     assert_eq!(member.state().0, 10);
     assert!(member.lease_until().is_some());
     group.disks[&1].fill(false);
-    tokio::time::timeout(WITHIN, waiting).await.unwrap().unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap().unwrap();
     propose(&member, 5).await.unwrap();
     assert_eq!(member.state().0, 15 + (8 << 20));
     drop(member);
@@ -142,5 +133,5 @@ async fn leader_with_full_disk_stops_and_another_voter_leads() {
     group.start(leader).await;
     group.disks[&leader].fill(false);
     let sum = group.members[&next].state().0;
-    soon(|| group.members[&leader].state().0 >= sum).await;
+    until_timeout(TIMEOUT, || group.members[&leader].state().0 >= sum).await;
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use super::harness::{Group, SETTLED};
+use super::harness::{Group, SETTLED, until_timeout};
 use super::{LOG, Sum};
 use crate::raft::election_timer;
 use crate::raft::{Config, ConsensusNode};
@@ -19,15 +19,6 @@ const WHILE: Duration = Duration::from_millis(800);
 fn propose(member: &Arc<ConsensusNode<Sum>>, len: usize) -> JoinHandle<bool> {
     let member = Arc::clone(member);
     tokio::spawn(async move { member.propose(Bytes::from(vec![7; len])).await.is_ok() })
-}
-
-async fn soon(what: impl Fn() -> bool) {
-    let so = async {
-        while !what() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(SETTLED, so).await.expect("it does not come to be so");
 }
 
 /// Returns the states of all members.
@@ -67,7 +58,7 @@ async fn entry_missing_on_leader_disk_is_invisible_and_deposes_no_leader() {
     assert!(member.lease_until().is_some());
     group.disks[&leader].stall(false);
     assert!(proposed.await.unwrap());
-    soon(|| seen(&group) == [15, 15, 15]).await;
+    until_timeout(SETTLED, || seen(&group) == [15, 15, 15]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +78,7 @@ async fn entry_is_acknowledged_only_when_on_majority_of_disks() {
     group.disks[&one].stall(false);
     assert!(proposed.await.unwrap());
     group.disks[&other].stall(false);
-    soon(|| seen(&group) == [15, 15, 15]).await;
+    until_timeout(SETTLED, || seen(&group) == [15, 15, 15]).await;
     assert_eq!(member.leader(), Some(id));
 }
 
@@ -104,7 +95,7 @@ async fn concurrent_entries_share_disk_syncs() {
     for proposed in proposed {
         assert!(proposed.await.unwrap());
     }
-    soon(|| seen(&group) == [64, 64, 64]).await;
+    until_timeout(SETTLED, || seen(&group) == [64, 64, 64]).await;
     for (disk, before) in group.disks.values().zip(before) {
         let syncs = disk.syncs() - before;
         assert!(syncs < 64, "{syncs} for 64 entries");
@@ -117,12 +108,12 @@ async fn leader_that_lost_entries_can_lead_only_in_later_term() {
     let leader = group.leader().await;
     let (member, disk) = (Arc::clone(&group.members[&leader]), group.disks[&leader].clone());
     assert!(propose(&member, 10).await.unwrap());
-    soon(|| seen(&group) == [10, 10, 10]).await;
+    until_timeout(SETTLED, || seen(&group) == [10, 10, 10]).await;
     let (term, last) = (member.term(), member.last_log());
     let before = disk.bytes(LOG);
     disk.stall(true);
     let proposed = propose(&member, 5);
-    soon(|| group.members.values().all(|member| member.last_log() > last)).await;
+    until_timeout(SETTLED, || group.members.values().all(|member| member.last_log() > last)).await;
     // The others have it; this one loses it with its power.
     disk.cut_after(0);
     disk.stall(false);
@@ -133,7 +124,7 @@ async fn leader_that_lost_entries_can_lead_only_in_later_term() {
     assert_eq!(group.members[&leader].last_log(), last);
     let next = group.leader().await;
     assert!(propose(&group.members[&next], 100).await.unwrap());
-    soon(|| seen(&group).iter().all(|sum| *sum == 115 || *sum == 110)).await;
+    until_timeout(SETTLED, || seen(&group).iter().all(|sum| *sum == 115 || *sum == 110)).await;
     let sums: BTreeSet<u64> = seen(&group).into_iter().collect();
     assert_eq!(sums.len(), 1, "one log, one state: {sums:?}");
     assert!(group.members[&next].term() > term);

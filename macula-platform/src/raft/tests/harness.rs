@@ -382,3 +382,18 @@ pub(crate) fn assert_fails<T, E: std::fmt::Display>(result: Result<T, E>, text: 
     let Err(error) = result else { panic!("succeeded instead of failing with {text:?}") };
     assert!(error.to_string().contains(text), "{text:?} is not in: {error}");
 }
+
+/// Waits until a condition holds, for at most the time of some elections.
+pub(crate) async fn until(condition: impl FnMut() -> bool) {
+    until_timeout(SETTLED * 4, condition).await;
+}
+
+/// Waits until a condition holds, and panics after the timeout.
+pub(crate) async fn until_timeout(timeout: Duration, mut condition: impl FnMut() -> bool) {
+    let reached = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(timeout, reached).await.expect("the condition does not hold in time");
+}

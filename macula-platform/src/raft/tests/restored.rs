@@ -1,21 +1,11 @@
 //! Voters whose files are replaced by an earlier copy while the others run on.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use super::Sum;
-use super::harness::{Group, RaftDefect, SETTLED, node};
+use super::harness::{Group, RaftDefect, SETTLED, node, until_timeout};
 use crate::raft::Config;
 use crate::raft::media::CopyDetector as _;
-
-async fn soon(is_so: impl Fn() -> bool) {
-    let so = async {
-        while !is_so() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(SETTLED, so).await.unwrap();
-}
 
 /// Proposes entries, and waits until a member has applied them.
 async fn fill(group: &Group<Sum>, member: u8, count: u64) -> u64 {
@@ -23,7 +13,7 @@ async fn fill(group: &Group<Sum>, member: u8, count: u64) -> u64 {
     for _ in 0..count {
         sum = group.propose(1).await;
     }
-    soon(|| group.members[&member].state().0 == sum).await;
+    until_timeout(SETTLED, || group.members[&member].state().0 == sum).await;
     sum
 }
 
@@ -80,7 +70,7 @@ async fn restored_voter_catches_up_by_log_or_snapshot_while_leader_stays() {
         let vote = group.members[&leader].vote();
         restore(&mut group, victim, &backup).await;
         assert_eq!(fill(&group, victim, 5).await, 80);
-        soon(|| !group.disks[&victim].is_copy()).await;
+        until_timeout(SETTLED, || !group.disks[&victim].is_copy()).await;
         assert_eq!(group.members[&leader].vote(), vote, "the leader was deposed");
         // The restored voter counts for the majority again.
         group.kill(other).await;
@@ -101,7 +91,7 @@ async fn restored_leader_follows_next_leader_and_leads_in_no_earlier_term() {
         restore(&mut group, leader, &backup).await;
         sum += 10;
         assert_eq!(fill(&group, leader, 10).await, sum);
-        soon(|| !group.disks[&leader].is_copy()).await;
+        until_timeout(SETTLED, || !group.disks[&leader].is_copy()).await;
         assert!(group.members[&leader].term() > term);
     }
 }
@@ -157,7 +147,7 @@ async fn later_start_reveals_restore_across_restarts_of_all_voters() {
     let backup = group.disks[&victim].backup();
     group.kill(victim).await;
     group.start(victim).await;
-    soon(|| !group.members[&victim].is_behind()).await;
+    until_timeout(SETTLED, || !group.members[&victim].is_behind()).await;
     assert!(!group.members[&victim].is_restoring(), "a restart counts as a restore");
     group.kill_all(&[leader, witness]).await;
     restore_by(RestoreTool::FileSystemSnapshot, &mut group, victim, &backup).await;
@@ -168,14 +158,14 @@ async fn later_start_reveals_restore_across_restarts_of_all_voters() {
         group.start(victim).await;
     }
     group.start(witness).await;
-    soon(|| group.members[&victim].is_restoring()).await;
+    until_timeout(SETTLED, || group.members[&victim].is_restoring()).await;
     tokio::time::sleep(SETTLED).await;
     group.kill_all(&[victim, witness]).await;
     group.start(victim).await;
     assert!(group.members[&victim].is_restoring(), "a restart forgets the restore");
     group.start(leader).await;
     group.start(witness).await;
-    soon(|| !group.members[&victim].is_restoring()).await;
+    until_timeout(SETTLED, || !group.members[&victim].is_restoring()).await;
     assert_eq!(group.propose(1).await, 1);
 }
 
@@ -194,7 +184,7 @@ async fn cluster_whose_voters_are_all_restored_continues_from_latest_backup() {
         group.start(*number).await;
     }
     assert_eq!(group.propose(1).await, 31);
-    soon(|| group.disks.values().all(|disk| !disk.is_copy())).await;
+    until_timeout(SETTLED, || group.disks.values().all(|disk| !disk.is_copy())).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::election::FencingToken;
 use crate::election::tests::world::{NAME, Nodes, TTL};
-use crate::kv::tests::world::soon;
+use crate::raft::tests::harness::until;
 use crate::singleton::Singleton;
 
 type Tokens = Arc<Mutex<Vec<FencingToken>>>;
@@ -16,7 +16,7 @@ type Tokens = Arc<Mutex<Vec<FencingToken>>>;
 async fn starts_in_first_term(singleton: Singleton, tokens: &Tokens) -> usize {
     let root = Supervisor::new("root").unwrap().child(singleton.ttl(TTL).spec().unwrap());
     let root = root.start(TreeOptions::default()).await.unwrap();
-    soon(|| tokens.lock().windows(2).any(|pair| pair[0] < pair[1])).await;
+    until(|| tokens.lock().windows(2).any(|pair| pair[0] < pair[1])).await;
     root.stop().await;
     let tokens = tokens.lock();
     tokens.iter().filter(|token| **token == tokens[0]).count()

@@ -119,7 +119,7 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Reports to the audit of the node who changes the cluster, and who asks a leader to resign. The
+    /// Reports changes of the cluster and requested resignations to the audit of the node. The
     /// voter that leads the cluster sees these requests. A client reports nothing.
     pub fn report_changes_to(&self, audit: Arc<dyn ChangeRecorder>) {
         if let Some(voter) = &self.voter {
@@ -190,7 +190,7 @@ impl Consensus {
         let (service, operator) = (voter.service.clone(), self.kv.operator());
         // A task of its own removes the mark even if the caller stops waiting.
         let checked = tokio::spawn(async move {
-            operator.check_stop().await.inspect_err(|_why| {
+            operator.check_stop().await.inspect_err(|_reason| {
                 service.set_draining(false);
             })
         });
@@ -266,12 +266,12 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
         directory,
         mesh,
         formation,
-        new_life,
+        new_life: incarnation,
         seed,
         drain,
         ..
     } = parts;
-    let seed = distinct(seed, new_life, node);
+    let seed = unique_seed(seed, incarnation, node);
     let local = voter.as_ref().map(|voter| voter.service.clone());
     let client = kv::StoreClientParts { node, call, change, directory, local, seed };
     let (call, directory) = (Arc::clone(&client.call), Arc::clone(&client.directory));
@@ -311,21 +311,21 @@ fn add_voter(
     parts: &RaftKvParts,
     plan: VoterPlan,
 ) -> Result<(Supervisor, VoterHandles), Error> {
-    let RaftKvParts { node, new_life, seed, .. } = *parts;
-    let medium: Arc<dyn FileStorage> = match &config.folder {
+    let RaftKvParts { node, new_life: incarnation, seed, .. } = *parts;
+    let storage: Arc<dyn FileStorage> = match &config.folder {
         Some(folder) => Arc::new(Folder(folder.clone())),
         None => Arc::new(Memory::default()),
     };
     let member = raft::ConsensusNodeParts {
-        medium,
+        medium: storage,
         node,
-        new_life,
+        new_life: incarnation,
         call: Arc::clone(&parts.raft),
         seed,
         config: config.member(),
         timer: Arc::new(Ticking),
     };
-    let counters = RaftCounters::new(parts.counters.clone(), new_life);
+    let counters = RaftCounters::new(parts.counters.clone(), incarnation);
     // A node that knows no other one has no need to ask first.
     let founds_at_once = plan.expected_voters == 1
         && !parts.has_seeds
@@ -352,7 +352,7 @@ fn add_voter(
 }
 
 /// Returns a seed that no other process of the realm has, so that no two clients have the same session.
-fn distinct(seed: u64, incarnation: u64, node: NodeId) -> u64 {
+fn unique_seed(seed: u64, incarnation: u64, node: NodeId) -> u64 {
     let mut hash = blake3::Hasher::new();
     hash.update(&seed.to_be_bytes()).update(&incarnation.to_be_bytes()).update(node.as_bytes());
     let hash = hash.finalize();

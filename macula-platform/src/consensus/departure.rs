@@ -27,13 +27,13 @@ use crate::raft::{ConsensusNode, timer};
 const VOTERS_MIN: usize = 3;
 
 /// Timeout of a request for a key. The other voters may be stopping too.
-const KEY_WITHIN: Duration = Duration::from_secs(1);
+const KEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time limit of a stopping voter for its removals. The leader removes the voters later otherwise.
-const REMOVAL_WITHIN: Duration = Duration::from_secs(3);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time after which a departed voter is removed although that does not lower the quorum.
-pub(super) const RETURN_WITHIN: Duration = Duration::from_secs(600);
+pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Progress of another voter's orderly stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,23 +74,22 @@ impl Departures {
     pub(super) async fn depart(&self, member: &ConsensusNode<State>) -> Result<(), Error> {
         let operator = self.kv.operator();
         // The member may not know yet that an operator has removed it.
-        let voters = operator.status(None).await?.members.voters;
-        if !voters.contains(&member.id()) {
+        let members = operator.status(None).await?.members;
+        if !members.voters.contains(&member.id()) {
             return Ok(());
         }
         self.client().put(departed_key(self.node), Bytes::new()).await?;
-        if voters.len() <= self.voters_min {
+        if members.voters.len() <= self.voters_min {
             return Ok(());
         }
-        let others = voters.iter().filter_map(|voter| voter.node().ok());
-        let others: Vec<_> = others.filter(|other| *other != self.node).collect();
+        let others: Vec<_> = members.voter_nodes().filter(|other| *other != self.node).collect();
         let phases = join_all(others.iter().map(|other| self.phase_of(*other))).await;
         let phases = others.into_iter().zip(phases);
         let mut departed: BTreeMap<_, _> =
             phases.filter_map(|(node, phase)| Some((node, phase?))).collect();
         departed.insert(self.node, DeparturePhase::Stopping);
-        let until = timer::now() + REMOVAL_WITHIN;
-        drop(tokio::time::timeout(REMOVAL_WITHIN / 2, self.release_stopped(&departed)).await);
+        let until = timer::now() + REMOVAL_TIMEOUT;
+        drop(tokio::time::timeout(REMOVAL_TIMEOUT / 2, self.release_stopped(&departed)).await);
         let removal = self.release_if_useful(self.node, &departed);
         let removal = tokio::time::timeout_at(until.into(), removal).await;
         removal.unwrap_or_else(|_elapsed| Err(Error::Unknown("no response in time".to_owned())))
@@ -116,10 +115,10 @@ impl Departures {
         departed: &BTreeMap<NodeId, DeparturePhase>,
     ) -> Result<(), Error> {
         let operator = self.kv.operator();
-        let voters = operator.status(None).await?.members.voters;
-        let nodes = voters.iter().filter_map(|voter| voter.node().ok());
-        let nodes: Vec<_> = nodes.filter(|node| departed.contains_key(node)).collect();
-        if nodes.contains(&node) && self.lowers_quorum(voters.len(), nodes.len()) {
+        let members = operator.status(None).await?.members;
+        let nodes: Vec<_> =
+            members.voter_nodes().filter(|node| departed.contains_key(node)).collect();
+        if nodes.contains(&node) && self.lowers_quorum(members.voters.len(), nodes.len()) {
             operator.release(node).await?;
         }
         Ok(())
@@ -130,7 +129,7 @@ impl Departures {
         if matches!(self.client().get(departed_key(voter)).await, Ok(None)) {
             return None;
         }
-        match report_of(&*self.call, voter, KEY_WITHIN).await {
+        match report_of(&*self.call, voter, KEY_TIMEOUT).await {
             Ok(report) => report.is_draining.then_some(DeparturePhase::Stopping),
             Err(NoReport::Silent) => Some(DeparturePhase::Stopped),
             Err(NoReport::NoVoter) => Some(DeparturePhase::Stopping),
@@ -170,7 +169,7 @@ impl Departures {
         let departed: Vec<_> = silent.filter(|(_, node)| has_key(node)).collect();
         let Some(&(silent_for, node)) = departed.iter().max() else { return };
         let voters = member.members().voters.len();
-        let is_overdue = silent_for >= RETURN_WITHIN && voters > self.voters_min;
+        let is_overdue = silent_for >= RETURN_TIMEOUT && voters > self.voters_min;
         if !is_overdue && !self.lowers_quorum(voters, departed.len()) {
             return;
         }
@@ -188,9 +187,8 @@ impl Departures {
         if keys.len() <= DEPARTED_MAX {
             return;
         }
-        let voters = member.members().voters;
-        let of_voters: Vec<_> =
-            voters.iter().filter_map(|voter| voter.node().ok()).map(departed_key).collect();
+        let members = member.members();
+        let of_voters: Vec<_> = members.voter_nodes().map(departed_key).collect();
         let removed = keys.into_iter().filter(|(key, _item)| !of_voters.contains(key));
         if let Some((key, item)) = removed.min_by_key(|(_key, item)| item.modified) {
             self.delete(key, item.modified).await;
@@ -207,6 +205,6 @@ impl Departures {
     }
 
     fn client(&self) -> Kv {
-        self.kv.for_new_user().timeout(KEY_WITHIN)
+        self.kv.for_new_user().timeout(KEY_TIMEOUT)
     }
 }

@@ -37,13 +37,13 @@ const WAITING: &str = "macula/consensus/waiting";
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// Interval at which a voter checks that it is still in its cluster.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout of a node's report, and of a request to the directory.
-const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of nodes of one kind that are asked: members, contacts, or announced ones.
-const ASKED_MAX: usize = 32;
+const QUERIED_MAX: usize = 32;
 
 /// Number of surveys with the same obstacle after which it is logged. Most end sooner.
 const LOGGED_AFTER: u32 = 5;
@@ -146,7 +146,7 @@ impl JoinTask {
     async fn run(&self, member: &ConsensusNode<State>) {
         let (mut repeats, mut is_announced, mut checks_with_key) = (0, false, 0);
         while !self.state.is_departing.load(Ordering::Relaxed) {
-            if self.is_needless(member) {
+            if self.is_unneeded(member) {
                 return self.discard(DiscardReason::Retired);
             }
             self.announce_waiting(member, &mut is_announced).await;
@@ -156,17 +156,19 @@ impl JoinTask {
                 self.hand_over_if_draining(member).await;
                 self.end_return(member, &mut checks_with_key).await;
                 self.departures.release_silent(member).await;
-                tokio::time::sleep(CHECK_EVERY).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             }
             checks_with_key = 0;
             let step = self.survey(member).await.next_step(self.state.current_plan());
-            let Some(progress) = self.take(step, member).await else { return };
+            let Some(progress) = self.take_step(step, member).await else { return };
             let before = std::mem::replace(&mut *self.state.progress.lock(), progress.clone());
             repeats = if before == progress { u32::saturating_add(repeats, 1) } else { 1 };
             match progress {
-                JoinProgress::Waiting(why) if repeats == LOGGED_AFTER && !member.is_in_group() => {
-                    tracing::warn!(why, "this voter is in no cluster yet, retrying");
+                JoinProgress::Waiting(reason)
+                    if repeats == LOGGED_AFTER && !member.is_in_group() =>
+                {
+                    tracing::warn!(why = reason, "this voter is in no cluster yet, retrying");
                 }
                 JoinProgress::Removed if repeats == 1 => tracing::warn!(
                     "this voter was removed from its cluster: stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
@@ -178,7 +180,7 @@ impl JoinTask {
     }
 
     /// Returns true if the node is configured as a client, and its member has neither data nor a vote to keep.
-    fn is_needless(&self, member: &ConsensusNode<State>) -> bool {
+    fn is_unneeded(&self, member: &ConsensusNode<State>) -> bool {
         let is_alone = member.members().voters.iter().eq([&member.id()]);
         let is_empty = member.last_entry().is_none() || (is_alone && member.state().is_unused());
         !self.state.plan.is_configured
@@ -251,7 +253,7 @@ impl JoinTask {
             true => self.directory.announce(WAITING, Bytes::new()),
             false => self.directory.withdraw(WAITING),
         };
-        let is_done = matches!(tokio::time::timeout(RESPONSE_WITHIN, request).await, Ok(Ok(())));
+        let is_done = matches!(tokio::time::timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(())));
         // An announcement that is not withdrawn does no harm.
         *is_announced = waits && is_done;
     }
@@ -263,19 +265,20 @@ impl JoinTask {
         let announced = self.announced(kv::NAME).await;
         let is_complete = is_known && announced.is_some();
         let mut expected: BTreeSet<NodeId> = announced.into_iter().flatten().collect();
-        expected.extend(own.status.members.voters.iter().filter_map(|voter| voter.node().ok()));
-        let mut asked = BTreeSet::new();
+        expected.extend(own.status.members.voter_nodes());
+        let mut queried = BTreeSet::new();
         if !member.is_in_group() || own.is_forming {
-            expected.extend(self.mesh.members.borrow().iter().take(ASKED_MAX));
-            asked.extend(self.mesh.contacts.iter().take(ASKED_MAX));
+            expected.extend(self.mesh.members.borrow().iter().take(QUERIED_MAX));
+            queried.extend(self.mesh.contacts.iter().take(QUERIED_MAX));
         }
         if self.state.plan.expected_voters > 1 && !member.has_begun() {
-            asked.extend(self.announced(WAITING).await.into_iter().flatten());
+            queried.extend(self.announced(WAITING).await.into_iter().flatten());
         }
-        let asked = asked.union(&expected).copied().filter(|node| *node != self.node);
-        let ask = |node| async move { (node, report_of(&*self.call, node, RESPONSE_WITHIN).await) };
+        let queried = queried.union(&expected).copied().filter(|node| *node != self.node);
+        let query =
+            |node| async move { (node, report_of(&*self.call, node, RESPONSE_TIMEOUT).await) };
         let (mut others, mut silent, mut clients) = (Vec::new(), BTreeSet::new(), Vec::new());
-        for (node, report) in join_all(asked.map(ask)).await {
+        for (node, report) in join_all(queried.map(query)).await {
             match report {
                 Ok(report) => others.push(report),
                 Err(NoReport::Silent) if expected.contains(&node) => drop(silent.insert(node)),
@@ -286,48 +289,54 @@ impl JoinTask {
         if member.is_in_group() || self.state.plan.expected_voters == 0 {
             clients.clear();
         }
-        let remembered = self.remembered(clients, &mut silent).await;
+        let known_to_clients = self.known_to_clients(clients, &mut silent).await;
         let had_other_voters = self.slot.counters().has_other_voters();
-        ClusterSurvey { own, others, silent, remembered, is_complete, had_other_voters }
+        ClusterSurvey { own, others, silent, known_to_clients, is_complete, had_other_voters }
     }
 
     /// Returns the voters that clients know, each with one such client. Adds clients that do not respond to `silent`.
-    async fn remembered(
+    async fn known_to_clients(
         &self,
         clients: Vec<NodeId>,
         silent: &mut BTreeSet<NodeId>,
     ) -> BTreeMap<NodeId, NodeId> {
-        let ask = |client| async move {
-            (client, voters_known_to(&*self.known_voters, client, RESPONSE_WITHIN).await)
+        let query = |client| async move {
+            (client, voters_known_to(&*self.known_voters, client, RESPONSE_TIMEOUT).await)
         };
-        let mut remembered = BTreeMap::new();
-        for (client, voters) in join_all(clients.into_iter().map(ask)).await {
+        let mut known_to_clients = BTreeMap::new();
+        for (client, voters) in join_all(clients.into_iter().map(query)).await {
             match voters {
-                Ok(voters) => remembered.extend(voters.into_iter().map(|voter| (voter, client))),
+                Ok(voters) => {
+                    known_to_clients.extend(voters.into_iter().map(|voter| (voter, client)));
+                }
                 Err(NoReport::Silent) => drop(silent.insert(client)),
                 Err(NoReport::NoVoter) => {}
             }
         }
-        remembered
+        known_to_clients
     }
 
     /// Returns the nodes that announce a name; `None` if the directory does not respond.
     async fn announced(&self, name: &str) -> Option<Vec<NodeId>> {
-        let found = tokio::time::timeout(RESPONSE_WITHIN, self.directory.find(name, ASKED_MAX));
+        let found = tokio::time::timeout(RESPONSE_TIMEOUT, self.directory.find(name, QUERIED_MAX));
         Some(found.await.ok()?.ok()?.into_iter().map(|provider| provider.node).collect())
     }
 
     /// Takes a step. Returns `None` if the member ends.
-    async fn take(&self, step: JoinStep, member: &ConsensusNode<State>) -> Option<JoinProgress> {
+    async fn take_step(
+        &self,
+        step: JoinStep,
+        member: &ConsensusNode<State>,
+    ) -> Option<JoinProgress> {
         let (done, event) = match step {
             JoinStep::Stay => return Some(JoinProgress::Proceeding),
-            JoinStep::Wait(why) => return Some(JoinProgress::Waiting(why)),
+            JoinStep::Wait(reason) => return Some(JoinProgress::Waiting(reason)),
             JoinStep::Removed(leader) => {
                 return Some(self.rejoin(leader, JoinProgress::Removed).await);
             }
             JoinStep::Unlisted(leader) => {
-                let why = "the cluster does not list this node: run `macula raft add-voter`";
-                return Some(self.rejoin(leader, JoinProgress::Waiting(why.to_owned())).await);
+                let reason = "the cluster does not list this node: run `macula raft add-voter`";
+                return Some(self.rejoin(leader, JoinProgress::Waiting(reason.to_owned())).await);
             }
             // The cluster may have been completed since the survey.
             JoinStep::Yield if self.service.awaited_voters(member).is_none() => {
@@ -335,10 +344,10 @@ impl JoinTask {
             }
             JoinStep::Yield => {
                 let counters = self.slot.counters().clone();
-                let life =
+                let incarnation =
                     tokio::task::spawn_blocking(move || counters.next_incarnation()).await.ok()?;
                 self.state.has_voted.store(false, Ordering::Relaxed);
-                self.discard(DiscardReason::Superseded { life });
+                self.discard(DiscardReason::Superseded { incarnation });
                 return None;
             }
             JoinStep::Found => (

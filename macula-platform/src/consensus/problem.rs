@@ -81,23 +81,23 @@ impl VoterHandles {
     }
 
     fn problem_of(&self, member: &ConsensusNode<State>) -> Option<VoterProblem> {
-        if let Some(why) = member.disk_full() {
-            return Some(VoterProblem::DiskFull(why));
+        if let Some(reason) = member.disk_full() {
+            return Some(VoterProblem::DiskFull(reason));
         }
         if member.is_restoring() {
             return Some(VoterProblem::Restored);
         }
-        if let Some(percent) = member.copied() {
+        if let Some(percent) = member.copy_percent() {
             return Some(VoterProblem::Copying(percent));
         }
-        if let Some(why) = self.service.awaited_voters(member) {
-            return Some(VoterProblem::WithoutCluster(why));
+        if let Some(reason) = self.service.awaited_voters(member) {
+            return Some(VoterProblem::WithoutCluster(reason));
         }
         if member.leader_in_contact().is_none() || !member.is_in_group() {
             return Some(match self.joining.progress() {
                 JoinProgress::Removed => VoterProblem::Removed,
                 _ if member.is_in_group() => VoterProblem::NoLeader,
-                JoinProgress::Waiting(why) => VoterProblem::WithoutCluster(why),
+                JoinProgress::Waiting(reason) => VoterProblem::WithoutCluster(reason),
                 JoinProgress::Proceeding => {
                     VoterProblem::WithoutCluster("the node is joining".to_owned())
                 }

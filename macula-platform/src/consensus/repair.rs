@@ -12,20 +12,20 @@ use crate::raft::types::MemberId;
 use crate::raft::{ConsensusNode, ProposeError};
 
 /// Time limit for the member's restart with an empty log.
-const BEGIN_WITHIN: Duration = Duration::from_secs(30);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time limit for catching up, once the member is a voter again.
-const ALL_WITHIN: Duration = Duration::from_secs(120);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Number of requests without a response after which a voter counts as lost. Each request has a
 /// timeout of one second.
-const ASKED: u32 = 3;
+const PROBES: u32 = 3;
 
 /// Time limit for the voter to lead the new cluster.
-const LEAD_WITHIN: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval at which the voter's state is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reason why a voter was not rebuilt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -83,11 +83,13 @@ impl Consensus {
         let status = self.kv.operator().status(None).await.map_err(RebuildError::Alone)?;
         let group = status.group.ok_or(RebuildError::Unnamed)?;
         let counters = voter.group.counters().clone();
-        let life = tokio::task::spawn_blocking(move || counters.next_incarnation()).await;
-        let life = life.map_err(|_panic| RebuildError::Away)?;
+        let incarnation = tokio::task::spawn_blocking(move || counters.next_incarnation()).await;
+        let incarnation = incarnation.map_err(|_panic| RebuildError::Away)?;
         // An actor that is being started finds the same damage.
-        drop(voter.raft.cast(RaftMsg::Rebuild(Rebuild { group, life })));
-        until(BEGIN_WITHIN, || voter.group.member().is_some()).await.ok_or(RebuildError::Away)?;
+        drop(voter.raft.cast(RaftMsg::Rebuild(Rebuild { group, life: incarnation })));
+        until(RESTART_TIMEOUT, || voter.group.member().is_some())
+            .await
+            .ok_or(RebuildError::Away)?;
         if !status.members.voters.iter().any(|member| member.node() == Ok(self.node)) {
             return Ok(());
         }
@@ -95,7 +97,7 @@ impl Consensus {
         replaced.map_err(RebuildError::Outside)?;
         // A member becomes a voter while it is still slightly behind.
         let leader = self.kv.operator().status(None).await.map_err(RebuildError::Outside)?;
-        until(ALL_WITHIN, || {
+        until(CATCH_UP_TIMEOUT, || {
             let own = voter.service.status();
             own.is_some_and(|own| own.applied >= leader.applied && own.members == leader.members)
         })
@@ -105,13 +107,13 @@ impl Consensus {
 }
 
 /// Waits until a condition holds; `None` after the timeout.
-async fn until(within: Duration, condition: impl Fn() -> bool) -> Option<()> {
+async fn until(timeout: Duration, condition: impl Fn() -> bool) -> Option<()> {
     let reached = async {
         while !condition() {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(within, reached).await.ok()
+    tokio::time::timeout(timeout, reached).await.ok()
 }
 
 /// Data from which a voter would found a new cluster.
@@ -178,14 +180,15 @@ impl Consensus {
         }
         let mut voters: BTreeMap<MemberId, bool> =
             members.voters.iter().map(|voter| (*voter, false)).collect();
-        for _ in 0..ASKED {
+        for _ in 0..PROBES {
             let status = self.kv.operator().status_all(&members).await;
-            for (voter, answers) in &mut voters {
-                *answers |= status.get(voter).is_some_and(Option::is_some);
+            for (voter, responds) in &mut voters {
+                *responds |= status.get(voter).is_some_and(Option::is_some);
             }
-            let (there, all) = (voters.values().filter(|there| **there).count(), voters.len());
-            if there * 2 > all {
-                return Err(RecoverError::Majority { there, all });
+            let (responding, all) =
+                (voters.values().filter(|responds| **responds).count(), voters.len());
+            if responding * 2 > all {
+                return Err(RecoverError::Majority { there: responding, all });
             }
         }
         let (last_index, last_term) = member.last_entry().unwrap_or_default();
@@ -216,18 +219,19 @@ impl Consensus {
         let numbers = tokio::task::spawn_blocking(move || {
             (counters.recovering(before.last_index), counters.next_incarnation())
         });
-        let (at, life) = numbers.await.map_err(|panic| RecoverError::Failed(panic.to_string()))?;
+        let (at, incarnation) =
+            numbers.await.map_err(|panic| RecoverError::Failed(panic.to_string()))?;
         tracing::warn!(
             group = ?before.group, last_index = before.last_index, last_term = before.last_term,
             "started recovery: this voter continues alone, as a new cluster"
         );
-        member.recover(at, MemberId::new(self.node, life)).await?;
+        member.recover(at, MemberId::new(self.node, incarnation)).await?;
         let leads = async {
             while member.read_index().await.is_err() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(LEAD_WITHIN, leads).await.map_err(|_elapsed| {
+        tokio::time::timeout(ELECTION_TIMEOUT, leads).await.map_err(|_elapsed| {
             RecoverError::Failed("the voter did not become leader in time".to_owned())
         })
     }

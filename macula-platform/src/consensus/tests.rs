@@ -1,12 +1,12 @@
 //! Nodes' parts, in trees.
 
-mod anew;
 mod audited;
 mod changes;
 pub(crate) mod counted;
 mod departure;
 mod failures;
 mod formation;
+mod recovery;
 mod restore;
 
 use std::collections::BTreeSet;

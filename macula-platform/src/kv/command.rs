@@ -10,16 +10,20 @@ pub type Revision = u64;
 pub type LeaseId = u64;
 
 /// Session of clients that need none, because their commands are idempotent.
-pub const NOBODY: u128 = 0;
+pub const NO_SESSION: u128 = 0;
 
-/// A command of a client that counts its commands.
+/// Name of [`NO_SESSION`] in release 546fc10.
+#[doc(hidden)]
+pub const NOBODY: u128 = NO_SESSION;
+
+/// Command of a client, with its serial number in a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KvSessionRequest {
-    /// Client's session: a random number that a [`Command::Open`] has registered. Or [`NOBODY`],
+    /// Client's session: a random number that a [`Command::Open`] has registered. Or [`NO_SESSION`],
     /// whose commands are applied as often as they are proposed.
     pub session: u128,
     /// Index at which the session was opened, from [`KvCommandResult::Opened`]; 0 in a [`Command::Open`] and
-    /// for [`NOBODY`]. A late copy of the opening can open a session again after its eviction. That
+    /// for [`NO_SESSION`]. A late copy of the opening can open a session again after its eviction. That
     /// session has another index, so that no command of the first one is applied twice.
     pub opened: u64,
     /// Serial number of the command in its session, from 1. The command is applied once, however

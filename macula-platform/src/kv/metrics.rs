@@ -18,12 +18,12 @@ macula_core::metrics! {
     /// Revision of the last change.
     pub(super) Gauge REVISION = "macula_kv_revision";
     /// Known nodes that vote in another cluster of this realm; should be 0.
-    pub(super) Gauge STRANGERS = "macula_kv_strangers";
+    pub(super) Gauge FOREIGN_VOTERS = "macula_kv_strangers";
 }
 
 /// Returns the label of a request.
-pub(super) const fn word(ask: &KvRequest) -> &'static str {
-    match ask {
+pub(super) const fn label(request: &KvRequest) -> &'static str {
+    match request {
         KvRequest::Apply(_) | KvRequest::Writes { .. } => "apply",
         KvRequest::Get { .. } | KvRequest::Reads { .. } => "get",
         KvRequest::Forward { .. } | KvRequest::Forwarded(_) => "forward",
@@ -38,30 +38,30 @@ pub(super) const fn word(ask: &KvRequest) -> &'static str {
 }
 
 /// Counts requests with their outcomes: `count` of them, unless the response is that of a batch.
-pub(super) fn answered(ask: &'static str, reply: &KvResponse, count: usize) {
-    let outcome = match reply {
-        KvResponse::Batch(replies) => {
+pub(super) fn count_responses(label: &'static str, response: &KvResponse, count: usize) {
+    let outcome = match response {
+        KvResponse::Batch(responses) => {
             let is_same = |one: &KvResponse, next: &KvResponse| {
                 !matches!((one, next), (KvResponse::Declined(_), _) | (_, KvResponse::Declined(_)))
             };
-            for same in replies.chunk_by(is_same) {
-                same.iter().take(1).for_each(|first| answered(ask, first, same.len()));
+            for same in responses.chunk_by(is_same) {
+                same.iter().take(1).for_each(|first| count_responses(label, first, same.len()));
             }
             return;
         }
         KvResponse::Declined(declined) => match declined {
             KvErrorResponse::NotLeader(_) => "not_leader",
             KvErrorResponse::Busy(_) => "busy",
-            KvErrorResponse::TooOften { .. } => "too_often",
+            KvErrorResponse::RateLimited { .. } => "too_often",
             KvErrorResponse::Refused(_) => "refused",
             KvErrorResponse::Changing => "changing",
             KvErrorResponse::NoChange(_) => "no_change",
             KvErrorResponse::Unknown { .. } => "unknown",
-            KvErrorResponse::Away(_) => "away",
+            KvErrorResponse::Unavailable(_) => "away",
             KvErrorResponse::OtherGroup(_) => "other_group",
             KvErrorResponse::Forbidden(_) => "forbidden",
         },
         _ => "answered",
     };
-    ::metrics::counter!(REQUESTS, "ask" => ask, "outcome" => outcome).increment(count as u64);
+    ::metrics::counter!(REQUESTS, "ask" => label, "outcome" => outcome).increment(count as u64);
 }

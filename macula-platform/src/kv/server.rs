@@ -44,24 +44,24 @@ use crate::raft::actor::{RaftNodeStatus, RaftSlot};
 use crate::raft::types::MemberId;
 use crate::raft::{ConsensusNode, timer};
 use audit::{ChangeReporter, ResignationReader};
-use leases::LeaseKeeper;
+use leases::LeaseManager;
 use rates::NodeRateLimiter;
-use reconfigure::{ClusterChanger, SNAPSHOT_WITHIN};
+use reconfigure::{ClusterChanger, SNAPSHOT_TIMEOUT};
 use shares::{CapacityInUse, SharedCapacity};
 use status::VoterIntent;
 
 /// Interval at which a waiting watch checks its member's contact to the cluster.
-const CONTACT_EVERY: Duration = Duration::from_secs(1);
+const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time after which a watch that wants progress gets a response, if other keys have changed.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time for which a watch waits.
 const WATCH_MAX: Duration = Duration::from_secs(60);
 
 /// Rate limit of new sessions of one node: an eighth of all sessions at once. So a node that opens
 /// sessions without end evicts no session that is in use.
-const OPENED: TokenRate = TokenRate { per_s: 1, burst: 1_250 };
+const SESSION_RATE: TokenRate = TokenRate { per_s: 1, burst: 1_250 };
 const _: () = assert!(SESSIONS_MAX == 8 * 1_250, "a node opens an eighth of all sessions");
 
 /// Key-value service of this node's member. Clones share their state. The service survives restarts
@@ -79,7 +79,7 @@ pub(super) struct Inner {
     in_flight_kib: SharedCapacity,
     rates: Mutex<NodeRateLimiter>,
     session_rates: Mutex<NodeRateLimiter>,
-    pub(super) leases: LeaseKeeper,
+    pub(super) leases: LeaseManager,
     changer: ClusterChanger,
     reporter: ChangeReporter,
     /// Known voters of other clusters.
@@ -112,7 +112,7 @@ impl StoreServer {
     ) -> Result<Self, InvalidStoreConfig> {
         config.check()?;
         Ok(Self(Arc::new(Inner {
-            leases: LeaseKeeper::new(group.counters().clone()),
+            leases: LeaseManager::new(group.counters().clone()),
             changer: ClusterChanger::new(Arc::clone(&call)),
             group,
             node,
@@ -121,7 +121,7 @@ impl StoreServer {
             watches: SharedCapacity::new("watches", config.watches_max),
             in_flight_kib: SharedCapacity::new("bytes in flight", config.in_flight_kib_max),
             rates: Mutex::new(NodeRateLimiter::new(config.asks_per_s_max)),
-            session_rates: Mutex::new(NodeRateLimiter::with_rate(OPENED)),
+            session_rates: Mutex::new(NodeRateLimiter::with_rate(SESSION_RATE)),
             reporter: ChangeReporter::default(),
             foreign_voters: Mutex::default(),
             mesh_members: OnceLock::new(),
@@ -151,7 +151,7 @@ impl StoreServer {
     }
 
     /// Returns whether the member is in a cluster and its data is current.
-    pub(super) fn is_in_touch(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         let member = self.0.group.member();
         member.is_some_and(|member| member.is_in_group() && member.is_healthy())
     }
@@ -184,91 +184,95 @@ impl StoreServer {
     }
 
     /// Answers a request of this node itself.
-    pub(super) async fn answer_own(&self, ask: KvRequest) -> KvResponse {
+    pub(super) async fn respond_local(&self, request: KvRequest) -> KvResponse {
         let (node, rights) = (self.0.node, self.0.call.own_rights());
         let caller =
             rights.map_or_else(|| Caller::unrestricted(node), |rights| Caller::new(node, rights));
-        self.answer(&caller, ask).await
+        self.respond(&caller, request).await
     }
 
     /// Answers a request of this node itself, or of another one.
-    pub(super) async fn answer(&self, caller: &Caller, ask: KvRequest) -> KvResponse {
-        let (word, waits) = (metrics::word(&ask), matches!(ask, KvRequest::Events { .. }));
-        let (began, change) = (timer::now(), self.0.reporter.change(&ask));
-        let count = batches::count(&ask).unwrap_or(1);
-        let reply = self.admitted(caller, ask).await.unwrap_or_else(KvResponse::Declined);
-        metrics::answered(word, &reply, count);
+    pub(super) async fn respond(&self, caller: &Caller, request: KvRequest) -> KvResponse {
+        let (label, waits) =
+            (metrics::label(&request), matches!(request, KvRequest::Events { .. }));
+        let (began, change) = (timer::now(), self.0.reporter.change(&request));
+        let count = batches::count(&request).unwrap_or(1);
+        let response =
+            self.admit_and_handle(caller, request).await.unwrap_or_else(KvResponse::Declined);
+        metrics::count_responses(label, &response, count);
         if let Some(change) = change {
-            self.0.reporter.report(caller.node(), change, &reply);
+            self.0.reporter.report(caller.node(), change, &response);
         }
         if !waits {
-            ::metrics::histogram!(metrics::REQUEST_DURATION, "ask" => word)
+            ::metrics::histogram!(metrics::REQUEST_DURATION, "ask" => label)
                 .record_many(timer::now() - began, count);
         }
-        reply
+        response
     }
 
     /// Answers a request that another one contains.
-    fn answer_boxed<'a>(
+    fn respond_boxed<'a>(
         &'a self,
         caller: &'a Caller,
-        ask: KvRequest,
+        request: KvRequest,
     ) -> BoxedFuture<'a, KvResponse> {
-        Box::pin(self.answer(caller, ask))
+        Box::pin(self.respond(caller, request))
     }
 
-    async fn admitted(
+    async fn admit_and_handle(
         &self,
         caller: &Caller,
-        mut ask: KvRequest,
+        mut request: KvRequest,
     ) -> Result<KvResponse, KvErrorResponse> {
-        let (from, count) = (caller.node(), batches::count(&ask)?);
+        let (from, count) = (caller.node(), batches::count(&request)?);
         if from != self.0.node {
             let mut rates = self.0.rates.lock();
             if rates.exceeds_burst(count) {
                 return Ok(KvResponse::Deferred);
             }
-            rates.ask(timer::now(), from, count).map_err(too_often)?;
+            rates.admit(timer::now(), from, count).map_err(rate_limited)?;
         }
-        permissions::check_keys(caller, &ask)?;
+        permissions::check_keys(caller, &request)?;
         let member = match &*self.0.group.status() {
             RaftNodeStatus::Here(member) => Arc::clone(member),
             RaftNodeStatus::Away => {
-                let why =
+                let reason =
                     if self.0.group.is_retired() { RETIRED } else { "the member is not running" };
-                return Err(KvErrorResponse::Away(why.to_owned()));
+                return Err(KvErrorResponse::Unavailable(reason.to_owned()));
             }
-            RaftNodeStatus::Damaged(error) => return Err(KvErrorResponse::Away(error.to_string())),
+            RaftNodeStatus::Damaged(error) => {
+                return Err(KvErrorResponse::Unavailable(error.to_string()));
+            }
         };
-        if let (Some(Some(asked)), Some(own)) = (ask.group(), member.group())
-            && *asked != own
+        if let (Some(Some(requested)), Some(own)) = (request.group(), member.group())
+            && *requested != own
         {
             return Err(KvErrorResponse::OtherGroup(own));
         }
-        if ask.is_of_cluster()
-            && let Some(why) = self.awaited_voters(&member)
+        if request.is_data_request()
+            && let Some(reason) = self.awaited_voters(&member)
         {
-            return Err(KvErrorResponse::Away(why));
+            return Err(KvErrorResponse::Unavailable(reason));
         }
-        if let KvRequest::Events { prefix, after, max, wait_ms, wants_progress, .. } = ask {
-            let place = self.0.watches.take(from, 1)?;
+        if let KvRequest::Events { prefix, after, max, wait_ms, wants_progress, .. } = request {
+            let capacity = self.0.watches.take(from, 1)?;
             let idle = Duration::from_millis(wait_ms).min(WATCH_MAX);
-            let busy = if wants_progress { idle.min(PROGRESS_EVERY) } else { idle };
+            let busy = if wants_progress { idle.min(PROGRESS_INTERVAL) } else { idle };
             let wait = EventWait { idle, busy };
-            let found = events(&member, &prefix, (after, max), wait, &place).await;
+            let found = events(&member, &prefix, after, max, wait, &capacity).await;
             return found.map(KvResponse::Events);
         }
-        let _place = self.0.requests.take(from, count)?;
-        self.handle(&member, caller, ask).await
+        let _capacity = self.0.requests.take(from, count)?;
+        self.handle(&member, caller, request).await
     }
 
     async fn handle(
         &self,
         member: &KvMember,
         caller: &Caller,
-        ask: KvRequest,
+        request: KvRequest,
     ) -> Result<KvResponse, KvErrorResponse> {
-        match ask {
+        match request {
             KvRequest::Apply(apply) => self.apply(member, caller, apply).await,
             KvRequest::Get { key, level, .. } => {
                 read(member, level, |state| KvResponse::Got {
@@ -279,8 +283,8 @@ impl StoreServer {
             }
             KvRequest::Range { from, to, max, level, .. } => {
                 let max = usize::try_from(max).unwrap_or(PAGE_MAX);
-                let look = |state: &State| KvResponse::Page(state.range(&from, to.as_ref(), max));
-                read(member, level, look).await
+                let query = |state: &State| KvResponse::Page(state.range(&from, to.as_ref(), max));
+                read(member, level, query).await
             }
             KvRequest::Leases { query, .. } => {
                 let all = read(member, query.level, |state| state.lease_map().clone()).await?;
@@ -297,9 +301,11 @@ impl StoreServer {
             KvRequest::Reads { keys, level, .. } => {
                 batches::read_all(member, caller, &keys, level).await.map(batches::response)
             }
-            KvRequest::Forward { to, ask } => Box::pin(self.forward(member, caller, to, ask)).await,
+            KvRequest::Forward { to, request } => {
+                Box::pin(self.forward(member, caller, to, request)).await
+            }
             KvRequest::Forwarded(forwarded) => {
-                self.answer_forwarded(member, caller, forwarded).await
+                self.respond_forwarded(member, caller, forwarded).await
             }
             KvRequest::Status => Ok(KvResponse::Status(Box::new(self.status_of(member)))),
             KvRequest::Report => Ok(KvResponse::Report(Box::new(self.report(member)))),
@@ -310,11 +316,11 @@ impl StoreServer {
             KvRequest::Snapshot => {
                 permissions::check_change(member, caller, None)?;
                 // After an error, the client must not retry: that would take as long.
-                let made = Box::pin(member.snapshot(SNAPSHOT_WITHIN)).await;
+                let made = Box::pin(member.snapshot(SNAPSHOT_TIMEOUT)).await;
                 made.map_err(|error| KvErrorResponse::NoChange(error.to_string()))?;
                 Ok(KvResponse::Changed)
             }
-            // Answered before.
+            // The caller handles watches.
             KvRequest::Events { .. } => {
                 Err(KvErrorResponse::NoChange("unexpected request for events".to_owned()))
             }
@@ -327,24 +333,24 @@ impl StoreServer {
     }
 }
 
-fn too_often(again: Duration) -> KvErrorResponse {
-    let again_in_ms = u64::try_from(again.as_millis()).unwrap_or(u64::MAX).max(1);
-    KvErrorResponse::TooOften { again_in_ms }
+fn rate_limited(retry_after: Duration) -> KvErrorResponse {
+    let retry_after_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX).max(1);
+    KvErrorResponse::RateLimited { retry_after_ms }
 }
 
 /// Reads the state with the requested consistency.
 pub(super) async fn read<T>(
     member: &KvMember,
     level: Consistency,
-    look: impl Fn(&State) -> T,
+    query: impl Fn(&State) -> T,
 ) -> Result<T, KvErrorResponse> {
-    let look = || look(&member.state());
+    let query = || query(&member.state());
     match level {
-        Consistency::Stale if member.is_in_group() => return Ok(look()),
+        Consistency::Stale if member.is_in_group() => return Ok(query()),
         Consistency::Stale => return Err(KvErrorResponse::NotLeader(None)),
         Consistency::Lease => {
             if let Some(until) = member.lease_until() {
-                let seen = look();
+                let seen = query();
                 // If the process was suspended meanwhile, the data may be stale.
                 if member.now() < until {
                     return Ok(seen);
@@ -354,7 +360,7 @@ pub(super) async fn read<T>(
         Consistency::Linearizable => {}
     }
     member.read_index().await?;
-    Ok(look())
+    Ok(query())
 }
 
 /// Time for which a watch waits for an event.
@@ -366,13 +372,14 @@ struct EventWait {
 }
 
 /// Returns at most `max` events after a revision, and waits for them. Only a member with contact to the
-/// cluster reports that there are none. The wait ends early if another node needs the place.
+/// cluster reports that there are none. The wait ends early if another node needs the capacity.
 async fn events(
     member: &KvMember,
     prefix: &[u8],
-    (after, max): (u64, u64),
+    after: u64,
+    max: u64,
     wait: EventWait,
-    place: &CapacityInUse<'_>,
+    capacity: &CapacityInUse<'_>,
 ) -> Result<Events, KvErrorResponse> {
     let max = usize::try_from(max).unwrap_or(PAGE_MAX).clamp(1, PAGE_MAX);
     let began = timer::now();
@@ -396,19 +403,19 @@ async fn events(
         }
         let now = timer::now();
         let until = began + if upto > after { wait.busy } else { wait.idle };
-        if now >= until || place.must_yield() {
+        if now >= until || capacity.must_yield() {
             return Ok(Events { events: Vec::new(), upto, has_more: false });
         }
-        let look = until.min(now + CONTACT_EVERY).saturating_duration_since(now);
-        if let Ok(Err(_gone)) = tokio::time::timeout(look, applied.changed()).await {
-            return Err(KvErrorResponse::Away("the member has stopped".to_owned()));
+        let pause = until.min(now + CONTACT_CHECK_INTERVAL).saturating_duration_since(now);
+        if let Ok(Err(_gone)) = tokio::time::timeout(pause, applied.changed()).await {
+            return Err(KvErrorResponse::Unavailable("the member has stopped".to_owned()));
         }
     }
 }
 
 /// Returns the approximate size of a response, in bytes.
-fn len_of(reply: &KvResponse) -> usize {
-    match reply {
+fn len_of(response: &KvResponse) -> usize {
+    match response {
         KvResponse::Applied(bytes) => bytes.len(),
         KvResponse::Got { item, .. } => item.as_ref().map_or(0, |item| item.value.len()),
         KvResponse::Page(page) => {
@@ -429,46 +436,46 @@ fn len_of(reply: &KvResponse) -> usize {
 }
 
 impl RequestHandler for StoreServer {
-    fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        unrestricted(self.clone(), from, request)
+    fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        unrestricted(self.clone(), from, encoded)
     }
 
     fn serve_caller(
         &self,
         caller: Caller,
-        request: Bytes,
+        encoded: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let service = self.clone();
         Box::pin(async move {
-            let ask: KvRequest = wire::read(&request).map_err(RequestRefusal::Failed)?;
-            drop(request);
-            if ask.is_of_operators() {
+            let request: KvRequest = wire::read(&encoded).map_err(RequestRefusal::Failed)?;
+            drop(encoded);
+            if request.is_admin() {
                 // The access rules of this service do not cover membership changes.
-                let why = "membership changes have a service of their own".to_owned();
-                return encoded(&KvResponse::Declined(KvErrorResponse::NoChange(why)));
+                let reason = "membership changes have a service of their own".to_owned();
+                return encode_response(&KvResponse::Declined(KvErrorResponse::NoChange(reason)));
             }
-            let reply = service.answer(&caller, ask).await;
-            let declined = match service.reserve(caller.node(), len_of(&reply)) {
-                Ok(_place) => return encoded(&reply),
+            let response = service.respond(&caller, request).await;
+            let declined = match service.reserve(caller.node(), len_of(&response)) {
+                Ok(_capacity) => return encode_response(&response),
                 // The command is applied, and a retry returns its result.
-                Err(_full) if matches!(reply, KvResponse::Applied(_) | KvResponse::Batch(_)) => {
-                    let why = "no capacity for the response".to_owned();
-                    KvErrorResponse::Unknown { why, leader: None }
+                Err(_full) if matches!(response, KvResponse::Applied(_) | KvResponse::Batch(_)) => {
+                    let reason = "no capacity for the response".to_owned();
+                    KvErrorResponse::Unknown { reason, leader: None }
                 }
                 Err(full) => full,
             };
-            encoded(&KvResponse::Declined(declined))
+            encode_response(&KvResponse::Declined(declined))
         })
     }
 }
 
 /// Encodes a response. A denial by access rules is an error of the request, which all releases know.
-fn encoded(reply: &KvResponse) -> Result<Bytes, RequestRefusal> {
-    match reply {
-        KvResponse::Declined(KvErrorResponse::Forbidden(why)) => {
-            Err(RequestRefusal::Forbidden(why.clone()))
+fn encode_response(response: &KvResponse) -> Result<Bytes, RequestRefusal> {
+    match response {
+        KvResponse::Declined(KvErrorResponse::Forbidden(reason)) => {
+            Err(RequestRefusal::Forbidden(reason.clone()))
         }
-        reply => wire::write(reply).map_err(RequestRefusal::Failed),
+        response => wire::write(response).map_err(RequestRefusal::Failed),
     }
 }
 
@@ -476,10 +483,10 @@ fn encoded(reply: &KvResponse) -> Result<Bytes, RequestRefusal> {
 fn unrestricted(
     service: impl RequestHandler + 'static,
     from: NodeId,
-    request: Bytes,
+    encoded: Bytes,
 ) -> BoxedFuture<'static, Result<Bytes, String>> {
     Box::pin(async move {
-        let served = service.serve_caller(Caller::unrestricted(from), request).await;
+        let served = service.serve_caller(Caller::unrestricted(from), encoded).await;
         served.map_err(|refusal| refusal.to_string())
     })
 }
@@ -498,23 +505,23 @@ impl StoreServer {
 }
 
 impl RequestHandler for ClusterAdminServer {
-    fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        unrestricted(self.clone(), from, request)
+    fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        unrestricted(self.clone(), from, encoded)
     }
 
     fn serve_caller(
         &self,
         caller: Caller,
-        request: Bytes,
+        encoded: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let Self(service) = self.clone();
         Box::pin(async move {
-            let ask: KvRequest = wire::read(&request).map_err(RequestRefusal::Failed)?;
-            if !ask.is_of_operators() {
-                let why = "this service accepts only membership changes".to_owned();
-                return Err(RequestRefusal::Failed(why));
+            let request: KvRequest = wire::read(&encoded).map_err(RequestRefusal::Failed)?;
+            if !request.is_admin() {
+                let reason = "this service accepts only membership changes".to_owned();
+                return Err(RequestRefusal::Failed(reason));
             }
-            encoded(&service.answer(&caller, ask).await)
+            encode_response(&service.respond(&caller, request).await)
         })
     }
 }

@@ -58,7 +58,7 @@ pub struct Lease {
     pub keys: OrdSet<Bytes>,
     /// Remaining time, if a leader has made a checkpoint.
     #[serde(default)]
-    left: Option<Noted>,
+    left: Option<StoredCheckpoint>,
     /// Node that was granted the lease, if a leader of a later release than 546fc10 has recorded it.
     /// No command depends on it: voters of that release do not know the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -89,7 +89,7 @@ pub(super) enum LeaseOwner {
 
 /// Checkpoint of a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Noted {
+struct StoredCheckpoint {
     left_ms: u64,
     /// Number of leaders so far, and number of the leader's checkpoint.
     leaders: u64,
@@ -291,8 +291,9 @@ impl State {
     /// ones are invalid: a leader in between may have renewed the lease.
     pub(super) fn left(&self) -> Vec<(LeaseId, u64)> {
         let leases = self.leases.iter().filter_map(|(id, lease)| {
-            let noted = lease.left.filter(|noted| noted.leaders + 1 == self.leaders)?;
-            Some((*id, noted.left_ms))
+            let checkpoint =
+                lease.left.filter(|checkpoint| checkpoint.leaders + 1 == self.leaders)?;
+            Some((*id, checkpoint.left_ms))
         });
         leases.collect()
     }

@@ -21,14 +21,14 @@ pub(super) fn event_len(event: &Event) -> usize {
     event.key.len() + event.item.as_ref().map_or(0, |item| item.value.len())
 }
 
-pub(super) fn within(what: &str, len: usize, max: usize) -> Result<(), KvRejection> {
+pub(super) fn check_len(what: &str, len: usize, max: usize) -> Result<(), KvRejection> {
     if len <= max {
         return Ok(());
     }
     Err(KvRejection::TooLong { what: what.to_owned(), len: size(len), max: size(max) })
 }
 
-pub(super) fn few(what: &str, len: usize, max: usize) -> Result<(), KvRejection> {
+pub(super) fn check_count(what: &str, len: usize, max: usize) -> Result<(), KvRejection> {
     if len <= max {
         return Ok(());
     }
@@ -37,7 +37,7 @@ pub(super) fn few(what: &str, len: usize, max: usize) -> Result<(), KvRejection>
 
 /// Checks a key prefix or a bound of a range. Both may be empty.
 pub(super) fn prefix(prefix: &Bytes) -> Result<(), KvRejection> {
-    within("key", prefix.len(), KEY_LEN_MAX)
+    check_len("key", prefix.len(), KEY_LEN_MAX)
 }
 
 pub(super) fn key(key: &Bytes) -> Result<(), KvRejection> {
@@ -48,13 +48,15 @@ pub(super) fn key(key: &Bytes) -> Result<(), KvRejection> {
 }
 
 /// Checks that a lease-bound key is put only with the lease that it has now, and is not deleted.
-pub(super) fn claim(op: &TxnOp, hangs_on: Option<LeaseId>) -> Result<(), KvRejection> {
-    let may = match op {
+pub(super) fn claim(op: &TxnOp, current_lease: Option<LeaseId>) -> Result<(), KvRejection> {
+    let is_allowed = match op {
         TxnOp::Get(_) => true,
-        TxnOp::Put { lease, .. } => lease.is_some() && hangs_on.is_none_or(|on| *lease == Some(on)),
+        TxnOp::Put { lease, .. } => {
+            lease.is_some() && current_lease.is_none_or(|on| *lease == Some(on))
+        }
         TxnOp::Delete(_) => false,
     };
-    if may || !op.key().starts_with(CLAIMS.as_bytes()) {
+    if is_allowed || !op.key().starts_with(CLAIMS.as_bytes()) {
         return Ok(());
     }
     Err(KvRejection::Claim { key: String::from_utf8_lossy(op.key()).into_owned() })
@@ -70,14 +72,14 @@ pub(super) fn ttl(ttl_ms: u64) -> Result<(), KvRejection> {
 
 pub(super) fn txn(txn: &Txn) -> Result<(), KvRejection> {
     let Txn { conditions, then, otherwise } = txn;
-    few("conditions", conditions.len(), OPS_MAX)?;
-    few("operations", then.len() + otherwise.len(), OPS_MAX)?;
+    check_count("conditions", conditions.len(), OPS_MAX)?;
+    check_count("operations", then.len() + otherwise.len(), OPS_MAX)?;
     let mut len = 0;
     for condition in conditions {
         key(&condition.key)?;
         len += condition.key.len();
         if let Compare::Is(value) = &condition.holds {
-            within("value", value.len(), VALUE_LEN_MAX)?;
+            check_len("value", value.len(), VALUE_LEN_MAX)?;
             len += value.len();
         }
     }
@@ -86,11 +88,11 @@ pub(super) fn txn(txn: &Txn) -> Result<(), KvRejection> {
         claim(op, None)?;
         len += op.key().len();
         if let TxnOp::Put { value, .. } = op {
-            within("value", value.len(), VALUE_LEN_MAX)?;
+            check_len("value", value.len(), VALUE_LEN_MAX)?;
             len += value.len();
         }
     }
-    within("transaction", len, TXN_LEN_MAX)
+    check_len("transaction", len, TXN_LEN_MAX)
 }
 
 pub(super) fn command(command: &Command) -> Result<(), KvRejection> {

@@ -66,7 +66,7 @@ pub(super) enum NoVoter {
 /// # Errors
 ///
 /// [`NoVoter`], if several clusters are possible, or if all voters are in another one.
-pub(super) fn of_one_cluster(
+pub(super) fn select_cluster(
     voters: &[AnnouncedProvider],
     used: Option<MemberId>,
 ) -> Result<(Vec<NodeId>, Option<MemberId>), NoVoter> {
@@ -90,49 +90,51 @@ pub(super) fn of_one_cluster(
 pub(super) async fn status_of(
     call: &dyn RequestClient,
     node: NodeId,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<ClusterMemberStatus> {
-    match wire::exchange(call, node, &KvRequest::Status, within, Duration::MAX).await {
+    match wire::exchange(call, node, &KvRequest::Status, timeout, Duration::MAX).await {
         Ok(KvResponse::Status(status)) => Some(*status),
         _ => None,
     }
 }
 
 /// Returns the most advanced status, which has the newest list of voters.
-pub(super) fn furthest(answered: &[ClusterMemberStatus]) -> Option<&ClusterMemberStatus> {
-    answered.iter().max_by_key(|status| (status.term, status.applied))
+pub(super) fn most_advanced(statuses: &[ClusterMemberStatus]) -> Option<&ClusterMemberStatus> {
+    statuses.iter().max_by_key(|status| (status.term, status.applied))
 }
 
 /// Returns a message if `there` of `all` voters are no majority.
-pub(super) fn no_majority(there: usize, all: usize) -> Option<String> {
+pub(super) fn no_majority(responding: usize, all: usize) -> Option<String> {
     let needed = all / 2 + 1;
-    (there < needed).then(|| {
-        format!("there is no majority: {there} of {all} voters respond, and {needed} are needed")
+    (responding < needed).then(|| {
+        format!(
+            "there is no majority: {responding} of {all} voters respond, and {needed} are needed"
+        )
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NoVoter, announcement, of_one_cluster};
+    use super::{NoVoter, announcement, select_cluster};
     use crate::raft::tests::harness::node;
     use crate::raft::types::MemberId;
     use macula_core::network::AnnouncedProvider;
 
     #[test]
     fn voter_selection_uses_one_cluster_and_reports_ambiguity() {
-        let cluster = |life| Some(MemberId::new(node(1), life));
+        let cluster = |incarnation| Some(MemberId::new(node(1), incarnation));
         let voter =
             |number, group| AnnouncedProvider { node: node(number), metadata: announcement(group) };
         let (own, other, silent) = (voter(1, cluster(1)), voter(2, cluster(2)), voter(3, None));
-        assert_eq!(of_one_cluster(&[], None), Ok((Vec::new(), None)));
-        assert_eq!(of_one_cluster(std::slice::from_ref(&silent), None), Ok((vec![node(3)], None)));
+        assert_eq!(select_cluster(&[], None), Ok((Vec::new(), None)));
+        assert_eq!(select_cluster(std::slice::from_ref(&silent), None), Ok((vec![node(3)], None)));
         let both = [own.clone(), silent.clone()];
-        assert_eq!(of_one_cluster(&both, None), Ok((vec![node(1), node(3)], cluster(1))));
+        assert_eq!(select_cluster(&both, None), Ok((vec![node(1), node(3)], cluster(1))));
         let all = [own, other.clone(), silent];
-        assert!(of_one_cluster(&all, None).unwrap_err().to_string().contains("2 clusters"));
-        assert_eq!(of_one_cluster(&all, cluster(2)), Ok((vec![node(2), node(3)], cluster(2))));
+        assert!(select_cluster(&all, None).unwrap_err().to_string().contains("2 clusters"));
+        assert_eq!(select_cluster(&all, cluster(2)), Ok((vec![node(2), node(3)], cluster(2))));
         let [used, found] = [cluster(1), cluster(2)].map(Option::unwrap);
-        assert_eq!(of_one_cluster(&[other], cluster(1)), Err(NoVoter::Others { used, found }));
-        assert_eq!(of_one_cluster(&[], cluster(1)), Ok((Vec::new(), cluster(1))));
+        assert_eq!(select_cluster(&[other], cluster(1)), Err(NoVoter::Others { used, found }));
+        assert_eq!(select_cluster(&[], cluster(1)), Ok((Vec::new(), cluster(1))));
     }
 }

@@ -33,18 +33,18 @@ pub(super) fn fits_batch(command: &Command, len: usize) -> bool {
     len <= BATCH_COMMAND_LEN_MAX && !keys.any(|key| key.starts_with(RESERVED))
 }
 
-/// Sends a request to a voter. The timeout is `within`, the time for the length of the request, and two round trips,
-/// but at most `left`.
+/// Sends a request to a voter. The transfer time and two round trips are added to the timeout, which is at most
+/// `left` in total.
 pub(super) async fn exchange(
     call: &dyn RequestClient,
     voter: NodeId,
-    ask: &KvRequest,
-    within: Duration,
+    request: &KvRequest,
+    timeout: Duration,
     left: Duration,
 ) -> Result<KvResponse, RequestClientError> {
-    let request = write(ask).map_err(RequestClientError::Refused)?;
-    let within = within.saturating_add(transfer_time(request.len()) + round_trips(call, voter));
-    read(&call.call(voter, request, within.min(left)).await?).map_err(RequestClientError::NoAnswer)
+    let encoded = write(request).map_err(RequestClientError::Refused)?;
+    let timeout = timeout.saturating_add(transfer_time(encoded.len()) + round_trips(call, voter));
+    read(&call.call(voter, encoded, timeout.min(left)).await?).map_err(RequestClientError::NoAnswer)
 }
 
 /// Consistency of a read.
@@ -106,7 +106,7 @@ pub(super) enum KvRequest {
     Status,
     /// Return the status of this member, with its fitness for a change of the cluster.
     Report,
-    /// Change who the members are, or who leads.
+    /// Change the members or the leader.
     Change(ClusterChange),
     /// Make a snapshot at this member, whether or not it leads.
     Snapshot,
@@ -115,7 +115,11 @@ pub(super) enum KvRequest {
     /// Read keys. Needs the feature `kv-batches`.
     Reads { keys: Vec<Bytes>, level: Consistency, group: Option<MemberId> },
     /// Pass a request to this leader. Needs the feature `kv-forwarding`.
-    Forward { to: RawNodeId, ask: Box<Self> },
+    Forward {
+        to: RawNodeId,
+        #[serde(rename = "ask")]
+        request: Box<Self>,
+    },
     /// Answer the request of another node. Needs the feature `kv-forwarding`.
     Forwarded(Forwarded),
 }
@@ -126,7 +130,8 @@ pub(super) struct Forwarded {
     pub(super) origin: RawNodeId,
     /// True if the node may renew and end the leases of other nodes.
     pub(super) may_change_leases: bool,
-    pub(super) ask: Box<KvRequest>,
+    #[serde(rename = "ask")]
+    pub(super) request: Box<KvRequest>,
 }
 
 /// Selection of a page of leases.
@@ -152,7 +157,7 @@ pub(super) struct ListedLease {
     pub(super) keys: Vec<Bytes>,
 }
 
-/// A command of a client, as an earlier release reads it too, and the cluster that it is for.
+/// Command of a client, with its cluster. Earlier releases decode it as a [`KvSessionRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Apply {
     session: u128,
@@ -168,8 +173,8 @@ pub(super) struct Apply {
 }
 
 impl Apply {
-    pub(super) fn new(once: KvSessionRequest, is_for_key: bool) -> Self {
-        Self { is_for_key, ..once.into() }
+    pub(super) fn new(request: KvSessionRequest, is_for_key: bool) -> Self {
+        Self { is_for_key, ..request.into() }
     }
 
     pub(super) const fn command(&self) -> &Command {
@@ -184,8 +189,8 @@ impl Apply {
 }
 
 impl From<KvSessionRequest> for Apply {
-    fn from(once: KvSessionRequest) -> Self {
-        let KvSessionRequest { session, opened, serial, done_below, command } = once;
+    fn from(request: KvSessionRequest) -> Self {
+        let KvSessionRequest { session, opened, serial, done_below, command } = request;
         Self { session, opened, serial, done_below, command, is_for_key: false, group: None }
     }
 }
@@ -220,7 +225,7 @@ impl KvRequest {
     }
 
     /// Returns whether the request concerns a cluster's data.
-    pub(super) const fn is_of_cluster(&self) -> bool {
+    pub(super) const fn is_data_request(&self) -> bool {
         !matches!(self, Self::Status | Self::Report | Self::Change(_) | Self::Snapshot)
     }
 
@@ -238,7 +243,7 @@ impl KvRequest {
     }
 
     /// Returns whether the request is for cluster administration, which has its own service name.
-    pub(super) const fn is_of_operators(&self) -> bool {
+    pub(super) const fn is_admin(&self) -> bool {
         matches!(self, Self::Change(_) | Self::Snapshot)
     }
 }
@@ -276,7 +281,7 @@ pub(super) enum KvResponse {
     },
     Kept {
         ttl_ms: u64,
-        /// The cluster in which it is.
+        /// Cluster that has the lease.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         group: Option<MemberId>,
     },
@@ -389,7 +394,11 @@ pub(super) enum KvErrorResponse {
     /// The voter is overloaded, and has done nothing.
     Busy(String),
     /// The node exceeds its rate limit, and nothing was done.
-    TooOften { again_in_ms: u64 },
+    #[serde(rename = "too_often")]
+    RateLimited {
+        #[serde(rename = "again_in_ms")]
+        retry_after_ms: u64,
+    },
     /// The command was rejected, and nothing was done.
     Refused(KvRejection),
     /// Another membership change is in progress.
@@ -397,9 +406,14 @@ pub(super) enum KvErrorResponse {
     /// The change cannot be made, or not completely.
     NoChange(String),
     /// The command may have been applied. The current leader may know.
-    Unknown { why: String, leader: Option<RawNodeId> },
+    Unknown {
+        #[serde(rename = "why")]
+        reason: String,
+        leader: Option<RawNodeId>,
+    },
     /// The member does not run, and nothing was done.
-    Away(String),
+    #[serde(rename = "away")]
+    Unavailable(String),
     /// The request names another cluster than this voter's, and nothing was done. A request that
     /// names none is never rejected for that.
     OtherGroup(MemberId),
@@ -418,8 +432,8 @@ impl From<ProposeError> for KvErrorResponse {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NotLeader { leader } => Self::NotLeader(leader.map(Into::into)),
-            ProposeError::Membership(why) => Self::NoChange(why),
-            ProposeError::Failed(why) => Self::Away(why),
+            ProposeError::Membership(reason) => Self::NoChange(reason),
+            ProposeError::Failed(reason) => Self::Unavailable(reason),
         }
     }
 }

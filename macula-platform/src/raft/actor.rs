@@ -19,21 +19,21 @@ use tokio::task::JoinSet;
 use super::bootstrap::RaftCounters;
 use super::error::{ConsensusStartError, ProposeError};
 use super::machine::ReplicatedState;
-use super::media::{StoreError, set_aside};
+use super::media::{StoreError, archive};
 use super::member::{ConsensusNode, ConsensusNodeParts};
 use super::types::MemberId;
 use super::{log, snapshots};
 
 /// Time that a member has to close its files. All acknowledged data is on disk before, and a
 /// hanging disk must not delay the end of the process.
-const STOP_WITHIN: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay before a failed member is started again. Disk errors usually last for a while.
 pub(crate) const BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(100), Duration::from_secs(10));
 
 /// Interval at which the last applied index is recorded.
-const REACHED_EVERY: Duration = Duration::from_secs(60);
+const RECORD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Slot with the current Raft member of this node. Clones share it.
 #[derive(Debug, Clone)]
@@ -57,7 +57,7 @@ pub enum DiscardReason {
     /// The cluster has no data, and another one is formed instead.
     Superseded {
         /// Incarnation of the new log.
-        life: u64,
+        incarnation: u64,
     },
     /// No cluster needs the member, and its node is configured as a client. No other member starts.
     Retired,
@@ -151,12 +151,12 @@ impl<R> RaftSlot<R> {
 
 impl<R: ReplicatedState> RequestHandler for RaftSlot<R> {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        let why = match &*self.status() {
+        let reason = match &*self.status() {
             RaftNodeStatus::Here(member) => return member.serve().serve(from, encoded),
             RaftNodeStatus::Away => "the member is restarting".to_owned(),
             RaftNodeStatus::Damaged(error) => error.to_string(),
         };
-        Box::pin(async move { Err(why) })
+        Box::pin(async move { Err(reason) })
     }
 }
 
@@ -169,12 +169,12 @@ impl<R: ReplicatedState> RequestHandler for RaftSlot<R> {
 pub fn worker<R: ReplicatedState>(
     parts: ConsensusNodeParts,
     founds: bool,
-    issued: RaftCounters,
+    counters: RaftCounters,
 ) -> Result<(Worker<RaftRunner<R>>, RaftSlot<R>), InvalidId> {
-    let slot = RaftSlot::new(issued);
+    let slot = RaftSlot::new(counters);
     let runner = slot.clone();
     let make = move || (RaftRunner { slot: runner.clone(), founds }, parts.clone());
-    let worker = Worker::new("raft", make)?.shutdown(Shutdown::Timeout(STOP_WITHIN));
+    let worker = Worker::new("raft", make)?.shutdown(Shutdown::Timeout(STOP_TIMEOUT));
     Ok((worker.backoff(BACKOFF), slot))
 }
 
@@ -190,8 +190,7 @@ pub struct RaftRunner<R> {
 pub enum RaftMsg {
     /// Failure of the member.
     Failed(String),
-    /// Request to replace damaged files whose content the others have: start again, as a member
-    /// that is new to them.
+    /// Request to restart as a new member, because the files are damaged and the other voters have their content.
     Rebuild(Rebuild),
     /// Request to set the files of a sound member aside.
     Discard(DiscardReason),
@@ -218,7 +217,7 @@ async fn record_applied(applied: watch::Receiver<u64>, counters: RaftCounters) {
         let (index, counters) = (*applied.borrow(), counters.clone());
         // If the index cannot be recorded now, a later attempt records it.
         drop(tokio::task::spawn_blocking(move || counters.reached(index)).await);
-        tokio::time::sleep(REACHED_EVERY).await;
+        tokio::time::sleep(RECORD_INTERVAL).await;
     }
 }
 
@@ -229,19 +228,19 @@ impl<R: ReplicatedState> RaftRunner<R> {
         parts: &mut ConsensusNodeParts,
         reason: DiscardReason,
     ) -> std::io::Result<()> {
-        let (word, life) = match reason {
-            DiscardReason::Damaged(Rebuild { life, .. }) => {
+        let (suffix, incarnation) = match reason {
+            DiscardReason::Damaged(Rebuild { life: incarnation, .. }) => {
                 self.slot.counters().rebuilds(true);
-                ("damaged", life)
+                ("damaged", incarnation)
             }
-            DiscardReason::Superseded { life } => ("unused", life),
+            DiscardReason::Superseded { incarnation } => ("unused", incarnation),
             DiscardReason::Retired => ("retired", parts.new_life),
         };
-        // A log without its snapshots is damaged still, if not all of this is done.
+        // The snapshots go first. After an interruption, the log without them still counts as damaged.
         let logs = log::names(&*parts.medium)?;
         let names = std::iter::once(snapshots::FILE).chain(logs.iter().map(String::as_str));
-        parts.new_life = life;
-        set_aside(&*parts.medium, names, &format!("{word}-{life:x}"))
+        parts.new_life = incarnation;
+        archive(&*parts.medium, names, &format!("{suffix}-{incarnation:x}"))
     }
 
     /// Returns the member to its cluster after a rebuild. Otherwise founds a cluster, if the member has none and
@@ -287,7 +286,7 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
         // Files are restored only between two processes.
         let is_first = !self.slot.0.has_started.load(Ordering::Relaxed);
         let counters = is_first.then(|| self.slot.counters().clone());
-        let member = match ConsensusNode::<R>::start_after(parts, counters).await {
+        let member = match ConsensusNode::<R>::start_with_counters(parts, counters).await {
             Ok(member) => Arc::new(member),
             Err(ConsensusStartError::Store(error)) if error.is_damage() => {
                 tracing::error!(%error, "the voter of this node has damaged files, and does not run. No file was changed. If the other voters have a quorum, run `macula raft rebuild` on this node");
@@ -295,8 +294,8 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
                 return Ok(RaftRunnerState { _tasks: tasks });
             }
             Err(ConsensusStartError::Store(error @ StoreError::Io { .. })) => {
-                let why = format!("{error}: a voter needs a writable folder (consensus.folder)");
-                return Err(why.into());
+                let reason = format!("{error}: a voter needs a writable folder (consensus.folder)");
+                return Err(reason.into());
             }
             Err(error) => return Err(error.into()),
         };
@@ -305,9 +304,9 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
         self.slot.0.has_started.store(true, Ordering::Relaxed);
         let failing = Arc::clone(&member);
         tasks.spawn(async move {
-            let why = failing.failed().await;
+            let reason = failing.failed().await;
             // The actor may have ended.
-            drop(myself.cast(RaftMsg::Failed(why)));
+            drop(myself.cast(RaftMsg::Failed(reason)));
         });
         tasks.spawn(record_applied(member.applied(), self.slot.counters().clone()));
         self.slot.0.status.store(Arc::new(RaftNodeStatus::Here(member)));
@@ -321,8 +320,8 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
         _state: &mut RaftRunnerState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            RaftMsg::Failed(why) => Err(format!("the member has failed: {why}").into()),
-            // A sound member is left as it is, whatever was assumed of it before.
+            RaftMsg::Failed(reason) => Err(format!("the member has failed: {reason}").into()),
+            // A member that runs has no damage, so the request is outdated.
             RaftMsg::Rebuild(_) if self.slot.member().is_some() => Ok(()),
             RaftMsg::Rebuild(rebuild) => {
                 *self.slot.0.discard.lock() = Some(DiscardReason::Damaged(rebuild));

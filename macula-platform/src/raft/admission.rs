@@ -2,7 +2,7 @@
 //!
 //! A member accepts requests from the members of the newest configuration in its log, and from the
 //! leader that it already follows. Configurations change while a member is unreachable or behind.
-//! So a sender that the log does not name is looked up: this member queries those that it knows. If
+//! So this member asks the members that it knows about a sender that its log does not name. If
 //! none of them responds, the request is refused. The exception is a member that is not in its own
 //! newest configuration: it is about to be added, and accepts the leader of its cluster.
 //!
@@ -26,23 +26,23 @@ use super::types::{MemberId, StoredMembership, Types, Vote};
 use super::wire::{RaftRequestBody, RaftResponse};
 
 /// Time for which the result of a look-up is valid.
-const REMEMBERED: Duration = Duration::from_secs(2);
+const LOOKUP_TTL: Duration = Duration::from_secs(2);
 
 /// Maximum number of stored results. There is one for each node, whichever members it claims to be.
 const RESULTS_MAX: usize = 256;
 
 /// Maximum number of members that are queried about a sender.
-const ASKED_MAX: usize = 16;
+const QUERIED_MAX: usize = 16;
 
 /// Decides whose requests are accepted. Clones share it.
 #[derive(Clone)]
 pub(super) struct RaftSenderFilter {
     raft: Raft<Types>,
     network: RaftPeerClientFactory,
-    within: Duration,
+    timeout: Duration,
     results: Arc<Mutex<BTreeMap<NodeId, MemberLookup>>>,
     /// Lock that allows one look-up at a time.
-    looking_up: Arc<tokio::sync::Mutex<()>>,
+    lookup_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Result of a look-up.
@@ -65,18 +65,18 @@ enum ClaimedRole {
 
 /// Returns the role that a request implies for its sender; none if it names another member as the
 /// leader or the candidate.
-fn claim(from: MemberId, ask: &RaftRequestBody) -> Option<ClaimedRole> {
+fn claim(from: MemberId, body: &RaftRequestBody) -> Option<ClaimedRole> {
     let is_own = |vote: &Vote| vote.leader_id().voted_for() == Some(from);
     let leads =
         |vote: &Vote| (is_own(vote) && vote.is_committed()).then_some(ClaimedRole::Leader(*vote));
-    match ask {
+    match body {
         RaftRequestBody::Append(request) => leads(&request.vote),
         RaftRequestBody::Chunk(chunk) => leads(&chunk.vote),
-        RaftRequestBody::Stand(vote) => leads(vote),
+        RaftRequestBody::TimeoutNow(vote) => leads(vote),
         RaftRequestBody::Vote(request, _) => {
             is_own(&request.vote).then_some(ClaimedRole::Candidate)
         }
-        RaftRequestBody::WouldVote(_) | RaftRequestBody::Promises | RaftRequestBody::Generation => {
+        RaftRequestBody::PreVote(_) | RaftRequestBody::Promises | RaftRequestBody::Generation => {
             Some(ClaimedRole::Candidate)
         }
         RaftRequestBody::HasMember(_) => Some(ClaimedRole::Member),
@@ -84,41 +84,45 @@ fn claim(from: MemberId, ask: &RaftRequestBody) -> Option<ClaimedRole> {
 }
 
 impl RaftSenderFilter {
-    pub(super) fn new(raft: Raft<Types>, network: RaftPeerClientFactory, within: Duration) -> Self {
-        Self { raft, network, within, results: Arc::default(), looking_up: Arc::default() }
+    pub(super) fn new(
+        raft: Raft<Types>,
+        network: RaftPeerClientFactory,
+        timeout: Duration,
+    ) -> Self {
+        Self { raft, network, timeout, results: Arc::default(), lookup_lock: Arc::default() }
     }
 
     fn membership(&self) -> Arc<StoredMembership> {
         Arc::clone(&self.raft.server_metrics().borrow().membership_config)
     }
 
-    /// The leader that this member follows.
-    fn followed(&self) -> Option<Vote> {
+    /// Returns the vote of the leader that this member follows.
+    fn followed_leader(&self) -> Option<Vote> {
         self.network.log.vote().filter(Vote::is_committed)
     }
 
     /// Returns true if the cluster has a member, as far as this one knows.
     pub(super) fn has(&self, member: MemberId) -> bool {
         let is_followed = |vote: Vote| vote.leader_id().voted_for() == Some(member);
-        has(&self.membership(), member) || self.followed().is_some_and(is_followed)
+        has(&self.membership(), member) || self.followed_leader().is_some_and(is_followed)
     }
 
     /// Returns true if a request is accepted.
-    pub(super) async fn accepts(&self, from: MemberId, ask: &RaftRequestBody) -> bool {
-        let Some(claim) = claim(from, ask) else { return false };
+    pub(super) async fn accepts(&self, from: MemberId, body: &RaftRequestBody) -> bool {
+        let Some(claim) = claim(from, body) else { return false };
         let membership = self.membership();
         if has(&membership, from) {
             return true;
         }
         match claim {
             ClaimedRole::Member => return false,
-            ClaimedRole::Leader(vote) if self.followed() == Some(vote) => {
+            ClaimedRole::Leader(vote) if self.followed_leader() == Some(vote) => {
                 return !self.has_left(&membership, vote);
             }
             ClaimedRole::Leader(_) | ClaimedRole::Candidate => {}
         }
-        let is_taken_in = claim != ClaimedRole::Candidate && !has(&membership, self.network.own);
-        self.look_up(from, &membership).await.unwrap_or(is_taken_in)
+        let is_joining = claim != ClaimedRole::Candidate && !has(&membership, self.network.own);
+        self.look_up(from, &membership).await.unwrap_or(is_joining)
     }
 
     /// Returns true if a leader has committed a configuration without itself.
@@ -133,25 +137,25 @@ impl RaftSenderFilter {
     async fn look_up(&self, from: MemberId, membership: &StoredMembership) -> Option<bool> {
         let node = from.node().ok()?;
         let own = self.network.own;
-        let leader = self.followed().and_then(|vote| vote.leader_id().voted_for());
+        let leader = self.followed_leader().and_then(|vote| vote.leader_id().voted_for());
         let known: BTreeSet<MemberId> =
             membership.nodes().map(|(member, _)| *member).chain(leader).collect();
         let known = known.into_iter().filter(|member| ![own, from].contains(member));
-        let known: Vec<MemberId> = known.take(ASKED_MAX).collect();
+        let known: Vec<MemberId> = known.take(QUERIED_MAX).collect();
         if known.is_empty() {
             return None;
         }
         let before = self.results.lock().get(&node).copied();
-        if let Some(before) = before.filter(|before| timer::now() < before.at + REMEMBERED) {
+        if let Some(before) = before.filter(|before| timer::now() < before.at + LOOKUP_TTL) {
             return Some(before.is_member && before.member == from);
         }
         // A sender that arrives during a look-up sends its request again.
-        let Ok(_guard) = self.looking_up.try_lock() else { return Some(false) };
-        let mut asked: FuturesUnordered<_> =
-            known.into_iter().map(|member| self.ask(member, from)).collect();
+        let Ok(_guard) = self.lookup_lock.try_lock() else { return Some(false) };
+        let mut queries: FuturesUnordered<_> =
+            known.into_iter().map(|member| self.query_member(member, from)).collect();
         let mut found = None;
-        while let Some(answer) = asked.next().await {
-            found = found.max(answer);
+        while let Some(response) = queries.next().await {
+            found = found.max(response);
             if found == Some(true) {
                 break;
             }
@@ -169,17 +173,17 @@ impl RaftSenderFilter {
     }
 
     /// Queries one member whether its cluster has another one; none without a response.
-    async fn ask(&self, member: MemberId, about: MemberId) -> Option<bool> {
-        let client = self.network.to(member);
-        match client.ask(RaftRequestBody::HasMember(about), self.within).await {
+    async fn query_member(&self, member: MemberId, about: MemberId) -> Option<bool> {
+        let client = self.network.client_for(member);
+        match client.request(RaftRequestBody::HasMember(about), self.timeout).await {
             Ok(RaftResponse::HasMember(has)) => Some(has),
-            // An older release does not know the question. It refuses a request of no leader, and names the leader
+            // An older release does not know this request. It refuses a request of no leader, and names the leader
             // that it follows.
             Err(RaftPeerError::Call(RequestClientError::Refused(_))) => {
                 let (vote, entries) = (Vote::default(), Vec::new());
-                let nothing =
+                let empty =
                     AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-                match client.ask(RaftRequestBody::Append(nothing), self.within).await {
+                match client.request(RaftRequestBody::Append(empty), self.timeout).await {
                     Ok(RaftResponse::Appended(AppendEntriesResponse::HigherVote(vote))) => {
                         let leads = vote.leader_id().voted_for() == Some(about);
                         (leads && vote.is_committed()).then_some(true)

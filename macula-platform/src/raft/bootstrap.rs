@@ -13,7 +13,7 @@ use macula_core::counters::{Counters, INCARNATION};
 /// Starting point of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Beginning {
-    /// The index that the first entry follows upon.
+    /// Index before the first entry.
     pub index: u64,
     /// Maximum lifetime in milliseconds of leases that an earlier cluster has granted and this one
     /// does not know; none if there can be none.
@@ -27,20 +27,20 @@ const INDEX: &str = "raft_index";
 /// Counter of the microseconds by which the indexes of this node may be ahead of the wall clock.
 const LEAD: &str = "raft_index_lead";
 
-/// The counter of the longest lease, in milliseconds.
+/// Counter of the longest lease, in milliseconds.
 const LEASE: &str = "lease_ttl_ms";
 
-/// The counter of rebuilding: odd while a member's files are set aside and it does not know its cluster again.
+/// Counter that is odd from the start of a rebuild until the new member knows its cluster.
 const REBUILDING: &str = "raft_rebuilding";
 
 /// Counter that is odd while the cluster of this node has other voters.
 const SHARED: &str = "raft_shared";
 
 /// Number of indexes that are reserved in advance, so that little is written.
-const AHEAD: u64 = 1 << 32;
+const RESERVED_INDEXES: u64 = 1 << 32;
 
 /// Default TTL of an election's lease, in milliseconds. Assumed for unknown leases.
-const TTL_MS: u64 = 5_000;
+const DEFAULT_TTL_MS: u64 = 5_000;
 
 /// Counters of the numbers that the clusters of a node have issued. They are not stored with the
 /// files of the cluster, so that they outlive them.
@@ -71,7 +71,7 @@ impl RaftCounters {
     #[must_use]
     pub fn recovering(&self, last: u64) -> Beginning {
         let unknown_ttl_ms = Some(self.longest_ttl_ms());
-        Beginning { index: self.next(last.saturating_add(AHEAD)), unknown_ttl_ms }
+        Beginning { index: self.next(last.saturating_add(RESERVED_INDEXES)), unknown_ttl_ms }
     }
 
     /// Returns the point at which a single voter continues, if `last` is the index of its last entry.
@@ -79,7 +79,7 @@ impl RaftCounters {
     ///
     /// The index is the start time plus a lead that is stored. So a later start has a greater index, even
     /// with the same files and counters.
-    pub(super) fn resuming(&self, last: u64, is_copy: bool) -> Beginning {
+    pub(super) fn resume_point(&self, last: u64, is_copy: bool) -> Beginning {
         self.record_lead(last.saturating_add(1));
         let index = self.started_us().saturating_add(self.counters.last(LEAD));
         Beginning { index, unknown_ttl_ms: is_copy.then(|| self.longest_ttl_ms()) }
@@ -87,11 +87,11 @@ impl RaftCounters {
 
     /// Returns true if a voter of this node has applied entries before. An empty one only reserves indexes.
     pub(super) fn has_run(&self) -> bool {
-        self.counters.last(INDEX) > 2 * AHEAD
+        self.counters.last(INDEX) > 2 * RESERVED_INDEXES
     }
 
     fn longest_ttl_ms(&self) -> u64 {
-        self.counters.last(LEASE).max(TTL_MS)
+        self.counters.last(LEASE).max(DEFAULT_TTL_MS)
     }
 
     const fn started_us(&self) -> u64 {
@@ -106,7 +106,8 @@ impl RaftCounters {
     }
 
     fn next(&self, at_least: u64) -> u64 {
-        let index = self.counters.next_reserving(INDEX, self.started_us().max(at_least), AHEAD);
+        let index =
+            self.counters.next_reserving(INDEX, self.started_us().max(at_least), RESERVED_INDEXES);
         self.record_lead(index);
         index
     }
@@ -145,8 +146,12 @@ impl RaftCounters {
 
     /// Records the last applied index of a cluster. Waits for the disk if the stored value is much lower.
     pub fn reached(&self, index: u64) {
-        if self.counters.last(INDEX) < index.saturating_add(AHEAD / 2) {
-            let _stored = self.counters.next_reserving(INDEX, index.saturating_add(AHEAD), AHEAD);
+        if self.counters.last(INDEX) < index.saturating_add(RESERVED_INDEXES / 2) {
+            let _stored = self.counters.next_reserving(
+                INDEX,
+                index.saturating_add(RESERVED_INDEXES),
+                RESERVED_INDEXES,
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! Bugs that tests plant in members: a harness counts once it has found them.
+//! Bugs that tests plant in members, to show that the harness finds them.
 
 /// Deliberate bug that tests must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,7 +14,7 @@ pub(crate) const SUM_LEN: usize = 16;
 /// Size of a row without its body, in bytes.
 pub(crate) const OVERHEAD: usize = 1 + SUM_LEN;
 
-/// A row that was not written as it is.
+/// Reason why a stored row cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Damage {
@@ -24,7 +24,7 @@ pub enum Damage {
         /// Name of the row.
         what: String,
     },
-    /// A later program has written it.
+    /// Row of a later release.
     #[error("{what} has version {version}, and only version {VERSION} is supported")]
     Version {
         /// Name of the row.
@@ -59,7 +59,7 @@ pub(crate) fn sum(key: &[u8], body: &[u8]) -> [u8; SUM_LEN] {
     sum
 }
 
-/// Bytes as a row.
+/// Encodes bytes as a row.
 pub(crate) fn seal_bytes(key: &[u8], body: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(1 + SUM_LEN + body.len());
     row.push(VERSION);
@@ -68,7 +68,7 @@ pub(crate) fn seal_bytes(key: &[u8], body: &[u8]) -> Vec<u8> {
     row
 }
 
-/// The bytes of a row. `what` names it in errors.
+/// Verifies a row, and returns its body. `what` names the row in errors.
 pub(crate) fn open_bytes<'a>(what: &str, key: &[u8], row: &'a [u8]) -> Result<&'a [u8], Damage> {
     let damaged = || Damage::Checksum { what: what.to_owned() };
     let (version, rest) = row.split_first().ok_or_else(damaged)?;
@@ -82,24 +82,24 @@ pub(crate) fn open_bytes<'a>(what: &str, key: &[u8], row: &'a [u8]) -> Result<&'
     Ok(body)
 }
 
-/// A value as a row.
+/// Encodes a value as a row.
 ///
 /// # Errors
 ///
-/// [`Damage::Meaning`] if it cannot be written.
+/// [`Damage::Meaning`] if the value cannot be encoded.
 pub(crate) fn encode<T: Serialize>(what: &str, key: &[u8], value: &T) -> Result<Vec<u8>, Damage> {
     let body = wire::encode(value).map_err(|error| meaning(what, &error))?;
     Ok(seal_bytes(key, &body))
 }
 
-/// The value of a row.
+/// Verifies a row, and decodes its value.
 pub(crate) fn open<T: DeserializeOwned>(what: &str, key: &[u8], row: &[u8]) -> Result<T, Damage> {
     let body = open_bytes(what, key, row)?;
     decode(body).map_err(|error| meaning(what, &error))
 }
 
-fn meaning(what: &str, why: &impl std::fmt::Display) -> Damage {
-    Damage::Meaning { what: what.to_owned(), why: why.to_string() }
+fn meaning(what: &str, reason: &impl std::fmt::Display) -> Damage {
+    Damage::Meaning { what: what.to_owned(), why: reason.to_string() }
 }
 
 #[cfg(test)]

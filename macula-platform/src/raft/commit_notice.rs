@@ -83,7 +83,7 @@ impl CommitNotifier {
     }
 
     /// Records that the member has accepted a request.
-    pub(super) const fn accepted(&mut self, progress: FollowerProgress) {
+    pub(super) const fn on_accepted(&mut self, progress: FollowerProgress) {
         self.progress = Some(progress);
     }
 }

@@ -21,7 +21,7 @@ const CHEAP_LEN: u64 = 1 << 20;
 const GROWTH_LEN: u64 = 16 << 20;
 
 /// Minimum interval of checks.
-const CHECK_EVERY: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Makes a snapshot whenever one is due, and limits the entries that remain after it, until the member has ended.
 pub(super) async fn run<R: ReplicatedState>(
@@ -31,9 +31,10 @@ pub(super) async fn run<R: ReplicatedState>(
     config: Config,
 ) {
     let (snapshots, mut changes) = (machine.snapshots(), raft.data_metrics());
-    let (mut wanted, mut appended_len, mut peak_len, mut purged) = (0, 0, snapshots.kept_len(), 0);
+    let (mut requested, mut appended_len, mut peak_len, mut purged) =
+        (0, 0, snapshots.current_len(), 0);
     while changes.changed().await.is_ok() {
-        let (index, made) = {
+        let (index, snapshot_index) = {
             let now = changes.borrow_and_update();
             (
                 now.last_applied.map_or(0, |last| last.index),
@@ -41,24 +42,24 @@ pub(super) async fn run<R: ReplicatedState>(
             )
         };
         // The current snapshot may also be one of the leader, or of an operator.
-        let entries = index.saturating_sub(wanted.max(made));
+        let entries = index.saturating_sub(requested.max(snapshot_index));
         let (len, state_len) = (log.appended_len(), machine.state().len_hint());
         peak_len = peak_len.max(state_len);
-        if is_due(&config, entries, len - appended_len, snapshots.kept_len())
+        if is_due(&config, entries, len - appended_len, snapshots.current_len())
             || (entries > 0 && has_shrunk(state_len, peak_len))
         {
-            (wanted, appended_len, peak_len) = (index, len, state_len);
+            (requested, appended_len, peak_len) = (index, len, state_len);
         }
         // The request has no effect while another snapshot is being made.
-        if made < wanted && raft.trigger().snapshot().await.is_err() {
+        if snapshot_index < requested && raft.trigger().snapshot().await.is_err() {
             return;
         }
-        let uncached = log.last_uncached().min(made);
+        let uncached = log.last_uncached().min(snapshot_index);
         if purged < uncached {
             purged = uncached;
             drop(raft.trigger().purge_log(uncached).await);
         }
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 

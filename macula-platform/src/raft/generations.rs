@@ -66,22 +66,22 @@ impl GenerationTable {
         self.peers.push_back((key, pair));
     }
 
-    fn read(medium: &dyn FileStorage) -> Option<Self> {
-        medium.has(FILE).ok().filter(|has| *has)?;
+    fn read(storage: &dyn FileStorage) -> Option<Self> {
+        storage.has(FILE).ok().filter(|has| *has)?;
         let mut sector = [0; FILE_LEN];
-        medium.file(FILE).ok()?.read(0, &mut sector).ok()?;
+        storage.file(FILE).ok()?.read(0, &mut sector).ok()?;
         let mut body = checksummed::open_bytes(FILE, FILE.as_bytes(), &sector).ok()?;
         decode_next(&mut body).ok()
     }
 
-    fn write(&self, medium: &dyn FileStorage) -> Result<()> {
+    fn write(&self, storage: &dyn FileStorage) -> Result<()> {
         let mut body = rmp_serde::to_vec(self).map_err(Error::other)?;
         body.resize(FILE_LEN - checksummed::OVERHEAD, 0);
-        let file = medium.file(FILE)?;
+        let file = storage.file(FILE)?;
         if file.len()? != FILE_LEN as u64 {
             file.set_len(FILE_LEN as u64)?;
             // The call brings the name of the new file to disk.
-            medium.names()?;
+            storage.names()?;
         }
         file.write(0, &checksummed::seal_bytes(FILE.as_bytes(), &body))?;
         file.sync_data()
@@ -94,16 +94,16 @@ pub(super) struct Generations {
     member: MemberId,
     table: Arc<Mutex<GenerationTable>>,
     /// Storage of the file, until the member stops. Locked while the file is written.
-    medium: Arc<tokio::sync::Mutex<Option<Arc<dyn FileStorage>>>>,
+    storage: Arc<tokio::sync::Mutex<Option<Arc<dyn FileStorage>>>>,
 }
 
 impl Generations {
     /// Reads the generations of a member. Waits for the disk.
     ///
     /// A missing or damaged file counts as generation 0. The other voters then report a restore, which is safe.
-    pub(super) fn open(medium: &dyn FileStorage, member: MemberId) -> Self {
-        let table = Arc::new(Mutex::new(GenerationTable::read(medium).unwrap_or_default()));
-        Self { member, table, medium: Arc::new(tokio::sync::Mutex::new(Some(medium.again()))) }
+    pub(super) fn open(storage: &dyn FileStorage, member: MemberId) -> Self {
+        let table = Arc::new(Mutex::new(GenerationTable::read(storage).unwrap_or_default()));
+        Self { member, table, storage: Arc::new(tokio::sync::Mutex::new(Some(storage.again()))) }
     }
 
     /// Returns the key of another member. The key changes with the log of either member.
@@ -179,12 +179,12 @@ impl Generations {
 
     /// Waits for a pending write, and refuses further ones.
     pub(super) async fn close(&self) {
-        *self.medium.lock().await = None;
+        *self.storage.lock().await = None;
     }
 
     /// Changes the table on disk, and then in memory.
     async fn store(&self, change: impl FnOnce(&mut GenerationTable)) -> Result<()> {
-        let medium = Arc::clone(&self.medium).lock_owned().await;
+        let storage = Arc::clone(&self.storage).lock_owned().await;
         let (shared, mut table) = (Arc::clone(&self.table), self.table.lock().clone());
         change(&mut table);
         if table == *shared.lock() {
@@ -192,7 +192,7 @@ impl Generations {
         }
         let written = tokio::task::spawn_blocking(move || {
             table
-                .write(medium.as_deref().ok_or_else(|| Error::other("the member has stopped"))?)?;
+                .write(storage.as_deref().ok_or_else(|| Error::other("the member has stopped"))?)?;
             *shared.lock() = table;
             Ok(())
         });
@@ -208,20 +208,20 @@ mod tests {
 
     #[tokio::test]
     async fn generations_of_latest_voters_fit_into_file_and_belong_to_one_log() {
-        let (medium, own, last) = (Memory::default(), MemberId::from(u64::MAX), PEERS_MAX as u64);
-        let generations = Generations::open(&medium, own);
+        let (storage, own, last) = (Memory::default(), MemberId::from(u64::MAX), PEERS_MAX as u64);
+        let generations = Generations::open(&storage, own);
         for peer in (0..=last).map(MemberId::from) {
             generations.record(peer, u64::MAX).await.unwrap();
             generations.begin_restore(peer, u64::MAX - 2).await.unwrap();
             generations.raise(&[peer].into(), u64::MAX).await.unwrap();
         }
-        let read = Generations::open(&medium, own);
+        let read = Generations::open(&storage, own);
         assert!(read.is_restored() && read.is_ahead_of(7));
         assert_eq!(read.with(0.into()), GenerationPair::default(), "the oldest was not evicted");
         for peer in (1..=last).map(MemberId::from) {
             assert_eq!(read.with(peer), GenerationPair { own: u64::MAX - 1, seen: u64::MAX });
         }
-        let next_log = Generations::open(&medium, MemberId::from(101));
+        let next_log = Generations::open(&storage, MemberId::from(101));
         assert!(!next_log.is_ahead_of(7));
         assert_eq!(next_log.with(1.into()), GenerationPair::default());
     }

@@ -100,17 +100,17 @@ fn failed<T>(_closed: T) -> StoreError {
     StoreError::Failed { file: FILE }
 }
 
-/// Opens the log of a node. A new log belongs to a new member, with the incarnation `new_life`.
+/// Opens the log of a node. A new log belongs to a new member, with the incarnation `new_incarnation`.
 ///
 /// # Errors
 ///
 /// [`StoreError`] if anything is damaged or missing, or if it is another node's.
 pub(super) fn open(
-    medium: &dyn FileStorage,
+    storage: &dyn FileStorage,
     node: NodeId,
     new_incarnation: u64,
 ) -> Result<LogStore, StoreError> {
-    let (files, member, tail) = opening::open(medium, node, new_incarnation)?;
+    let (files, member, tail) = opening::open(storage, node, new_incarnation)?;
     let shared = Arc::new(SharedLog::new(files, member, tail));
     let (writes, incoming) = mpsc::channel(WRITES_MAX);
     tokio::spawn(writer::run(Arc::clone(&shared), incoming));
@@ -137,7 +137,7 @@ impl LogStore {
     /// [`StoreError::Damaged`] if they lack what is purged.
     pub(super) fn attach_snapshots(&self, snapshots: &Snapshots) -> Result<(), StoreError> {
         let purged = self.tail.lock().purged;
-        if purged > snapshots.kept() {
+        if purged > snapshots.last_included() {
             let what = format!("the snapshot of the purged entries, up to {purged:?},");
             return Err(damaged(Damage::Missing { what }));
         }
@@ -212,7 +212,7 @@ impl LogStore {
                 cached
             };
             let (log, left) = (Arc::clone(&self.shared), len_max.saturating_sub(len));
-            let read = move || log.files.entries((next, until), left);
+            let read = move || log.files.entries(next, until, left);
             let rows = tokio::task::spawn_blocking(read).await.map_err(failed)??;
             if rows.is_empty() {
                 // An entry that was purged or truncated meanwhile is not missing. The next pass of
@@ -248,11 +248,11 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-fn reading(error: StoreError) -> StorageError {
+fn read_error(error: StoreError) -> StorageError {
     StorageIOError::read_logs(&error).into()
 }
 
-fn writing(error: StoreError) -> StorageError {
+fn write_error(error: StoreError) -> StorageError {
     StorageIOError::write_logs(&error).into()
 }
 
@@ -262,7 +262,7 @@ impl RaftLogReader<Types> for LogStore {
         range: R,
     ) -> Result<Vec<RaftEntry>, StorageError> {
         let (from, to) = bounds(&range);
-        self.entries(from, to, usize::MAX).await.map_err(reading)
+        self.entries(from, to, usize::MAX).await.map_err(read_error)
     }
 
     async fn limited_get_log_entries(
@@ -270,7 +270,7 @@ impl RaftLogReader<Types> for LogStore {
         from: u64,
         to: u64,
     ) -> Result<Vec<RaftEntry>, StorageError> {
-        let mut found = self.entries(from, to, READ_LEN).await.map_err(reading)?;
+        let mut found = self.entries(from, to, READ_LEN).await.map_err(read_error)?;
         // A replication that has ended unnoticed may request purged entries. The first remaining
         // entry does not follow the one that the request names as the previous one. A member that
         // accepted it would have a gap in its log.
@@ -311,7 +311,7 @@ impl RaftLogStorage<Types> for LogStore {
             tail.committed = committed;
             LogRecord::Committed(committed)
         });
-        written.await.map_err(writing)
+        written.await.map_err(write_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
@@ -327,7 +327,7 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.appendable().await.map_err(writing)?;
+        self.appendable().await.map_err(write_error)?;
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
         let written = self.write(None, |tail| {
             for entry in &entries {
@@ -335,7 +335,7 @@ impl RaftLogStorage<Types> for LogStore {
             }
             LogRecord::Append(entries)
         });
-        written.await.map_err(writing)?;
+        written.await.map_err(write_error)?;
         // The entries are not on disk yet: code that acts upon them waits.
         callback.log_io_completed(Ok(()));
         Ok(())
@@ -343,7 +343,9 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
         let before = match from.index.checked_sub(1) {
-            Some(before) => self.entries(before, from.index, usize::MAX).await.map_err(reading)?,
+            Some(before) => {
+                self.entries(before, from.index, usize::MAX).await.map_err(read_error)?
+            }
             None => Vec::new(),
         };
         let before = before.first().map(|entry| entry.log_id);
@@ -351,18 +353,18 @@ impl RaftLogStorage<Types> for LogStore {
             tail.truncate(from.index, before);
             LogRecord::Truncate(from.index, before)
         });
-        written.await.map_err(writing)
+        written.await.map_err(write_error)
     }
 
     async fn purge(&mut self, to: LogId) -> Result<(), StorageError> {
         if let Some(snapshots) = self.snapshots.get() {
-            snapshots.kept_to(to).await.map_err(writing)?;
+            snapshots.wait_covering(to).await.map_err(write_error)?;
         }
         // Do not wait for the purge itself: entries that remain do no harm.
         let written = self.write(None, |tail| {
             tail.purge(to);
             LogRecord::Purge(to)
         });
-        written.await.map_err(writing)
+        written.await.map_err(write_error)
     }
 }

@@ -94,7 +94,7 @@ impl<R: ReplicatedState> Applied<R> {
     }
 }
 
-fn restored<R: ReplicatedState>(reader: &SnapshotReader) -> Result<R, StoreError> {
+fn read_state<R: ReplicatedState>(reader: &SnapshotReader) -> Result<R, StoreError> {
     let mut failure = None;
     let mut chunks = (0..reader.chunks()).map_while(|at| match reader.chunk(at) {
         Ok(chunk) => Some(chunk),
@@ -106,9 +106,12 @@ fn restored<R: ReplicatedState>(reader: &SnapshotReader) -> Result<R, StoreError
     let state = R::restore(&mut chunks);
     match (failure, state) {
         (Some(error), _) => Err(error),
-        (None, state) => state.map_err(|why| {
+        (None, state) => state.map_err(|reason| {
             let what = "the snapshot".to_owned();
-            StoreError::Damaged { file: snapshots::FILE, damage: Damage::Meaning { what, why } }
+            StoreError::Damaged {
+                file: snapshots::FILE,
+                damage: Damage::Meaning { what, why: reason },
+            }
         }),
     }
 }
@@ -123,7 +126,7 @@ impl<R: ReplicatedState> StateMachineStore<R> {
     pub(super) fn open(snapshots: Snapshots, log: Option<LogStore>) -> Result<Self, StoreError> {
         let applied = match snapshots.current() {
             Some((meta, reader)) => Applied {
-                state: restored(&reader)?,
+                state: read_state(&reader)?,
                 last: meta.last_log_id,
                 membership: meta.last_membership,
             },
@@ -148,7 +151,7 @@ impl<R: ReplicatedState> StateMachineStore<R> {
     }
 
     /// Returns the state as it would be if all entries of the log were committed.
-    pub(super) async fn state_of_all(&self, log: &LogStore) -> Result<R, StoreError> {
+    pub(super) async fn state_with_uncommitted(&self, log: &LogStore) -> Result<R, StoreError> {
         let mut applied = self.0.state.read().clone();
         let from = applied.last.map_or(0, |last| last.index + 1);
         for entry in log.entries_from(from).await? {
@@ -184,7 +187,7 @@ impl<R: ReplicatedState> StateMachineStore<R> {
             machine.0.index.send_replace(at.index);
             Ok(())
         });
-        let failed = |why: String| StoreError::Io { file: snapshots::FILE, why };
+        let failed = |reason: String| StoreError::Io { file: snapshots::FILE, why: reason };
         skipped.await.map_err(|panic| failed(panic.to_string()))?
     }
 }
@@ -201,7 +204,7 @@ impl<R: ReplicatedState> RaftSnapshotBuilder<Types> for StateMachineStore<R> {
 }
 
 /// Writes a snapshot of a state to disk. It is not the current one yet.
-pub(super) fn written<R: ReplicatedState>(
+pub(super) fn write_state<R: ReplicatedState>(
     state: &R,
     snapshots: &Snapshots,
 ) -> Result<SnapshotReader, StoreError> {
@@ -216,7 +219,7 @@ fn build<R: ReplicatedState>(
     applied: &Applied<R>,
     snapshots: &Snapshots,
 ) -> Result<Snapshot<Types>, StoreError> {
-    let reader = written(&applied.state, snapshots)?;
+    let reader = write_state(&applied.state, snapshots)?;
     let meta = SnapshotMeta {
         last_log_id: applied.last,
         last_membership: applied.membership.clone(),
@@ -268,8 +271,8 @@ impl<R: ReplicatedState> RaftStateMachine<Types> for StateMachineStore<R> {
         meta: &SnapshotMeta,
         reader: Box<SnapshotReader>,
     ) -> Result<(), StorageError> {
-        let kept = meta.clone();
-        let installed = self.retry_while_full(move |machine| machine.install(&kept, &reader));
+        let owned_meta = meta.clone();
+        let installed = self.retry_while_full(move |machine| machine.install(&owned_meta, &reader));
         let installed = installed.await;
         if installed.is_err() {
             self.0.snapshots.fail();
@@ -311,7 +314,7 @@ impl<R: ReplicatedState> StateMachineStore<R> {
 
     fn install(&self, meta: &SnapshotMeta, reader: &SnapshotReader) -> Result<(), StoreError> {
         // First the snapshot is decoded, then stored, then visible to readers.
-        let state = restored(reader)?;
+        let state = read_state(reader)?;
         self.0.snapshots.adopt(reader)?.install(meta)?;
         let membership = meta.last_membership.clone();
         *self.0.state.write() = Applied { state, last: meta.last_log_id, membership };

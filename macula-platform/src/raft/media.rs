@@ -85,38 +85,38 @@ pub trait SimulatedLatency: Debug + Send + Sync + 'static {
     fn wait(&self) -> BoxedFuture<'static, ()>;
 }
 
-/// Renames files, so that no program finds them. Files that do not exist are skipped.
+/// Appends a suffix to the names of files, so that no member opens them. Files that do not exist are skipped.
 ///
 /// # Errors
 ///
 /// If one of them cannot be renamed; those before it are.
-pub(super) fn set_aside<'a>(
-    medium: &dyn FileStorage,
+pub(super) fn archive<'a>(
+    storage: &dyn FileStorage,
     names: impl IntoIterator<Item = &'a str>,
-    mark: &str,
+    suffix: &str,
 ) -> std::io::Result<()> {
     for name in names {
-        if medium.has(name)? {
-            medium.rename(name, Some(&free_name(medium, name, mark)?))?;
+        if storage.has(name)? {
+            storage.rename(name, Some(&free_name(storage, name, suffix)?))?;
         }
     }
     Ok(())
 }
 
-/// Maximum number of times that files of one mark are set aside.
-const ASIDE_MAX: u32 = 100;
+/// Maximum number of archived copies of a file with the same suffix.
+const ARCHIVES_MAX: u32 = 100;
 
-fn free_name(medium: &dyn FileStorage, name: &str, mark: &str) -> std::io::Result<String> {
-    let first = std::iter::once(format!("{name}.{mark}"));
-    for free in first.chain((2..=ASIDE_MAX).map(|number| format!("{name}.{mark}-{number}"))) {
-        if !medium.has(&free)? {
+fn free_name(storage: &dyn FileStorage, name: &str, suffix: &str) -> std::io::Result<String> {
+    let first = std::iter::once(format!("{name}.{suffix}"));
+    for free in first.chain((2..=ARCHIVES_MAX).map(|number| format!("{name}.{suffix}-{number}"))) {
+        if !storage.has(&free)? {
             return Ok(free);
         }
     }
-    let why = format!(
-        "{name} was set aside {ASIDE_MAX} times as {mark}: delete the copies that are not needed"
+    let reason = format!(
+        "{name} was set aside {ARCHIVES_MAX} times as {suffix}: delete the copies that are not needed"
     );
-    Err(std::io::Error::other(why))
+    Err(std::io::Error::other(reason))
 }
 
 /// Delay before a write to a full disk is tried again: the first one, and the longest.

@@ -42,13 +42,13 @@ pub use membership::ClusterMembers;
 pub(crate) use proposal::Proposal;
 
 /// Number of leases without progress of the disk, though writes wait for it, after which the member fails.
-const PATIENCE_LEASES: u32 = 20;
+const DISK_TIMEOUT_LEASES: u32 = 20;
 
 /// Delay before a snapshot that was not made is requested again.
-const SNAPSHOT_AGAIN: Duration = Duration::from_millis(250);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Interval at which the metrics are updated.
-const METRICS_EVERY: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Dependencies of a member.
 #[derive(Debug, Clone)]
@@ -96,19 +96,20 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     ///
     /// [`ConsensusStartError`].
     pub async fn start(parts: ConsensusNodeParts) -> Result<Self, ConsensusStartError> {
-        Self::start_after(parts, None).await
+        Self::start_with_counters(parts, None).await
     }
 
     /// Starts the member. With the counters of its node, a single voter [skips](RaftCounters::resuming)
     /// all numbers that it may have issued since its files were written.
-    pub(super) async fn start_after(
+    pub(super) async fn start_with_counters(
         parts: ConsensusNodeParts,
         counters: Option<RaftCounters>,
     ) -> Result<Self, ConsensusStartError> {
-        let ConsensusNodeParts { medium, node, new_life, call, seed, config, timer } = parts;
+        let ConsensusNodeParts { medium: storage, new_life: incarnation, node, .. } = parts;
+        let ConsensusNodeParts { call, seed, config, timer, .. } = parts;
         let failed = |error: &dyn Display| ConsensusStartError::Raft(error.to_string());
-        let copies = medium.copies();
-        let opened = tokio::task::spawn_blocking(move || files::open(&*medium, node, new_life));
+        let copy_detector = storage.copies();
+        let opened = tokio::task::spawn_blocking(move || files::open(&*storage, node, incarnation));
         let files: MemberFiles<R> = opened.await.map_err(|panic| failed(&panic))??;
         files.prepare(counters).await?;
         let MemberFiles { log, machine, generations, is_copy } = files;
@@ -126,7 +127,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         // The metrics name no members before openraft has started. A failure is reported later.
         drop(raft.with_raft_state(|_| ()).await);
         let membership = Arc::clone(&raft.server_metrics().borrow().membership_config);
-        let restored = RestoredVoter::new(&network, &membership, copies, is_copy);
+        let restored = RestoredVoter::new(&network, &membership, copy_detector, is_copy);
         let elector = ElectionTimer::new(elections, own, SeededRng::from_seed(seed), timer.now());
         let driver = ElectionDriver::new(elector, timer);
         let server = RaftServer::new(
@@ -216,7 +217,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         if self.is_complete_alone() {
             return Ok(());
         }
-        self.read_index.pass().await
+        self.read_index.wait_for_round().await
     }
 
     /// Returns the state of this member. No entry is applied while the guard exists.
@@ -239,18 +240,18 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// # Cancel safety
     ///
     /// If the future is dropped, the snapshot may still be made.
-    pub async fn snapshot(&self, within: Duration) -> Result<(), ProposeError> {
-        let (until, wanted) = (timer::now() + within, *self.applied().borrow());
-        if self.snapshot_index().unwrap_or(0) >= wanted {
+    pub async fn snapshot(&self, timeout: Duration) -> Result<(), ProposeError> {
+        let (until, target) = (timer::now() + timeout, *self.applied().borrow());
+        if self.snapshot_index().unwrap_or(0) >= target {
             return Ok(());
         }
         let mut metrics = self.raft.data_metrics();
         while timer::now() < until {
             // The request has no effect while another snapshot is being made.
             self.raft.trigger().snapshot().await.map_err(ProposeError::failed)?;
-            let made = metrics.wait_for(|now| now.snapshot.map_or(0, |last| last.index) >= wanted);
-            let again = until.min(timer::now() + SNAPSHOT_AGAIN);
-            if let Ok(made) = tokio::time::timeout_at(again.into(), made).await {
+            let made = metrics.wait_for(|now| now.snapshot.map_or(0, |last| last.index) >= target);
+            let retry_at = until.min(timer::now() + SNAPSHOT_RETRY_DELAY);
+            if let Ok(made) = tokio::time::timeout_at(retry_at.into(), made).await {
                 return made.map(drop).map_err(ProposeError::failed);
             }
         }
@@ -282,17 +283,16 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.restored.may_follow() && !self.network.acks.lock().has_stepped_down(vote)
     }
 
-    /// Returns true if this member leads, and a majority has responded within this span and two round trips.
-    fn is_acknowledged(&self, within: Duration) -> bool {
-        self.leads(within) || self.leads(within + self.network.round_trips(self.members().voters))
+    /// Returns true if this member leads, and a majority has responded within `max_age` and two round trips.
+    fn is_acknowledged(&self, max_age: Duration) -> bool {
+        self.leads(max_age) || self.leads(max_age + self.network.round_trips(self.members().voters))
     }
 
-    /// Returns true if this member leads, and a majority has acknowledged requests that were sent
-    /// within this span.
+    /// Returns true if this member leads, and a majority has acknowledged requests that were sent within `max_age`.
     #[must_use]
-    pub fn leads(&self, within: Duration) -> bool {
+    pub fn leads(&self, max_age: Duration) -> bool {
         let now = self.now();
-        self.quorum_asked(now).is_some_and(|asked| now < asked + within)
+        self.quorum_contact_at(now).is_some_and(|contact_at| now < contact_at + max_age)
     }
 
     /// Returns the time until which no other member can lead, by this member's clock; none if that
@@ -302,9 +302,9 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// before that time is linearizable: the reader checks the clock afterwards.
     #[must_use]
     pub fn lease_until(&self) -> Option<Instant> {
-        let asked = self.quorum_asked(self.now())?;
+        let contact_at = self.quorum_contact_at(self.now())?;
         let may_lease = self.network.acks.lock().may_lease(self.vote());
-        may_lease.then(|| asked + minus_drift(self.network.lease))
+        may_lease.then(|| contact_at + minus_drift(self.network.lease))
     }
 
     /// Returns true if this member has contact with a leader, or leads and is acknowledged: its
@@ -342,8 +342,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     /// Returns the percentage of the store that has arrived, while this member copies it from a leader.
-    pub(crate) fn copied(&self) -> Option<u64> {
-        self.server.copied().filter(|_| self.is_healthy())
+    pub(crate) fn copy_percent(&self) -> Option<u64> {
+        self.server.copy_percent().filter(|_| self.is_healthy())
     }
 
     /// Returns the number of quorum rounds that reads have caused.
@@ -369,7 +369,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.vote().leader_id().term
     }
 
-    fn quorum_asked(&self, now: Instant) -> Option<Instant> {
+    fn quorum_contact_at(&self, now: Instant) -> Option<Instant> {
         let (vote, membership) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow();
@@ -392,11 +392,11 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// failed. So does one whose disk makes no progress for long: if it ends, another member leads
     /// sooner.
     pub async fn failed(&self) -> String {
-        let patience = self.network.lease * PATIENCE_LEASES;
+        let timeout = self.network.lease * DISK_TIMEOUT_LEASES;
         tokio::select! {
-            why = self.ended() => why,
-            error = self.network.log.failed(patience) => error.to_string(),
-            why = self.leads_with_full_disk() => why,
+            reason = self.ended() => reason,
+            error = self.network.log.failed(timeout) => error.to_string(),
+            reason = self.leads_with_full_disk() => reason,
         }
     }
 
@@ -430,7 +430,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// Returns the reason why nothing can be written now, if the disk is full.
     #[must_use]
     pub fn disk_full(&self) -> Option<String> {
-        self.network.log.disk_full().map(|why| why.to_string())
+        self.network.log.disk_full().map(|reason| reason.to_string())
     }
 
     /// Waits until the disk is full, and returns the reason why nothing can be written.
@@ -441,7 +441,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// Returns an error if the disk is full. A proposal would wait for free space for an unknown
     /// time.
     fn check_disk(&self) -> Result<(), ProposeError> {
-        self.disk_full().map_or(Ok(()), |why| Err(ProposeError::Failed(why)))
+        self.disk_full().map_or(Ok(()), |reason| Err(ProposeError::Failed(reason)))
     }
 
     /// Returns true if the state has all acknowledged entries, although writes that wait for the
@@ -465,10 +465,10 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// whose disk has free space.
     async fn leads_with_full_disk(&self) -> String {
         loop {
-            let why = self.disk_filled().await;
+            let reason = self.disk_filled().await;
             let voters = self.members().voters.len();
             if self.leader() == Some(self.id()) && voters.saturating_sub(1) * 2 > voters {
-                return format!("{why}; another voter should lead");
+                return format!("{reason}; another voter should lead");
             }
             tokio::time::sleep(self.network.lease).await;
         }
@@ -492,11 +492,11 @@ async fn report_metrics(raft: Raft<Types>, log: LogStore, server: RaftServer) {
             (metrics::COMMITTED, index(log.committed().map(|last| last.index))),
             (metrics::APPLIED, index(now.last_applied.map(|last| last.index))),
             (metrics::SNAPSHOT, index(now.snapshot.map(|last| last.index))),
-            (metrics::COPIED, real(server.copied().unwrap_or(100)) / 100.0),
+            (metrics::COPIED, real(server.copy_percent().unwrap_or(100)) / 100.0),
         ];
         for (name, value) in gauges {
             ::metrics::gauge!(name).set(value);
         }
-        tokio::time::sleep(METRICS_EVERY).await;
+        tokio::time::sleep(METRICS_INTERVAL).await;
     }
 }

@@ -26,7 +26,7 @@ macula_core::metrics! {
     /// Duration of writes to the log, with the sync to disk.
     pub(super) Histogram COMMIT = "macula_raft_log_commit_seconds";
     /// Log writes that one sync to disk covered.
-    pub(super) Histogram TOGETHER = "macula_raft_log_commit_writes";
+    pub(super) Histogram COMMIT_WRITES = "macula_raft_log_commit_writes";
 }
 
 /// Returns a count as the value of a gauge or histogram.

@@ -44,14 +44,14 @@ use super::wire::{self, RaftRequest, RaftRequestBody, RaftResponse, SnapshotChun
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
 /// Timeout of a snapshot chunk, in addition to its transfer time.
-const CHUNK_WITHIN: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of attempts to send a chunk before the snapshot is abandoned for now.
-const CHUNK_TRIES: u32 = 5;
+const CHUNK_ATTEMPTS_MAX: u32 = 5;
 
 /// Time for which entries that a member has acknowledged wait for this member's own disk, before
 /// they are sent again.
-const OWN_DISK_WITHIN: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Minimum number of committed entries in a request for which a probe is sent first.
 const PROBED_COUNT_MIN: usize = 16;
@@ -74,7 +74,7 @@ pub(super) struct RaftPeerClientFactory {
     /// Members that have acknowledged this one as the leader.
     pub(super) acks: Arc<Mutex<LeaderLease>>,
     /// Leader that requested the current election of this member, if one did.
-    pub(super) offered: Arc<Mutex<Option<Vote>>>,
+    pub(super) transfer_from: Arc<Mutex<Option<Vote>>>,
     /// Latest leader whose message has arrived. openraft reports it only once its vote is on disk.
     latest_leader: Arc<Mutex<Option<Vote>>>,
     pub(super) lease: Duration,
@@ -114,13 +114,13 @@ pub(super) enum RaftPeerError {
     #[error(transparent)]
     Call(#[from] RequestClientError),
     #[error("a member sends no requests to itself")]
-    Oneself,
+    SelfRequest,
     #[error("the node has another member id now, or no member")]
-    NotThere,
+    WrongMember,
     #[error("invalid Raft message: {0}")]
     Unreadable(String),
     #[error("unexpected response")]
-    Mistaken,
+    UnexpectedResponse,
     #[error("this member has voted since, and was deposed")]
     Deposed,
 }
@@ -133,7 +133,7 @@ impl RaftPeerClientFactory {
         timer: Arc<dyn Timer>,
         lease: Duration,
     ) -> Self {
-        let (acks, offered, latest_leader, traffic) = Default::default();
+        let (acks, transfer_from, latest_leader, traffic) = Default::default();
         Self {
             own: log.member(),
             log,
@@ -141,7 +141,7 @@ impl RaftPeerClientFactory {
             call,
             timer,
             acks,
-            offered,
+            transfer_from,
             latest_leader,
             lease,
             traffic,
@@ -168,7 +168,7 @@ impl RaftPeerClientFactory {
     }
 
     /// Returns the client for a member.
-    pub(super) fn to(&self, target: MemberId) -> RaftPeerClient {
+    pub(super) fn client_for(&self, target: MemberId) -> RaftPeerClient {
         let notifier = CommitNotifier::default();
         RaftPeerClient { network: self.clone(), target, notifier, is_behind: false }
     }
@@ -193,10 +193,10 @@ impl RaftPeerClientFactory {
     }
 
     /// Returns the clients for members with a pending request of this leader.
-    pub(super) fn busy(&self) -> Vec<RaftPeerClient> {
+    pub(super) fn busy_clients(&self) -> Vec<RaftPeerClient> {
         let traffic = self.traffic.lock();
         let busy = traffic.iter().filter(|(_, traffic)| traffic.in_flight > 0);
-        busy.map(|(member, _)| self.to(*member)).collect()
+        busy.map(|(member, _)| self.client_for(*member)).collect()
     }
 }
 
@@ -204,31 +204,31 @@ impl RaftNetworkFactory<Types> for RaftPeerClientFactory {
     type Network = RaftPeerClient;
 
     async fn new_client(&mut self, target: MemberId, _node: &EmptyNode) -> RaftPeerClient {
-        self.to(target)
+        self.client_for(target)
     }
 }
 
 type RaftRpcResult<T> = Result<T, RPCError<MemberId, EmptyNode, RaftError<MemberId>>>;
 
 impl RaftPeerClient {
-    /// Sends a request. The timeout is `within` and two round trips.
-    pub(super) async fn ask(
+    /// Sends a request. Two round trips are added to the timeout.
+    pub(super) async fn request(
         &self,
-        ask: RaftRequestBody,
-        within: Duration,
+        body: RaftRequestBody,
+        timeout: Duration,
     ) -> Result<RaftResponse, RaftPeerError> {
         let RaftPeerClientFactory { own, call, log, generations, .. } = &self.network;
         if self.target == *own {
-            return Err(RaftPeerError::Oneself);
+            return Err(RaftPeerError::SelfRequest);
         }
-        let node = self.target.node().map_err(|_none| RaftPeerError::NotThere)?;
+        let node = self.target.node().map_err(|_none| RaftPeerError::WrongMember)?;
         let (group, generations) = (log.group(), Some(generations.with(self.target)));
-        let request = RaftRequest { from: *own, to: self.target, group, generations, ask };
+        let request = RaftRequest { from: *own, to: self.target, group, generations, body };
         let encoded = wire::write(&request).map_err(RaftPeerError::Unreadable)?;
-        let answer = call.call(node, encoded, within + round_trips(&**call, node)).await?;
-        match wire::read(&answer).map_err(RaftPeerError::Unreadable)? {
-            RaftResponse::NotMe => Err(RaftPeerError::NotThere),
-            answer => Ok(answer),
+        let response = call.call(node, encoded, timeout + round_trips(&**call, node)).await?;
+        match wire::read(&response).map_err(RaftPeerError::Unreadable)? {
+            RaftResponse::WrongMember => Err(RaftPeerError::WrongMember),
+            response => Ok(response),
         }
     }
 
@@ -254,11 +254,11 @@ impl RaftPeerClient {
         }
         let (prev_log_id, entries, leader_commit) = (None, Vec::new(), None);
         let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
-        let asked = self.network.timer.now();
-        let answer = self.ask(RaftRequestBody::Append(request), self.network.lease).await;
+        let sent_at = self.network.timer.now();
+        let response = self.request(RaftRequestBody::Append(request), self.network.lease).await;
         // A member with a later vote also reports it to openraft.
-        if let Ok(RaftResponse::Appended(AppendEntriesResponse::Success)) = answer {
-            self.network.acks.lock().acked(vote, self.target, asked);
+        if let Ok(RaftResponse::Appended(AppendEntriesResponse::Success)) = response {
+            self.network.acks.lock().on_ack(vote, self.target, sent_at);
         }
     }
 
@@ -266,13 +266,14 @@ impl RaftPeerClient {
     /// after a delay. After a timeout there is no further delay.
     async fn rpc<T>(
         &self,
-        ask: RaftRequestBody,
-        within: Duration,
-        kind: fn(RaftResponse) -> Option<T>,
+        body: RaftRequestBody,
+        timeout: Duration,
+        extract: fn(RaftResponse) -> Option<T>,
     ) -> RaftRpcResult<T> {
-        let answer = self.ask(ask, within).await;
-        let answer = answer.and_then(|answer| kind(answer).ok_or(RaftPeerError::Mistaken));
-        answer.map_err(|error| match error {
+        let response = self.request(body, timeout).await;
+        let response = response
+            .and_then(|response| extract(response).ok_or(RaftPeerError::UnexpectedResponse));
+        response.map_err(|error| match error {
             RaftPeerError::Call(RequestClientError::NoAnswer(_)) => {
                 RPCError::Network(NetworkError::new(&error))
             }
@@ -281,9 +282,9 @@ impl RaftPeerClient {
     }
 
     /// Waits until the entries up to an index are on this member's own disk.
-    async fn on_own_disk(&self, index: Option<u64>) -> RaftRpcResult<()> {
+    async fn wait_flushed(&self, index: Option<u64>) -> RaftRpcResult<()> {
         let Some(index) = index else { return Ok(()) };
-        let flushed = tokio::time::timeout(OWN_DISK_WITHIN, self.network.log.flushed_to(index));
+        let flushed = tokio::time::timeout(FLUSH_TIMEOUT, self.network.log.flushed_to(index));
         match flushed.await {
             Ok(flushed) => flushed.map_err(|error| RPCError::Network(NetworkError::new(&error))),
             Err(elapsed) => Err(RPCError::Network(NetworkError::new(&elapsed))),
@@ -308,7 +309,7 @@ impl RaftPeerClient {
         &self,
         request: AppendEntriesRequest<Types>,
     ) -> RaftRpcResult<AppendEntriesResponse<MemberId>> {
-        let kind = |answer| match answer {
+        let extract = |response| match response {
             RaftResponse::Appended(appended) => Some(appended),
             _ => None,
         };
@@ -317,28 +318,34 @@ impl RaftPeerClient {
         let last = wire::last_entry(&request);
         let _in_flight = self.in_flight();
         // No member may apply entries that are on too few disks, and the leader's own disk counts.
-        self.on_own_disk(commit).await?;
+        self.wait_flushed(commit).await?;
         self.network.check_vote(&vote)?;
-        let (asked, within) =
-            (self.network.timer.now(), self.traffic(|traffic| traffic.pace.within(len)));
+        let (sent_at, timeout) =
+            (self.network.timer.now(), self.traffic(|traffic| traffic.pace.timeout(len)));
         let began = timer::now();
-        let appended = self.rpc(RaftRequestBody::Append(request), within, kind).await;
-        let took =
+        let appended = self.rpc(RaftRequestBody::Append(request), timeout, extract).await;
+        let elapsed =
             (timer::now() - began).saturating_sub(self.network.round_trips([self.target]) / 2);
         self.traffic(|traffic| match &appended {
-            Ok(_) => traffic.pace.answered(len, took),
-            Err(RPCError::Network(_)) => traffic.pace.timed_out(len),
+            Ok(_) => traffic.pace.on_response(len, elapsed),
+            Err(RPCError::Network(_)) => traffic.pace.on_timeout(len),
             Err(_) => {}
         });
         let appended = appended?;
         if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
-            self.network.acks.lock().acked(vote, self.target, asked);
+            self.network.acks.lock().on_ack(vote, self.target, sent_at);
             if let (AppendEntriesResponse::Success, Some(last)) = (&appended, last) {
-                let stored = (last.index, self.network.timer.now());
+                let now = self.network.timer.now();
                 let flushed_before = self.network.log.flushed_before();
-                self.network.acks.lock().stored(vote, self.target, stored, flushed_before);
+                self.network.acks.lock().on_stored(
+                    vote,
+                    self.target,
+                    last.index,
+                    now,
+                    flushed_before,
+                );
             }
-            self.on_own_disk(last.map(|last| last.index)).await?;
+            self.wait_flushed(last.map(|last| last.index)).await?;
         }
         Ok(appended)
     }
@@ -349,12 +356,12 @@ impl RaftPeerClient {
         vote: Vote,
         snapshot: &Snapshot<Types>,
     ) -> Result<SnapshotResponse<MemberId>, StreamingError<Types, Fatal<MemberId>>> {
-        let (of, mut at, mut tries) = (snapshot.snapshot.chunks(), 0, 0);
+        let (count, mut index, mut attempts) = (snapshot.snapshot.chunks(), 0, 0);
         let _in_flight = self.in_flight();
         loop {
             let reader = snapshot.snapshot.clone();
-            let bytes = if at < of {
-                let read = tokio::task::spawn_blocking(move || reader.chunk(at)).await;
+            let bytes = if index < count {
+                let read = tokio::task::spawn_blocking(move || reader.chunk(index)).await;
                 let read =
                     read.map_err(|panic| StreamingError::Network(NetworkError::new(&panic)))?;
                 read.map_err(|error| {
@@ -364,24 +371,24 @@ impl RaftPeerClient {
             } else {
                 Bytes::new()
             };
-            // The snapshot may have been made after another one began to lead.
+            // The snapshot may have been made under a later leader.
             self.network.check_vote(&vote).map_err(StreamingError::Unreachable)?;
-            let within = CHUNK_WITHIN + transfer_time(bytes.len());
-            let chunk = SnapshotChunk { vote, meta: snapshot.meta.clone(), at, of, bytes };
-            let error = match self.ask(RaftRequestBody::Chunk(chunk), within).await {
+            let timeout = CHUNK_TIMEOUT + transfer_time(bytes.len());
+            let chunk = SnapshotChunk { vote, meta: snapshot.meta.clone(), index, count, bytes };
+            let error = match self.request(RaftRequestBody::Chunk(chunk), timeout).await {
                 Ok(RaftResponse::Installed(installed)) => return Ok(installed),
                 // A member that requests an earlier chunk starts again, a limited number of times.
-                Ok(RaftResponse::Next(next)) if next > at || tries < CHUNK_TRIES => {
-                    (at, tries) = (next, if next > at { 0 } else { tries + 1 });
+                Ok(RaftResponse::Next(next)) if next > index || attempts < CHUNK_ATTEMPTS_MAX => {
+                    (index, attempts) = (next, if next > index { 0 } else { attempts + 1 });
                     continue;
                 }
                 Err(RaftPeerError::Call(RequestClientError::NoAnswer(_)))
-                    if tries < CHUNK_TRIES =>
+                    if attempts < CHUNK_ATTEMPTS_MAX =>
                 {
-                    tries += 1;
+                    attempts += 1;
                     continue;
                 }
-                Ok(_) => RaftPeerError::Mistaken,
+                Ok(_) => RaftPeerError::UnexpectedResponse,
                 Err(error) => error,
             };
             return Err(StreamingError::Unreachable(Unreachable::new(&error)));
@@ -411,7 +418,7 @@ impl RaftNetwork<Types> for RaftPeerClient {
         let (is_part, last) = (request.entries.len() < all, wire::last_entry(&request));
         let progress = FollowerProgress::after(&request);
         if self.notifier.is_notice(&request) {
-            let client = self.network.to(self.target);
+            let client = self.network.client_for(self.target);
             self.notifier.send(progress, async move { drop(client.append(request).await) });
             // The member has acknowledged the same entries before. Only its responses count for the lease.
             return Ok(AppendEntriesResponse::Success);
@@ -421,7 +428,7 @@ impl RaftNetwork<Types> for RaftPeerClient {
         if appended != AppendEntriesResponse::Success {
             return Ok(appended);
         }
-        self.notifier.accepted(progress);
+        self.notifier.on_accepted(progress);
         Ok(if is_part { AppendEntriesResponse::PartialSuccess(last) } else { appended })
     }
 
@@ -430,13 +437,17 @@ impl RaftNetwork<Types> for RaftPeerClient {
         request: VoteRequest<MemberId>,
         _option: RPCOption,
     ) -> RaftRpcResult<VoteResponse<MemberId>> {
-        let kind = |answer| match answer {
+        let extract = |response| match response {
             RaftResponse::Voted(voted) => Some(voted),
             _ => None,
         };
-        let offered = *self.network.offered.lock();
-        self.rpc(RaftRequestBody::Vote(request, offered), vote_timeout(self.network.lease), kind)
-            .await
+        let transfer_from = *self.network.transfer_from.lock();
+        self.rpc(
+            RaftRequestBody::Vote(request, transfer_from),
+            vote_timeout(self.network.lease),
+            extract,
+        )
+        .await
     }
 
     async fn full_snapshot(

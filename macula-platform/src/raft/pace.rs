@@ -28,7 +28,7 @@ const BATCH_LEN_MAX: usize = 1 << 20;
 const ENTRY_LEN: usize = 128;
 
 /// Maximum timeout of a short request, in leases.
-const WITHIN_LEASES_MAX: u32 = 4;
+const TIMEOUT_LEASES_MAX: u32 = 4;
 
 /// Returns the time that a timeout adds for the distance of a node: two round trips.
 pub(crate) fn round_trips(call: &dyn RequestClient, node: NodeId) -> Duration {
@@ -59,18 +59,18 @@ fn entry_len(entry: &RaftEntry) -> usize {
 pub(super) struct Pace {
     lease: Duration,
     /// Timeout of a short request.
-    within: Duration,
+    timeout: Duration,
     batch_len_max: usize,
 }
 
 impl Pace {
     pub(super) fn new(lease: Duration) -> Self {
-        Self { lease, within: lease / 2, batch_len_max: BATCH_LEN_FIRST }
+        Self { lease, timeout: lease / 2, batch_len_max: BATCH_LEN_FIRST }
     }
 
     /// Returns the timeout of a request of `len` bytes.
-    pub(super) fn within(&self, len: usize) -> Duration {
-        self.within + transfer_time(len)
+    pub(super) fn timeout(&self, len: usize) -> Duration {
+        self.timeout + transfer_time(len)
     }
 
     /// Returns how many of these entries to send now: the first in any case.
@@ -84,23 +84,23 @@ impl Pace {
     }
 
     /// Records that a request of `len` bytes was answered after this time, without the round trip.
-    pub(super) fn answered(&mut self, len: usize, took: Duration) {
-        if took > self.lease {
+    pub(super) fn on_response(&mut self, len: usize, elapsed: Duration) {
+        if elapsed > self.lease {
             self.batch_len_max = (self.batch_len_max / 2).max(BATCH_LEN_MIN);
-        } else if took < self.lease / 4 && len >= self.batch_len_max / 2 {
+        } else if elapsed < self.lease / 4 && len >= self.batch_len_max / 2 {
             self.batch_len_max = (self.batch_len_max * 2).min(BATCH_LEN_MAX);
         }
-        if took < self.within / 4 {
-            self.within = (self.within / 2).max(self.lease / 2);
+        if elapsed < self.timeout / 4 {
+            self.timeout = (self.timeout / 2).max(self.lease / 2);
         }
     }
 
     /// Records that a request of `len` bytes has timed out.
-    pub(super) fn timed_out(&mut self, len: usize) {
+    pub(super) fn on_timeout(&mut self, len: usize) {
         if len > BATCH_LEN_MIN {
             self.batch_len_max = (self.batch_len_max / 2).max(BATCH_LEN_MIN);
         }
-        self.within = (self.within * 2).min(self.lease * WITHIN_LEASES_MAX);
+        self.timeout = (self.timeout * 2).min(self.lease * TIMEOUT_LEASES_MAX);
     }
 }
 
@@ -136,36 +136,36 @@ mod tests {
     #[test]
     fn pace_waits_longer_for_long_requests_and_after_timeouts() {
         let mut pace = Pace::new(LEASE);
-        assert_eq!(pace.within(0), LEASE / 2);
+        assert_eq!(pace.timeout(0), LEASE / 2);
         let second = usize::try_from(RATE_MIN).unwrap();
-        assert_eq!(pace.within(second), LEASE / 2 + Duration::from_secs(1));
-        pace.timed_out(0);
-        assert_eq!(pace.within(0), LEASE);
-        (0..10).for_each(|_| pace.timed_out(0));
-        assert_eq!(pace.within(0), LEASE * 4);
-        (0..10).for_each(|_| pace.answered(0, Duration::from_millis(5)));
-        assert_eq!(pace.within(0), LEASE / 2);
+        assert_eq!(pace.timeout(second), LEASE / 2 + Duration::from_secs(1));
+        pace.on_timeout(0);
+        assert_eq!(pace.timeout(0), LEASE);
+        (0..10).for_each(|_| pace.on_timeout(0));
+        assert_eq!(pace.timeout(0), LEASE * 4);
+        (0..10).for_each(|_| pace.on_response(0, Duration::from_millis(5)));
+        assert_eq!(pace.timeout(0), LEASE / 2);
     }
 
     #[test]
     fn pace_adapts_batches_to_the_link() {
         let mut pace = Pace::new(LEASE);
         // 10 Mbit/s.
-        let took = |len: usize| Duration::from_micros(u64::try_from(len).unwrap() * 8 / 10);
+        let elapsed = |len: usize| Duration::from_micros(u64::try_from(len).unwrap() * 8 / 10);
         for _ in 0..20 {
-            pace.answered(pace.batch_len_max, took(pace.batch_len_max));
+            pace.on_response(pace.batch_len_max, elapsed(pace.batch_len_max));
         }
-        assert!(took(pace.batch_len_max) <= LEASE, "{pace:?}");
-        assert!(took(pace.batch_len_max) >= LEASE / 8, "{pace:?}");
+        assert!(elapsed(pace.batch_len_max) <= LEASE, "{pace:?}");
+        assert!(elapsed(pace.batch_len_max) >= LEASE / 8, "{pace:?}");
         // Short requests do not affect the limit of long ones.
         let before = pace.batch_len_max;
-        pace.answered(10, Duration::ZERO);
+        pace.on_response(10, Duration::ZERO);
         assert_eq!(pace.batch_len_max, before);
-        (0..20).for_each(|_| pace.answered(pace.batch_len_max, Duration::ZERO));
+        (0..20).for_each(|_| pace.on_response(pace.batch_len_max, Duration::ZERO));
         assert_eq!(pace.batch_len_max, BATCH_LEN_MAX);
-        (0..20).for_each(|_| pace.timed_out(0));
+        (0..20).for_each(|_| pace.on_timeout(0));
         assert_eq!(pace.batch_len_max, BATCH_LEN_MAX);
-        (0..20).for_each(|_| pace.timed_out(BATCH_LEN_MAX));
+        (0..20).for_each(|_| pace.on_timeout(BATCH_LEN_MAX));
         assert_eq!(pace.batch_len_max, BATCH_LEN_MIN);
     }
 }

@@ -35,14 +35,14 @@ use super::types::{LogId, MemberId, StoredMembership, Types, Vote};
 use super::wire::{PromiseReport, RaftRequestBody, RaftResponse};
 
 /// Delay before voters that have not responded are queried again.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Time for which a copy with a single voter waits for a leader: the cluster may have grown since.
 const ALONE_WAIT: Duration = Duration::from_secs(5);
 
-/// Time after its start in which a single voter believes an unknown member that its files are a copy.
-/// The limit prevents that any node of the realm can stop the voter at any time.
-const UNKNOWN_WITHIN: Duration = Duration::from_secs(60);
+/// Time after its start in which a single voter accepts the claim of an unknown member that its files are a copy.
+/// Without the limit, any node of the realm could stop the voter at any time.
+const UNKNOWN_MEMBER_WINDOW: Duration = Duration::from_secs(60);
 
 impl PromiseReport {
     pub(super) fn new(log: &LogStore, membership: &StoredMembership) -> Self {
@@ -70,7 +70,7 @@ enum RestoreStage {
 #[derive(Clone)]
 pub(super) struct RestoredVoter {
     log: LogStore,
-    copies: Option<Arc<dyn CopyDetector>>,
+    copy_detector: Option<Arc<dyn CopyDetector>>,
     generations: Generations,
     stage: Arc<watch::Sender<RestoreStage>>,
     started_at: Instant,
@@ -86,26 +86,26 @@ impl RestoredVoter {
     /// Returns true if a member knows by itself that its files are a copy. Waits for the disk.
     pub(super) fn is_copy(
         log: &LogStore,
-        copies: Option<&dyn CopyDetector>,
+        copy_detector: Option<&dyn CopyDetector>,
         generations: &Generations,
         applied: u64,
     ) -> bool {
         let has_promised = log.vote().is_some() || log.last().is_some();
         let last = log.last().map_or(applied, |last| last.index.max(applied));
         let is_older = generations.is_restored() || generations.is_ahead_of(last);
-        has_promised && (is_older || copies.is_some_and(CopyDetector::is_copy))
+        has_promised && (is_older || copy_detector.is_some_and(CopyDetector::is_copy))
     }
 
     pub(super) fn new(
         network: &RaftPeerClientFactory,
         membership: &StoredMembership,
-        copies: Option<Arc<dyn CopyDetector>>,
+        copy_detector: Option<Arc<dyn CopyDetector>>,
         is_copy: bool,
     ) -> Self {
         let stage = if is_copy { RestoreStage::Querying } else { RestoreStage::Complete };
         Self {
             log: network.log.clone(),
-            copies,
+            copy_detector,
             generations: network.generations.clone(),
             stage: Arc::new(watch::Sender::new(stage)),
             started_at: timer::now(),
@@ -166,14 +166,14 @@ impl RestoredVoter {
     }
 
     /// Returns true if the member may start an election.
-    pub(super) fn may_stand(&self) -> bool {
+    pub(super) fn may_campaign(&self) -> bool {
         self.may_vote_for(self.log.last())
     }
 
     /// Records a member of the same cluster that this one does not know, and the generation that it has seen.
-    pub(super) async fn note_unknown(&self, member: MemberId, seen: u64) {
+    pub(super) async fn record_unknown(&self, member: MemberId, seen: u64) {
         *self.unknown.lock() = Some(member);
-        if self.was_alone && timer::now() < self.started_at + UNKNOWN_WITHIN {
+        if self.was_alone && timer::now() < self.started_at + UNKNOWN_MEMBER_WINDOW {
             self.compare(member, seen).await;
         }
     }
@@ -189,7 +189,7 @@ impl RestoredVoter {
         self,
         raft: Raft<Types>,
         network: RaftPeerClientFactory,
-        ask_within: Duration,
+        request_timeout: Duration,
     ) {
         let mut stage = self.stage.subscribe();
         loop {
@@ -199,7 +199,7 @@ impl RestoredVoter {
             tokio::select! {
                 biased;
                 () = completed => {}
-                has_all = self.catch_up(&raft, &network, ask_within) => match has_all {
+                has_all = self.catch_up(&raft, &network, request_timeout) => match has_all {
                     Some(()) => {
                         self.complete();
                         tracing::info!("this voter has all again that it lacked after its files were restored");
@@ -218,8 +218,8 @@ impl RestoredVoter {
             return;
         }
         drop(self.generations.end_restore().await);
-        if let Some(copies) = self.copies.clone() {
-            drop(tokio::task::spawn_blocking(move || copies.accept()).await);
+        if let Some(copy_detector) = self.copy_detector.clone() {
+            drop(tokio::task::spawn_blocking(move || copy_detector.accept()).await);
         }
     }
 
@@ -228,7 +228,7 @@ impl RestoredVoter {
         &self,
         raft: &Raft<Types>,
         network: &RaftPeerClientFactory,
-        ask_within: Duration,
+        request_timeout: Duration,
     ) -> Option<()> {
         let membership = Arc::clone(&raft.server_metrics().borrow().membership_config);
         let own = PromiseReport::new(&self.log, &membership);
@@ -236,7 +236,7 @@ impl RestoredVoter {
             self.wait_alone().await;
             return Some(());
         }
-        let reports = self.reports(network, own, ask_within).await;
+        let reports = self.reports(network, own, request_timeout).await;
         let last = reports.iter().filter_map(|report| report.last).max();
         for vote in reports.iter().filter_map(|report| report.vote) {
             self.adopt(raft, vote, last).await?;
@@ -265,7 +265,7 @@ impl RestoredVoter {
         &self,
         network: &RaftPeerClientFactory,
         own: PromiseReport,
-        ask_within: Duration,
+        request_timeout: Duration,
     ) -> Vec<PromiseReport> {
         let (mut reports, mut reported) = (BTreeMap::from([(network.own, own)]), BTreeSet::new());
         loop {
@@ -278,15 +278,18 @@ impl RestoredVoter {
             if missing.is_empty() {
                 return reports.into_values().collect();
             }
-            let asked = missing.iter().map(|voter| async move {
-                let answer = network.to(*voter).ask(RaftRequestBody::Promises, ask_within).await;
-                match answer {
+            let queries = missing.iter().map(|voter| async move {
+                let response = network
+                    .client_for(*voter)
+                    .request(RaftRequestBody::Promises, request_timeout)
+                    .await;
+                match response {
                     Ok(RaftResponse::Promises(report)) => Some((*voter, report)),
                     _ => None,
                 }
             });
-            let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-            if answers.is_empty() {
+            let responses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+            if responses.is_empty() {
                 if reported != missing {
                     tracing::warn!(
                         ?missing,
@@ -294,9 +297,9 @@ impl RestoredVoter {
                     );
                     reported = missing;
                 }
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            reports.extend(answers);
+            reports.extend(responses);
         }
     }
 
@@ -320,7 +323,7 @@ impl RestoredVoter {
                 raft.append_entries(request).await.ok()?;
             } else if !raft.vote(VoteRequest::new(vote, last)).await.ok()?.vote_granted {
                 // openraft refuses for a moment after its start.
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
         Some(())

@@ -40,7 +40,7 @@ pub(super) struct RaftServer {
     applied: watch::Receiver<u64>,
     lag: Arc<Mutex<FollowerLag>>,
     /// Percentage of an incomplete snapshot that has arrived.
-    copied: Arc<Mutex<Option<u64>>>,
+    copy_percent: Arc<Mutex<Option<u64>>>,
 }
 
 impl Debug for RaftServer {
@@ -52,7 +52,7 @@ impl Debug for RaftServer {
 impl RequestHandler for RaftServer {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let server = self.clone();
-        Box::pin(async move { wire::write(&server.answer(from, &encoded).await?) })
+        Box::pin(async move { wire::write(&server.respond(from, &encoded).await?) })
     }
 }
 
@@ -74,7 +74,7 @@ impl RaftServer {
         restored: RestoredVoter,
     ) -> Self {
         let (snapshots, applied) = (machine.snapshots().clone(), machine.applied());
-        let (incoming, lag, copied) = Default::default();
+        let (incoming, lag, copy_percent) = Default::default();
         Self {
             raft,
             network,
@@ -85,7 +85,7 @@ impl RaftServer {
             incoming,
             applied,
             lag,
-            copied,
+            copy_percent,
         }
     }
 
@@ -96,15 +96,15 @@ impl RaftServer {
     }
 
     /// Returns the percentage of a snapshot that has arrived, while the member copies one.
-    pub(super) fn copied(&self) -> Option<u64> {
-        *self.copied.lock()
+    pub(super) fn copy_percent(&self) -> Option<u64> {
+        *self.copy_percent.lock()
     }
 
     /// Records the progress of a snapshot, and logs each tenth of a large one.
-    fn record_copied(&self, chunks: u64, of: u64) {
-        let percent = chunks.saturating_mul(100) / of.max(1);
-        let before = self.copied.lock().replace(percent);
-        if of >= LOGGED_CHUNKS_MIN && before.is_none_or(|before| before / 10 != percent / 10) {
+    fn record_copy_progress(&self, chunks: u64, count: u64) {
+        let percent = chunks.saturating_mul(100) / count.max(1);
+        let before = self.copy_percent.lock().replace(percent);
+        if count >= LOGGED_CHUNKS_MIN && before.is_none_or(|before| before / 10 != percent / 10) {
             tracing::info!(percent, "copying the store from the leader");
         }
     }
@@ -122,21 +122,21 @@ impl RaftServer {
         &self,
         from: MemberId,
         generations: Option<GenerationPair>,
-        ask: &RaftRequestBody,
+        body: &RaftRequestBody,
     ) -> Result<(), String> {
         if let Some(GenerationPair { seen, .. }) = generations {
             self.restored.compare(from, seen).await;
         }
         let is_restored =
             |pair: GenerationPair| pair.own < self.network.generations.with(from).seen;
-        match ask {
+        match body {
             RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)
                 if !self.restored.may_follow() =>
             {
                 let own = self.network.own;
                 Err(format!("the files of {own} are a copy, and it waits for the other voters"))
             }
-            RaftRequestBody::WouldVote(_) | RaftRequestBody::Vote(..)
+            RaftRequestBody::PreVote(_) | RaftRequestBody::Vote(..)
                 if generations.is_some_and(is_restored) =>
             {
                 Err(format!("the files of {from} are older than they were"))
@@ -150,51 +150,53 @@ impl RaftServer {
     /// # Errors
     ///
     /// A description, if the request is invalid or the member has failed.
-    async fn answer(&self, node: NodeId, encoded: &[u8]) -> Result<RaftResponse, String> {
+    async fn respond(&self, node: NodeId, encoded: &[u8]) -> Result<RaftResponse, String> {
         let log = &self.network.log;
-        let RaftRequest { from, to, group, generations, ask } =
-            wire::read(encoded).map_err(|why| format!("invalid Raft message: {why}"))?;
+        let RaftRequest { from, to, group, generations, body } =
+            wire::read(encoded).map_err(|reason| format!("invalid Raft message: {reason}"))?;
         if from.node() != Ok(node) {
             return Err(format!("{from} is not a member id of the sending node"));
         }
         if to != log.member() {
-            return Ok(RaftResponse::NotMe);
+            return Ok(RaftResponse::WrongMember);
         }
         if let (Some(theirs), Some(own)) = (group, log.group())
             && theirs != own
         {
             // Entries that one cluster has committed would overwrite those of the other.
             tracing::error!(%from, %theirs, %own, "rejected a Raft request from a member of another cluster");
-            return Ok(RaftResponse::NotMe);
+            return Ok(RaftResponse::WrongMember);
         }
-        if !self.admission.accepts(from, &ask).await {
+        if !self.admission.accepts(from, &body).await {
             if group.is_some() {
-                self.restored.note_unknown(from, generations.map_or(0, |pair| pair.seen)).await;
+                self.restored.record_unknown(from, generations.map_or(0, |pair| pair.seen)).await;
             }
             return Err(format!("{from} is not a member of the cluster that {to} knows"));
         }
         if let (Some(theirs), RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)) =
-            (group, &ask)
+            (group, &body)
         {
             log.set_group(theirs).await.map_err(text)?;
         }
-        self.check_files(from, generations, &ask).await?;
-        match ask {
+        self.check_files(from, generations, &body).await?;
+        match body {
             RaftRequestBody::Append(request) => self.append(request).await,
-            RaftRequestBody::Vote(request, offered) => self.vote(request, offered).await,
-            RaftRequestBody::Stand(offered) => {
-                // A member that has lost an election has a vote of its own.
-                let stands = self.is_free_of(offered) && self.restored.may_stand();
-                if stands {
-                    *self.network.offered.lock() = Some(offered);
-                    self.driver.tell(election_timer::Input::Hurry);
-                }
-                Ok(RaftResponse::Stands(stands))
+            RaftRequestBody::Vote(request, transfer_from) => {
+                self.vote(request, transfer_from).await
             }
-            RaftRequestBody::WouldVote(last) => {
+            RaftRequestBody::TimeoutNow(transfer_from) => {
+                // A member that has lost an election has a vote of its own.
+                let accepts = self.is_released_by(transfer_from) && self.restored.may_campaign();
+                if accepts {
+                    *self.network.transfer_from.lock() = Some(transfer_from);
+                    self.driver.handle(election_timer::Input::Hurry);
+                }
+                Ok(RaftResponse::TimeoutNow(accepts))
+            }
+            RaftRequestBody::PreVote(last) => {
                 let (now, own) = (self.driver.now(), log.last());
-                let would = self.driver.elector().would_grant_pre_vote(now, last, own);
-                Ok(RaftResponse::WouldVote(would && self.restored.may_vote_for(last)))
+                let may_grant = self.driver.elector().would_grant_pre_vote(now, last, own);
+                Ok(RaftResponse::PreVote(may_grant && self.restored.may_vote_for(last)))
             }
             RaftRequestBody::Chunk(chunk) => self.chunk(from, chunk).await,
             RaftRequestBody::HasMember(member) => {
@@ -235,18 +237,18 @@ impl RaftServer {
         if request.vote >= self.raft.server_metrics().borrow().vote {
             self.record_committed(request.leader_commit);
             self.network.record_leader(request.vote);
-            self.driver.tell(election_timer::Input::Heard);
+            self.driver.handle(election_timer::Input::Heard);
         }
         let last = wire::last_entry(&request).map(|last| last.index);
         let appended = self.raft.append_entries(request).await.map_err(text)?;
         if appended == Appended::Success && last.is_some() {
             // The leader continues with entries.
-            *self.copied.lock() = None;
+            *self.copy_percent.lock() = None;
         }
         if !matches!(appended, Appended::HigherVote(_)) {
             // Acknowledged entries are on disk, whatever was reported to openraft.
             self.network.log.acknowledged(last).await.map_err(text)?;
-            self.driver.tell(election_timer::Input::Heard);
+            self.driver.handle(election_timer::Input::Heard);
         }
         Ok(RaftResponse::Appended(appended))
     }
@@ -254,9 +256,10 @@ impl RaftServer {
     /// Returns true if this member has promised nothing to any leader except the one with this
     /// vote, which has revoked its lease. A late message of that leader does not cancel promises to
     /// the next one.
-    fn is_free_of(&self, offered: Vote) -> bool {
+    fn is_released_by(&self, transfer_from: Vote) -> bool {
         let vote = self.raft.server_metrics().borrow().vote;
-        (vote == offered || !vote.is_committed()) && !self.network.is_superseded(offered)
+        (vote == transfer_from || !vote.is_committed())
+            && !self.network.is_superseded(transfer_from)
     }
 
     /// Votes, but not during contact with a leader, unless that leader requested the election.
@@ -265,22 +268,23 @@ impl RaftServer {
     async fn vote(
         &self,
         request: VoteRequest<MemberId>,
-        offered: Option<Vote>,
+        transfer_from: Option<Vote>,
     ) -> Result<RaftResponse, String> {
         let own = self.network.log.last();
         let last = request.last_log_id;
-        let would = |elector: &ElectionTimer, now| {
-            let is_hurried = offered.is_some_and(|offered| self.is_free_of(offered));
+        let may_grant = |elector: &ElectionTimer, now| {
+            let is_transfer =
+                transfer_from.is_some_and(|transfer_from| self.is_released_by(transfer_from));
             self.restored.may_vote_for(last)
-                && (is_hurried || elector.would_grant_pre_vote(now, last, own))
+                && (is_transfer || elector.would_grant_pre_vote(now, last, own))
         };
-        let asked = self.driver.vote(would, || {
+        let pending = self.driver.vote(may_grant, || {
             let mut voting = Box::pin(self.raft.vote(request));
-            // openraft has got the question then.
+            // The first poll passes the request to openraft.
             let voted = (&mut voting).now_or_never();
             (voting, voted)
         });
-        let voted = match asked {
+        let voted = match pending {
             None => {
                 let vote = self.raft.server_metrics().borrow().vote;
                 return Ok(RaftResponse::Voted(VoteResponse::new(vote, own, false)));
@@ -290,7 +294,7 @@ impl RaftServer {
         };
         let voted = voted.map_err(text)?;
         if voted.vote_granted {
-            self.driver.tell(election_timer::Input::Voted);
+            self.driver.handle(election_timer::Input::Voted);
         }
         Ok(RaftResponse::Voted(voted))
     }
@@ -301,21 +305,21 @@ impl RaftServer {
         if chunk.vote >= self.raft.metrics().borrow().vote {
             self.record_committed(chunk.meta.last_log_id);
             self.network.record_leader(chunk.vote);
-            self.driver.tell(election_timer::Input::Heard);
+            self.driver.handle(election_timer::Input::Heard);
         }
         let (snapshots, incoming) = (self.snapshots.clone(), Arc::clone(&self.incoming));
-        let of = chunk.of;
+        let count = chunk.count;
         let stored = tokio::task::spawn_blocking(move || {
             store_chunk(&snapshots, &mut incoming.lock(), from, chunk)
         });
         match stored.await.map_err(text)?? {
             SnapshotProgress::Next(next) => {
-                self.record_copied(next, of);
+                self.record_copy_progress(next, count);
                 Ok(RaftResponse::Next(next))
             }
             SnapshotProgress::Complete(vote, snapshot) => {
                 let installed = self.raft.install_full_snapshot(vote, *snapshot).await;
-                *self.copied.lock() = None;
+                *self.copy_percent.lock() = None;
                 Ok(RaftResponse::Installed(installed.map_err(text)?))
             }
         }
@@ -339,7 +343,7 @@ fn store_chunk(
     from: MemberId,
     chunk: SnapshotChunk,
 ) -> Result<SnapshotProgress, String> {
-    let SnapshotChunk { vote, meta, at, of, bytes } = chunk;
+    let SnapshotChunk { vote, meta, index, count, bytes } = chunk;
     let is_same = |it: &IncomingSnapshot| it.from == from && it.vote == vote && it.meta == meta;
     // A new snapshot replaces an incomplete one.
     let mut current = incoming.take().filter(is_same).unwrap_or_else(|| IncomingSnapshot {
@@ -348,10 +352,10 @@ fn store_chunk(
         meta: meta.clone(),
         writer: snapshots.begin(),
     });
-    let is_next = at < of && at == current.writer.chunks();
+    let is_next = index < count && index == current.writer.chunks();
     let added = if is_next { current.writer.add(bytes) } else { Ok(()) };
     let next = current.writer.chunks();
-    if added.is_err() || next < of {
+    if added.is_err() || next < count {
         *incoming = Some(current);
         return added.map(|()| SnapshotProgress::Next(next)).map_err(text);
     }

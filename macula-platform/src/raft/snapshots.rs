@@ -30,7 +30,7 @@ const CURRENT: &str = "current";
 pub const CHUNK_LEN_MAX: usize = 4 << 20;
 
 /// Size of the chunks that are written to disk together, in bytes.
-const TOGETHER_LEN: usize = 4 << 20;
+const WRITE_BATCH_LEN: usize = 4 << 20;
 
 /// Description of a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -48,10 +48,10 @@ pub struct Snapshots(Arc<Shared>);
 struct Shared {
     store: DatabaseFile,
     state: Mutex<State>,
-    kept: watch::Sender<SnapshotDurability>,
+    durability: watch::Sender<SnapshotDurability>,
     /// Held during an installation, so that the last snapshot in memory is the last one on disk.
     installing: Mutex<()>,
-    /// Signal that a snapshot is no longer in use, whose space is waited for.
+    /// Signal that a snapshot is no longer in use, while the file waits to be shortened.
     released: Notify,
 }
 
@@ -61,14 +61,14 @@ struct SnapshotDurability {
     last: Option<LogId>,
     /// Size of the snapshot, in bytes.
     len: u64,
-    /// No further snapshot is made.
+    /// True if no further snapshot is made.
     has_failed: bool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     current: Option<SnapshotHeader>,
-    /// The number of the next one.
+    /// Number of the next snapshot.
     next: u64,
     /// Number of readers and writers of each snapshot.
     users: BTreeMap<u64, usize>,
@@ -165,9 +165,9 @@ impl Snapshots {
     /// # Errors
     ///
     /// [`StoreError`] if anything is damaged or missing.
-    pub fn open(medium: &dyn FileStorage) -> Result<Self, StoreError> {
-        let file_len = if medium.has(FILE)? { medium.file(FILE)?.len()? } else { 0 };
-        let store = DatabaseFile::open(medium, FILE)?;
+    pub fn open(storage: &dyn FileStorage) -> Result<Self, StoreError> {
+        let file_len = if storage.has(FILE)? { storage.file(FILE)?.len()? } else { 0 };
+        let store = DatabaseFile::open(storage, FILE)?;
         // Nothing is written to a file that exists, so that it can be opened on a full disk.
         let found =
             store.read(|read| Facts::open(read)?.map(|facts| facts.get(CURRENT)).transpose())?;
@@ -181,11 +181,11 @@ impl Snapshots {
         };
         let next = current.as_ref().map_or(0, |header| header.number + 1);
         let last = current.as_ref().and_then(|header| header.meta.last_log_id);
-        let kept = watch::Sender::new(SnapshotDurability { last, len: 0, has_failed: false });
-        // The file has had room for two snapshots.
+        let durability = watch::Sender::new(SnapshotDurability { last, len: 0, has_failed: false });
+        // The file has held two snapshots at once.
         let state = Mutex::new(State { current, next, peak_len: file_len / 2, ..State::default() });
         let (installing, released) = (Mutex::new(()), Notify::new());
-        let snapshots = Self(Arc::new(Shared { store, state, kept, installing, released }));
+        let snapshots = Self(Arc::new(Shared { store, state, durability, installing, released }));
         match snapshots.sweep() {
             // Incomplete snapshots can be removed later.
             Err(error) if error.is_full() => {}
@@ -194,7 +194,7 @@ impl Snapshots {
         if let Some((_, reader)) = snapshots.current() {
             let lens = (0..reader.chunks).map(|at| Ok(reader.chunk(at)?.len() as u64));
             let len = lens.sum::<Result<u64, StoreError>>()?;
-            snapshots.0.kept.send_modify(|kept| kept.len = len);
+            snapshots.0.durability.send_modify(|durability| durability.len = len);
         }
         Ok(snapshots)
     }
@@ -211,7 +211,7 @@ impl Snapshots {
         let header = state.current.clone()?;
         let used = state.register(self, header.number);
         drop(state);
-        Some((header.meta, SnapshotReader { used, chunks: header.chunks, len: self.kept_len() }))
+        Some((header.meta, SnapshotReader { used, chunks: header.chunks, len: self.current_len() }))
     }
 
     /// Copies a snapshot to this file, unless it is in this file.
@@ -255,7 +255,7 @@ impl Snapshots {
     /// Removes unused snapshots. Returns free space to the file system, if the current snapshot is much smaller than an
     /// earlier one.
     fn reclaim(&self) -> Result<(), StoreError> {
-        let (len, mut state) = (self.kept_len(), self.0.state.lock());
+        let (len, mut state) = (self.current_len(), self.0.state.lock());
         state.peak_len = state.peak_len.max(len);
         let is_due = has_shrunk(len, state.peak_len);
         let current = state.current.as_ref().map(|header| header.number);
@@ -291,19 +291,19 @@ impl Snapshots {
     }
 
     /// Returns the last entry that the current snapshot covers.
-    pub(super) fn kept(&self) -> Option<LogId> {
-        self.0.kept.borrow().last
+    pub(super) fn last_included(&self) -> Option<LogId> {
+        self.0.durability.borrow().last
     }
 
     /// Returns the size of the current snapshot, in bytes.
-    pub(super) fn kept_len(&self) -> u64 {
-        self.0.kept.borrow().len
+    pub(super) fn current_len(&self) -> u64 {
+        self.0.durability.borrow().len
     }
 
     /// Reports that a new snapshot will not become the current one, so that no caller waits for it
     /// any longer.
     pub(super) fn fail(&self) {
-        self.0.kept.send_modify(|kept| kept.has_failed = true);
+        self.0.durability.send_modify(|durability| durability.has_failed = true);
     }
 
     /// Waits until the current snapshot covers the entries up to one.
@@ -311,11 +311,12 @@ impl Snapshots {
     /// # Errors
     ///
     /// [`StoreError::Failed`] if no further snapshot is made.
-    pub(super) async fn kept_to(&self, last: LogId) -> Result<(), StoreError> {
-        let mut kept = self.0.kept.subscribe();
-        let has = |kept: &SnapshotDurability| kept.last >= Some(last);
-        let now = kept.wait_for(|kept| kept.has_failed || has(kept)).await;
-        match now.map(|now| has(&now)) {
+    pub(super) async fn wait_covering(&self, last: LogId) -> Result<(), StoreError> {
+        let mut durability = self.0.durability.subscribe();
+        let covers = |durability: &SnapshotDurability| durability.last >= Some(last);
+        let now =
+            durability.wait_for(|durability| durability.has_failed || covers(durability)).await;
+        match now.map(|now| covers(&now)) {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err(StoreError::Failed { file: FILE }),
         }
@@ -348,7 +349,7 @@ impl SnapshotWriter {
         self.len += chunk.len() as u64;
         self.waiting_len += chunk.len();
         self.waiting.push(chunk);
-        if self.waiting_len >= TOGETHER_LEN { self.flush() } else { Ok(()) }
+        if self.waiting_len >= WRITE_BATCH_LEN { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), StoreError> {
@@ -393,14 +394,16 @@ impl SnapshotReader {
         let snapshots = &self.used.snapshots;
         let installing = snapshots.0.installing.lock();
         // A sweep locks the state within a write, so no write may begin while the state is locked.
-        if snapshots.kept() > meta.last_log_id {
+        if snapshots.last_included() > meta.last_log_id {
             return Ok(());
         }
         let header =
             SnapshotHeader { number: self.used.number, chunks: self.chunks, meta: meta.clone() };
         snapshots.0.store.write(|write| Facts::put(write, CURRENT, &header))?;
         snapshots.0.state.lock().current = Some(header);
-        snapshots.0.kept.send_modify(|kept| (kept.last, kept.len) = (meta.last_log_id, self.len));
+        snapshots.0.durability.send_modify(|durability| {
+            (durability.last, durability.len) = (meta.last_log_id, self.len);
+        });
         drop(installing);
         snapshots.reclaim()
     }

@@ -8,7 +8,7 @@ use macula_core::network::BoxedFuture;
 
 /// Clock that can be awaited. In tests it may run at another rate, or stop.
 pub trait Timer: Debug + Send + Sync {
-    /// The time. It never goes back.
+    /// Returns the time, which is monotonic.
     fn now(&self) -> Instant;
 
     /// Waits until that time. If the wait ends early, the caller repeats it.
@@ -29,7 +29,7 @@ impl Timer for Ticking {
     }
 }
 
-/// The time of Tokio's clock, for waits that nothing is promised by.
+/// Returns the time of Tokio's clock, for timeouts on which no lease depends.
 pub(crate) fn now() -> Instant {
     TokioClock.now()
 }

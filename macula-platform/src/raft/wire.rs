@@ -28,7 +28,8 @@ pub(super) struct RaftRequest {
     /// Generations of the sender and the receiver, as the sender knows them. Release 0.1.0 sends none.
     #[serde(default)]
     pub(super) generations: Option<GenerationPair>,
-    pub(super) ask: RaftRequestBody,
+    #[serde(rename = "ask")]
+    pub(super) body: RaftRequestBody,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,9 +40,11 @@ pub(super) enum RaftRequestBody {
     /// with it does not prevent a vote.
     Vote(VoteRequest<MemberId>, Option<Vote>),
     /// Pre-vote request of a candidate whose log ends with this entry.
-    WouldVote(Option<LogId>),
+    #[serde(rename = "WouldVote")]
+    PreVote(Option<LogId>),
     /// Request of the leader with this vote to start an election, to take over leadership.
-    Stand(Vote),
+    #[serde(rename = "Stand")]
+    TimeoutNow(Vote),
     /// Chunk of a snapshot to store.
     Chunk(SnapshotChunk),
     /// Query whether the cluster has this member.
@@ -57,9 +60,11 @@ pub(super) enum RaftRequestBody {
 pub(super) struct SnapshotChunk {
     pub(super) vote: Vote,
     pub(super) meta: SnapshotMeta,
-    /// Position of the chunk; `of` is the number of chunks.
-    pub(super) at: u64,
-    pub(super) of: u64,
+    /// Position of the chunk; `count` is the number of chunks.
+    #[serde(rename = "at")]
+    pub(super) index: u64,
+    #[serde(rename = "of")]
+    pub(super) count: u64,
     pub(super) bytes: Bytes,
 }
 
@@ -78,14 +83,17 @@ pub(super) struct PromiseReport {
 pub(super) enum RaftResponse {
     Appended(AppendEntriesResponse<MemberId>),
     Voted(VoteResponse<MemberId>),
-    WouldVote(bool),
+    #[serde(rename = "WouldVote")]
+    PreVote(bool),
     /// True if the member can start an election, and accepts the sender as its leader.
-    Stands(bool),
+    #[serde(rename = "Stands")]
+    TimeoutNow(bool),
     /// Number of the chunk that is needed next.
     Next(u64),
     Installed(SnapshotResponse<MemberId>),
     /// The node has another member id now, or no member, or is in another cluster.
-    NotMe,
+    #[serde(rename = "NotMe")]
+    WrongMember,
     HasMember(bool),
     Promises(PromiseReport),
     /// Latest generation of the sender that is stored.

@@ -23,7 +23,7 @@ pub(super) struct ClusterSurvey {
     /// Members of the mesh and announced voters that have sent no report.
     pub(super) silent: BTreeSet<NodeId>,
     /// Voters that clients know, each with one such client.
-    pub(super) remembered: BTreeMap<NodeId, NodeId>,
+    pub(super) known_to_clients: BTreeMap<NodeId, NodeId>,
     /// True if this node knows its mesh, and the directory has responded.
     pub(super) is_complete: bool,
     /// True if the last cluster of this node had other voters.
@@ -131,7 +131,7 @@ impl ClusterSurvey {
     fn missing_voter(&self) -> Option<(&NodeId, &NodeId)> {
         let reports = || self.others.iter().chain([&self.own]);
         let has_reported = |voter: NodeId| reports().any(|it| it.status.member.node() == Ok(voter));
-        self.remembered.iter().find(|(voter, _client)| !has_reported(**voter))
+        self.known_to_clients.iter().find(|(voter, _client)| !has_reported(**voter))
     }
 
     fn founding_step(&self, plan: VoterPlan) -> JoinStep {
@@ -173,6 +173,6 @@ pub(super) fn has_node(voters: &BTreeSet<MemberId>, member: MemberId) -> bool {
     voters.iter().any(|voter| voter.node_bytes() == member.node_bytes())
 }
 
-fn wait(why: impl Into<String>) -> JoinStep {
-    JoinStep::Wait(why.into())
+fn wait(reason: impl Into<String>) -> JoinStep {
+    JoinStep::Wait(reason.into())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::formation::{formed, problem, stop};
 use super::{Node, Realm, until};
-use crate::consensus::departure::RETURN_WITHIN;
+use crate::consensus::departure::RETURN_TIMEOUT;
 use crate::consensus::{ClusterRole, Config, VoterProblem};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
 use crate::raft::tests::harness::{Files, node};
@@ -150,9 +150,9 @@ async fn five_voters_keep_one_that_has_stopped_until_it_is_overdue() {
         realm.add(&mut nodes, number, &joining()).await;
     }
     realm.depart(&mut nodes, 5).await;
-    tokio::time::sleep(RETURN_WITHIN / 2).await;
+    tokio::time::sleep(RETURN_TIMEOUT / 2).await;
     assert_eq!(voter_count(&nodes[&1]).await, 5);
-    tokio::time::sleep(RETURN_WITHIN / 2).await;
+    tokio::time::sleep(RETURN_TIMEOUT / 2).await;
     formed(&nodes).await;
     stop(nodes).await;
 }

@@ -24,7 +24,7 @@ const BUSY_WAIT: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KvAttempt<'a> {
     /// Request, which names `group`.
-    pub(super) ask: &'a KvRequest,
+    pub(super) request: &'a KvRequest,
     pub(super) group: Option<MemberId>,
     pub(super) to: NodeId,
     /// Voter that forwards the request.
@@ -32,7 +32,7 @@ pub(super) struct KvAttempt<'a> {
     /// False for a retry, so that no batch fails a request twice.
     pub(super) may_batch: bool,
     /// Time limit, without the time for the length and for the distance.
-    pub(super) within: Duration,
+    pub(super) timeout: Duration,
     /// Time that is left for the request.
     pub(super) left: Duration,
 }
@@ -41,22 +41,22 @@ pub(super) struct KvAttempt<'a> {
 pub(super) enum KvAttemptResult {
     Answered(KvResponse),
     /// Another voter may answer, or the same one later.
-    Again {
-        why: String,
+    Retry {
+        reason: String,
         /// Node that may answer.
         hint: Option<NodeId>,
-        may_be_done: bool,
+        may_have_run: bool,
         wait: Option<Duration>,
     },
     /// The voter has not responded.
     Silent {
-        why: String,
-        may_be_done: bool,
+        reason: String,
+        may_have_run: bool,
     },
     /// The request may have been applied. The same voter answers it if it is sent again.
     Repeat,
     /// The voter is in another cluster than the request named, and has done nothing.
-    Elsewhere(MemberId),
+    WrongCluster(MemberId),
     Failed(Error),
 }
 
@@ -70,8 +70,8 @@ pub(super) struct AttemptSender {
 }
 
 impl AttemptSender {
-    pub(super) fn new(call: &Arc<dyn RequestClient>, within: Duration) -> Self {
-        let queue = || BatchQueue::new(Arc::clone(call), within);
+    pub(super) fn new(call: &Arc<dyn RequestClient>, timeout: Duration) -> Self {
+        let queue = || BatchQueue::new(Arc::clone(call), timeout);
         Self {
             writes: queue(),
             linearizable_reads: queue(),
@@ -86,24 +86,24 @@ impl AttemptSender {
         voters: &VoterDirectory,
         attempt: KvAttempt<'_>,
     ) -> KvAttemptResult {
-        let KvAttempt { ask, group, to, via, may_batch, within, left } = attempt;
+        let KvAttempt { request, group, to, via, may_batch, timeout, left } = attempt;
         let StoreClientParts { node, local, change, call, .. } = &voters.parts;
         // Administration requests always pass the access rules, even on this node.
-        let client = if ask.is_of_operators() { &**change } else { &**call };
+        let client = if request.is_admin() { &**change } else { &**call };
         let (receiver, forward) = match via {
-            Some(via) => {
-                (via, Some(KvRequest::Forward { to: to.into(), ask: Box::new(ask.clone()) }))
-            }
+            Some(via) => (
+                via,
+                Some(KvRequest::Forward { to: to.into(), request: Box::new(request.clone()) }),
+            ),
             None => (to, None),
         };
-        let sent = forward.as_ref().unwrap_or(ask);
-        if let Some(local) = local.as_ref().filter(|_| receiver == *node && !ask.is_of_operators())
-        {
-            let within = left.min(within + transfer_time(body_len(sent).unwrap_or(0)));
-            return match tokio::time::timeout(within, Box::pin(local.answer_own(sent.clone())))
+        let sent = forward.as_ref().unwrap_or(request);
+        if let Some(local) = local.as_ref().filter(|_| receiver == *node && !request.is_admin()) {
+            let timeout = left.min(timeout + transfer_time(body_len(sent).unwrap_or(0)));
+            return match tokio::time::timeout(timeout, Box::pin(local.respond_local(sent.clone())))
                 .await
             {
-                Ok(reply) => judged(reply, group),
+                Ok(response) => classify_response(response, group),
                 Err(_elapsed) => silent("no response in time".to_owned(), true),
             };
         }
@@ -111,22 +111,26 @@ impl AttemptSender {
         let alone = queue.and_then(|(queue, _)| queue.begin_alone());
         if let Some((queue, level)) = queue.filter(|_| alone.is_none())
             && voters.can_use(Feature::KvBatches, to)
-            && let Some(item) = batch_item(ask)
+            && let Some(item) = batch_item(request)
         {
             let sent = queue.send(BatchTarget { voter: to, group, level }, item);
             return match tokio::time::timeout(left, sent).await {
                 // The voter has been replaced by one of an earlier release.
                 Ok(Err(RequestClientError::Refused(_))) => KvAttemptResult::Repeat,
-                Ok(result) => converted(result, ask, group),
+                Ok(result) => classify_result(result, request, group),
                 Err(_elapsed) => silent("no response in time".to_owned(), true),
             };
         }
-        converted(Box::pin(wire::exchange(client, receiver, sent, within, left)).await, ask, group)
+        classify_result(
+            Box::pin(wire::exchange(client, receiver, sent, timeout, left)).await,
+            request,
+            group,
+        )
     }
 
     /// Returns the queue for a kind of request, with the consistency of its reads.
-    const fn queue(&self, ask: &KvRequest) -> Option<(&Arc<BatchQueue>, Option<Consistency>)> {
-        Some(match *ask {
+    const fn queue(&self, request: &KvRequest) -> Option<(&Arc<BatchQueue>, Option<Consistency>)> {
+        Some(match *request {
             KvRequest::Apply(_) => (&self.writes, None),
             KvRequest::Get { level, .. } => match level {
                 Consistency::Linearizable => (&self.linearizable_reads, Some(level)),
@@ -139,69 +143,77 @@ impl AttemptSender {
 }
 
 /// Returns the key or the encoded command of a request that can be part of a batch.
-fn batch_item(ask: &KvRequest) -> Option<Bytes> {
-    match ask {
+fn batch_item(request: &KvRequest) -> Option<Bytes> {
+    match request {
         KvRequest::Get { key, .. } => Some(key.clone()),
         KvRequest::Apply(apply) => apply.encode_for_batch(),
         _ => None,
     }
 }
 
-const fn silent(why: String, may_be_done: bool) -> KvAttemptResult {
-    KvAttemptResult::Silent { why, may_be_done }
+const fn silent(reason: String, may_have_run: bool) -> KvAttemptResult {
+    KvAttemptResult::Silent { reason, may_have_run }
 }
 
 /// Converts the result of a call.
-fn converted(result: CallResult, ask: &KvRequest, group: Option<MemberId>) -> KvAttemptResult {
-    let again = |why| KvAttemptResult::Again { why, hint: None, may_be_done: false, wait: None };
+fn classify_result(
+    result: CallResult,
+    request: &KvRequest,
+    group: Option<MemberId>,
+) -> KvAttemptResult {
+    let retry =
+        |reason| KvAttemptResult::Retry { reason, hint: None, may_have_run: false, wait: None };
     match result {
-        Ok(reply) => judged(reply, group),
-        Err(RequestClientError::NoAnswer(why)) => silent(why, true),
-        Err(RequestClientError::Unreachable(why)) => silent(why, false),
-        Err(RequestClientError::Forbidden(why)) => KvAttemptResult::Failed(Error::Forbidden(why)),
+        Ok(response) => classify_response(response, group),
+        Err(RequestClientError::NoAnswer(reason)) => silent(reason, true),
+        Err(RequestClientError::Unreachable(reason)) => silent(reason, false),
+        Err(RequestClientError::Forbidden(reason)) => {
+            KvAttemptResult::Failed(Error::Forbidden(reason))
+        }
         // A voter of an earlier release cannot decode the request.
-        Err(RequestClientError::Refused(why))
-            if matches!(ask, KvRequest::Leases { .. }) && why.contains("unknown variant") =>
+        Err(RequestClientError::Refused(reason))
+            if matches!(request, KvRequest::Leases { .. })
+                && reason.contains("unknown variant") =>
         {
             KvAttemptResult::Failed(Error::Unsupported("list leases".to_owned()))
         }
-        Err(RequestClientError::Refused(why)) => again(why),
-        Err(RequestClientError::NotServed(_)) => again(NO_MEMBER.to_owned()),
+        Err(RequestClientError::Refused(reason)) => retry(reason),
+        Err(RequestClientError::NotServed(_)) => retry(NO_MEMBER.to_owned()),
         Err(other) => silent(other.to_string(), true),
     }
 }
 
 /// Converts the response to a request that named a cluster.
-fn judged(reply: KvResponse, asked: Option<MemberId>) -> KvAttemptResult {
-    let declined = match reply {
+fn classify_response(response: KvResponse, requested: Option<MemberId>) -> KvAttemptResult {
+    let declined = match response {
         KvResponse::Declined(declined) => declined,
         KvResponse::Kept { group: Some(group), .. }
-            if asked.is_some_and(|asked| asked != group) =>
+            if requested.is_some_and(|requested| requested != group) =>
         {
-            return KvAttemptResult::Elsewhere(group);
+            return KvAttemptResult::WrongCluster(group);
         }
         KvResponse::Deferred => return KvAttemptResult::Repeat,
-        reply => return KvAttemptResult::Answered(reply),
+        response => return KvAttemptResult::Answered(response),
     };
-    let again = |why, leader: Option<RawNodeId>, may_be_done, wait| {
+    let retry = |reason, leader: Option<RawNodeId>, may_have_run, wait| {
         let hint = leader.and_then(|leader| leader.node().ok());
-        KvAttemptResult::Again { why, hint, may_be_done, wait }
+        KvAttemptResult::Retry { reason, hint, may_have_run, wait }
     };
     match declined {
         KvErrorResponse::NotLeader(leader) => {
-            again("the voter is not the leader".to_owned(), leader, false, None)
+            retry("the voter is not the leader".to_owned(), leader, false, None)
         }
-        KvErrorResponse::Unknown { why, leader } => again(why, leader, true, None),
-        KvErrorResponse::Busy(why) => again(why, None, false, Some(BUSY_WAIT)),
-        KvErrorResponse::TooOften { again_in_ms } => {
-            let wait = Duration::from_millis(again_in_ms);
-            again("the voter has received too many requests".to_owned(), None, false, Some(wait))
+        KvErrorResponse::Unknown { reason, leader } => retry(reason, leader, true, None),
+        KvErrorResponse::Busy(reason) => retry(reason, None, false, Some(BUSY_WAIT)),
+        KvErrorResponse::RateLimited { retry_after_ms } => {
+            let wait = Duration::from_millis(retry_after_ms);
+            retry("the voter has received too many requests".to_owned(), None, false, Some(wait))
         }
-        KvErrorResponse::Away(why) => again(why, None, false, None),
+        KvErrorResponse::Unavailable(reason) => retry(reason, None, false, None),
         KvErrorResponse::Refused(refusal) => KvAttemptResult::Failed(Error::Refused(refusal)),
         KvErrorResponse::Changing => KvAttemptResult::Failed(Error::Changing),
-        KvErrorResponse::NoChange(why) => KvAttemptResult::Failed(Error::NoChange(why)),
-        KvErrorResponse::OtherGroup(group) => KvAttemptResult::Elsewhere(group),
-        KvErrorResponse::Forbidden(why) => KvAttemptResult::Failed(Error::Forbidden(why)),
+        KvErrorResponse::NoChange(reason) => KvAttemptResult::Failed(Error::NoChange(reason)),
+        KvErrorResponse::OtherGroup(group) => KvAttemptResult::WrongCluster(group),
+        KvErrorResponse::Forbidden(reason) => KvAttemptResult::Failed(Error::Forbidden(reason)),
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct BatchTarget {
 pub(super) struct BatchQueue {
     call: Arc<dyn RequestClient>,
     /// Time limit of a batch, without the time for its length and for the distance.
-    within: Duration,
+    timeout: Duration,
     /// Runtime of the node. That of a caller may be blocked, and others wait for the same batch.
     runtime: Option<Handle>,
     state: Mutex<QueueState>,
@@ -78,9 +78,9 @@ impl Drop for InFlightRequest {
 }
 
 impl BatchQueue {
-    pub(super) fn new(call: Arc<dyn RequestClient>, within: Duration) -> Arc<Self> {
+    pub(super) fn new(call: Arc<dyn RequestClient>, timeout: Duration) -> Arc<Self> {
         let (runtime, state, ended) = (Handle::try_current().ok(), Mutex::default(), Notify::new());
-        Arc::new(Self { call, within, runtime, state, ended })
+        Arc::new(Self { call, timeout, runtime, state, ended })
     }
 
     /// Returns a guard for a request that is sent alone, if no other one is in flight.
@@ -151,8 +151,8 @@ async fn exchange(in_flight: InFlightRequest, target: BatchTarget, requests: Vec
         Some(level) => KvRequest::Reads { keys: items, level, group },
         None => KvRequest::Writes { commands: items, group },
     };
-    let BatchQueue { call, within, .. } = &*in_flight.0;
-    let responses = match wire::exchange(&**call, voter, &batch, *within, Duration::MAX).await {
+    let BatchQueue { call, timeout, .. } = &*in_flight.0;
+    let responses = match wire::exchange(&**call, voter, &batch, *timeout, Duration::MAX).await {
         Ok(KvResponse::Batch(responses)) if responses.len() == callers.len() => {
             responses.into_iter().map(Ok).collect()
         }

@@ -1,4 +1,4 @@
-//! Polls of announced voters: which cluster does a new client use, and who are its voters?
+//! Polls of announced voters, by which a new client chooses its cluster and learns the voters.
 //!
 //! Two nodes that do not know each other found a cluster each, and any member of the realm can found
 //! another one. The client uses the cluster with most voters. Only voters that confirm their
@@ -17,16 +17,16 @@ use futures_util::stream::FuturesUnordered;
 use macula_core::identity::NodeId;
 use macula_core::network::AnnouncedProvider;
 
-use super::discovery::{FORMER_WITHIN, PATIENCE, VoterDirectory};
+use super::discovery::{PROBE_TIMEOUT, STATUS_TIMEOUT, VoterDirectory};
 use crate::kv::voters::{NAME, VOTERS_MAX, announced_group};
 use crate::kv::wire::ClusterMemberStatus;
 use crate::raft::types::MemberId;
 
 /// Time that another voter has to confirm one that was found first.
-const FIRST_CHOICE_WITHIN: Duration = Duration::from_millis(700);
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Time after which a new client uses voters that no other one confirms, if the search still goes on. Less than
-/// [`SEARCH_WITHIN`](super::discovery::SEARCH_WITHIN).
+/// [`SEARCH_TIMEOUT`](super::discovery::SEARCH_TIMEOUT).
 const UNCONFIRMED_AFTER: Duration = Duration::from_millis(1_400);
 
 /// Weight of one vote in a [`VoterPoll`].
@@ -80,20 +80,20 @@ impl VoterDirectory {
 
     /// Returns true if another voter confirms that a node is a voter of its cluster, or if the node has founded it.
     async fn is_confirmed(&self, first: &AnnouncedProvider) -> bool {
-        let time_to_confirm = std::pin::pin!(tokio::time::sleep(FIRST_CHOICE_WITHIN));
-        let Some(status) = self.status_of(first.node, FIRST_CHOICE_WITHIN).await else {
+        let time_to_confirm = std::pin::pin!(tokio::time::sleep(CONFIRM_TIMEOUT));
+        let Some(status) = self.status_of(first.node, CONFIRM_TIMEOUT).await else {
             return false;
         };
         let others = listed(&status).into_iter().filter(|voter| *voter != first.node);
-        let mut answers: FuturesUnordered<_> =
-            others.map(|other| self.status_of(other, FIRST_CHOICE_WITHIN)).collect();
+        let mut responses: FuturesUnordered<_> =
+            others.map(|other| self.status_of(other, CONFIRM_TIMEOUT)).collect();
         let confirms = |other: ClusterMemberStatus| {
             other.group.is_some()
                 && other.group == status.group
                 && listed(&other).contains(&first.node)
         };
-        while let Some(answer) = answers.next().await {
-            if answer.is_some_and(confirms) {
+        while let Some(response) = responses.next().await {
+            if response.is_some_and(confirms) {
                 return true;
             }
         }
@@ -108,16 +108,16 @@ impl VoterDirectory {
     /// Returns the cluster with most voters, if any voter confirms its announcement.
     pub(super) async fn largest(&self, found: &[AnnouncedProvider]) -> Option<MemberId> {
         let mut poll = ClusterPoll::new(found);
-        let ask = |voter: &AnnouncedProvider| {
+        let query = |voter: &AnnouncedProvider| {
             let (node, cluster) = (voter.node, announced_group(voter)?);
             Some(async move {
-                let status = self.status_of(node, FORMER_WITHIN).await;
+                let status = self.status_of(node, STATUS_TIMEOUT).await;
                 (cluster, status.is_some_and(|status| status.group == Some(cluster)))
             })
         };
-        let mut answers: FuturesUnordered<_> = found.iter().filter_map(ask).collect();
+        let mut responses: FuturesUnordered<_> = found.iter().filter_map(query).collect();
         while !poll.is_decided()
-            && let Some((cluster, confirms)) = answers.next().await
+            && let Some((cluster, confirms)) = responses.next().await
         {
             poll.add(cluster, confirms);
         }
@@ -133,17 +133,17 @@ impl VoterDirectory {
         known: &BTreeSet<NodeId>,
     ) -> VoterPoll {
         let mut poll = VoterPoll::new(announced, cluster);
-        let ask = |node: &NodeId| {
+        let query = |node: &NodeId| {
             let node = *node;
-            async move { (node, self.status_of(node, FORMER_WITHIN).await) }
+            async move { (node, self.status_of(node, STATUS_TIMEOUT).await) }
         };
-        let mut answers: FuturesUnordered<_> = announced.iter().map(ask).collect();
-        let mut late = std::pin::pin!(tokio::time::sleep(PATIENCE));
+        let mut responses: FuturesUnordered<_> = announced.iter().map(query).collect();
+        let mut late = std::pin::pin!(tokio::time::sleep(PROBE_TIMEOUT));
         while poll.confirmed().is_empty() {
             tokio::select! {
                 biased;
-                answer = answers.next() => {
-                    let Some((node, status)) = answer else {
+                response = responses.next() => {
+                    let Some((node, status)) = response else {
                         poll.is_late = true;
                         break;
                     };
@@ -181,7 +181,7 @@ impl VoterPoll {
         Self { cluster, votes: BTreeMap::new(), given: 0, silent, is_late: false }
     }
 
-    /// Returns the weight of a node's vote. The founder, whom the cluster's id names, decides a tie: a false voter
+    /// Returns the weight of a node's vote. The founder of the cluster decides a tie: a false voter
     /// cannot block a cluster of one voter.
     fn weight(&self, node: NodeId) -> usize {
         VOTE + usize::from(has_founded(node, self.cluster))
@@ -203,7 +203,7 @@ impl VoterPoll {
     }
 
     /// Returns true if any node has answered.
-    pub(super) const fn has_answers(&self) -> bool {
+    pub(super) const fn has_responses(&self) -> bool {
         self.given > 0
     }
 
@@ -325,10 +325,10 @@ mod tests {
     }
 
     /// Polls voters, each with its list, and returns who is confirmed.
-    fn confirmed(founder: u8, answers: &[(u8, &[u8])]) -> Vec<u8> {
-        let announced: Vec<_> = answers.iter().map(|(number, _)| *number).collect();
+    fn confirmed(founder: u8, responses: &[(u8, &[u8])]) -> Vec<u8> {
+        let announced: Vec<_> = responses.iter().map(|(number, _)| *number).collect();
         let mut poll = voter_poll(founder, &announced);
-        for (number, list) in answers {
+        for (number, list) in responses {
             if list.is_empty() {
                 poll.exclude(node(*number));
             } else {

@@ -22,7 +22,7 @@ impl Kv {
     ///
     /// # Errors
     ///
-    /// [`Error`]. If it [may be done](Error::may_have_run), some keys may be deleted. The call can be repeated.
+    /// [`Error`]. If it [may have run](Error::may_have_run), some keys may be deleted. The call can be repeated.
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
         self.delete_selected(prefix.into(), |key| !key.starts_with(CLAIMS.as_bytes())).await
     }

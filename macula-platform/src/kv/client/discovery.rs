@@ -21,26 +21,26 @@ use macula_core::random::SeededRng;
 use parking_lot::Mutex;
 
 use super::error::Error;
-use crate::kv::metrics::STRANGERS;
+use crate::kv::metrics::FOREIGN_VOTERS;
 use crate::kv::server::StoreServer;
 use crate::kv::validate::size;
-use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_group, of_one_cluster};
+use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_group, select_cluster};
 use crate::kv::wire::ClusterMemberStatus;
 use crate::raft::metrics::real;
 use crate::raft::types::MemberId;
 
 /// Timeout of a leader, after which other voters are asked for a new one. Also the timeout of each
 /// of them.
-pub(super) const PATIENCE: Duration = Duration::from_millis(200);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for a former voter to report its cluster.
-pub(super) const FORMER_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time limit of a search for voters, even if one request has less time.
-pub(super) const SEARCH_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Delay before the next voter is asked who leads.
-const NEXT: Duration = Duration::from_millis(50);
+/// Delay before the next voter is asked for the leader.
+const PROBE_DELAY: Duration = Duration::from_millis(50);
 
 /// Dependencies of a client.
 #[derive(Debug, Clone)]
@@ -98,7 +98,7 @@ struct KnownVoters {
 
 impl KnownVoters {
     /// Records the voters of a cluster.
-    fn note(&mut self, group: Option<MemberId>, voters: BTreeSet<NodeId>) {
+    fn set_found(&mut self, group: Option<MemberId>, voters: BTreeSet<NodeId>) {
         (self.found, self.found_voters) = (group, voters);
     }
 
@@ -133,7 +133,7 @@ impl VoterDirectory {
     /// Returns the cluster for requests: that of this node's own member, if it is in one. Otherwise the cluster
     /// that was used, or else the one that was found.
     pub(in crate::kv) fn group(&self) -> Option<MemberId> {
-        self.used().or_else(|| self.known.lock().found)
+        self.used_cluster().or_else(|| self.known.lock().found)
     }
 
     /// Returns the nodes that were last confirmed as voters.
@@ -158,17 +158,16 @@ impl VoterDirectory {
     }
 
     /// Records the voters that the leader of the known cluster lists.
-    pub(super) fn note_listed_voters(&self, status: &ClusterMemberStatus) {
+    pub(super) fn record_listed_voters(&self, status: &ClusterMemberStatus) {
         let mut known = self.known.lock();
         if status.is_in_touch && status.leader == Some(status.member) && known.found == status.group
         {
-            let voters = status.members.voters.iter().filter_map(|voter| voter.node().ok());
-            known.found_voters = voters.collect();
+            known.found_voters = status.members.voter_nodes().collect();
         }
     }
 
     /// Returns the cluster that this client stays with.
-    pub(in crate::kv) fn used(&self) -> Option<MemberId> {
+    pub(in crate::kv) fn used_cluster(&self) -> Option<MemberId> {
         self.own_group().or_else(|| self.known.lock().used)
     }
 
@@ -180,11 +179,11 @@ impl VoterDirectory {
     pub(super) fn check_cluster(
         &self,
         used: Option<MemberId>,
-        may_be_done: bool,
+        may_have_run: bool,
     ) -> Result<(), Error> {
         match (used, self.group()) {
             (Some(used), Some(found)) if used != found => {
-                Err(Error::ClusterReplaced { used, found, may_be_done })
+                Err(Error::ClusterReplaced { used, found, may_be_done: may_have_run })
             }
             _ => Ok(()),
         }
@@ -198,13 +197,13 @@ impl VoterDirectory {
     pub(in crate::kv) async fn next(
         &self,
         target: KvRequestTarget,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<NodeId, NoVoter> {
         if let KvRequestTarget::Node(node) = target {
             return Ok(node);
         }
         let (own, local) = (self.parts.node, self.parts.local.as_ref());
-        if target == KvRequestTarget::Any && local.is_some_and(StoreServer::is_in_touch) {
+        if target == KvRequestTarget::Any && local.is_some_and(StoreServer::is_healthy) {
             return Ok(own);
         }
         {
@@ -215,7 +214,7 @@ impl VoterDirectory {
             }
         }
         // All known voters were asked, or none is known.
-        let mut voters = match tokio::time::timeout(within, Box::pin(self.find())).await {
+        let mut voters = match tokio::time::timeout(timeout, Box::pin(self.find())).await {
             Ok(Ok(voters)) => voters,
             // The known voters may be reachable again.
             Ok(Err(NoVoter::NotFound(_))) | Err(_) => self.known.lock().voters.clone(),
@@ -233,7 +232,7 @@ impl VoterDirectory {
     }
 
     /// Records that the leader of a cluster has answered. The client stays with that cluster.
-    pub(super) fn note_leader(&self, leader: NodeId, group: Option<MemberId>) {
+    pub(super) fn on_leader_response(&self, leader: NodeId, group: Option<MemberId>) {
         let mut known = self.known.lock();
         known.leader = Some(leader);
         known.used = known.used.or(group);
@@ -241,7 +240,7 @@ impl VoterDirectory {
 
     /// Records a failed attempt, and the voter that may lead instead. Returns true if another voter can be asked
     /// at once.
-    pub(super) fn note_failure(&self, voter: NodeId, hint: Option<NodeId>) -> bool {
+    pub(super) fn on_failure(&self, voter: NodeId, hint: Option<NodeId>) -> bool {
         let mut known = self.known.lock();
         if known.leader == Some(voter) {
             known.leader = None;
@@ -261,18 +260,18 @@ impl VoterDirectory {
     }
 
     /// Returns the known voters except one.
-    pub(super) fn others(&self, than: NodeId) -> Vec<NodeId> {
+    pub(super) fn others(&self, except: NodeId) -> Vec<NodeId> {
         let known = self.known.lock();
         let further = known.found_voters.iter().filter(|voter| !known.voters.contains(voter));
-        known.voters.iter().chain(further).copied().filter(|voter| *voter != than).collect()
+        known.voters.iter().chain(further).copied().filter(|voter| *voter != except).collect()
     }
 
     /// Asks the other voters, one after the other, until one reports another leader.
-    pub(super) async fn other_leader(&self, than: NodeId) -> NodeId {
+    pub(super) async fn other_leader(&self, except: NodeId) -> NodeId {
         let mut next = 0;
         loop {
-            let leader = self.known.lock().leader.filter(|leader| *leader != than);
-            let others = self.others(than);
+            let leader = self.known.lock().leader.filter(|leader| *leader != except);
+            let others = self.others(except);
             if let Some(leader) = leader {
                 return leader;
             }
@@ -281,20 +280,20 @@ impl VoterDirectory {
                 if let Ok(found) = self.find().await {
                     self.known.lock().voters = found;
                 }
-                tokio::time::sleep(PATIENCE).await;
+                tokio::time::sleep(PROBE_TIMEOUT).await;
                 continue;
             };
             next += 1;
-            let (status, group) = (self.status_of(voter, PATIENCE).await, self.group());
+            let (status, group) = (self.status_of(voter, PROBE_TIMEOUT).await, self.group());
             let is_current = |status: &ClusterMemberStatus| {
                 status.is_in_touch && (group.is_none() || status.group == group)
             };
             let leader = status.filter(is_current).and_then(|status| status.leader?.node().ok());
-            if let Some(leader) = leader.filter(|leader| *leader != than) {
+            if let Some(leader) = leader.filter(|leader| *leader != except) {
                 self.known.lock().leader = Some(leader);
                 return leader;
             }
-            tokio::time::sleep(NEXT).await;
+            tokio::time::sleep(PROBE_DELAY).await;
         }
     }
 
@@ -309,16 +308,16 @@ impl VoterDirectory {
         // that hangs. One voter more than in the previous search is enough.
         let enough = VOTERS_MAX.min(self.known.lock().voters.len() + 1);
         let some = async {
-            tokio::time::sleep(PATIENCE / 2).await;
+            tokio::time::sleep(PROBE_TIMEOUT / 2).await;
             let some = directory.find(NAME, enough).await.ok();
             let some = some.filter(|some| some.len() >= enough)?;
-            if self.used().is_some() {
+            if self.used_cluster().is_some() {
                 return Some(some);
             }
             Some(Box::pin(self.first_choice(some)).await)
         };
         // The complete search has its whole time. The checks of the other one run within that time.
-        let some = async { tokio::join!(some, tokio::time::sleep(PATIENCE)).0 };
+        let some = async { tokio::join!(some, tokio::time::sleep(PROBE_TIMEOUT)).0 };
         let found = tokio::select! {
             biased;
             all = directory.find(NAME, VOTERS_MAX) => all,
@@ -328,7 +327,7 @@ impl VoterDirectory {
     }
 
     async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
-        let (own, used) = (self.own_group(), self.used());
+        let (own, used) = (self.own_group(), self.used_cluster());
         let is_allowed = |voter: &&AnnouncedProvider| {
             announced_group(voter).is_none_or(|cluster| self.may_use(&cluster))
         };
@@ -346,7 +345,7 @@ impl VoterDirectory {
         {
             return self.replace(used, recovered, found).await;
         }
-        let (voters, group) = match of_one_cluster(found, used) {
+        let (voters, group) = match select_cluster(found, used) {
             Err(none @ NoVoter::Others { used, .. }) if own.is_none() => {
                 let successor = self.successor(used).await.ok_or(none)?;
                 return self.replace(used, successor, found).await;
@@ -354,7 +353,7 @@ impl VoterDirectory {
             Err(NoVoter::Several(clusters)) => {
                 let chosen = self.largest(found).await.ok_or(NoVoter::Several(clusters))?;
                 self.report_others(chosen, all);
-                of_one_cluster(found, Some(chosen))?
+                select_cluster(found, Some(chosen))?
             }
             one => one?,
         };
@@ -370,19 +369,19 @@ impl VoterDirectory {
     ) -> Result<Vec<NodeId>, NoVoter> {
         let known = self.confirmed_before(group);
         if announced.iter().all(|node| known.contains(node)) {
-            self.known.lock().note(group, known);
+            self.known.lock().set_found(group, known);
             return Ok(announced.to_vec());
         }
         let poll = self.poll_voters(announced, group, &known).await;
         let confirmed = poll.confirmed();
         if confirmed.is_empty() {
-            if known.is_empty() && poll.has_answers() {
+            if known.is_empty() && poll.has_responses() {
                 return Err(NoVoter::Unconfirmed(announced.len()));
             }
             // If no node answers, the request fails with the reason: for example, access is denied.
             let voters =
                 if known.is_empty() { announced.to_vec() } else { Vec::from_iter(known.clone()) };
-            self.known.lock().note(group, known);
+            self.known.lock().set_found(group, known);
             return Ok(voters);
         }
         let is_voter = |node: &&NodeId| confirmed.contains(*node);
@@ -391,7 +390,7 @@ impl VoterDirectory {
             // All announced voters were replaced just now.
             voters.extend(&confirmed);
         }
-        self.known.lock().note(group, confirmed);
+        self.known.lock().set_found(group, confirmed);
         Ok(voters)
     }
 
@@ -399,7 +398,7 @@ impl VoterDirectory {
     fn confirmed_before(&self, group: Option<MemberId>) -> BTreeSet<NodeId> {
         if let Some(own) = self.own_status().filter(|own| own.group.is_some() && own.group == group)
         {
-            return own.members.voters.iter().filter_map(|voter| voter.node().ok()).collect();
+            return own.members.voter_nodes().collect();
         }
         let known = self.known.lock();
         if known.found == group { known.found_voters.clone() } else { BTreeSet::new() }
@@ -408,7 +407,7 @@ impl VoterDirectory {
     /// Reports the clusters that this client does not use, once for each change.
     fn report_others(&self, chosen: MemberId, all: &[AnnouncedProvider]) {
         let others = all.iter().filter_map(announced_group).filter(|cluster| *cluster != chosen);
-        ::metrics::gauge!(STRANGERS).set(real(size(others.clone().count())));
+        ::metrics::gauge!(FOREIGN_VOTERS).set(real(size(others.clone().count())));
         let others: BTreeSet<MemberId> = others.collect();
         let before = std::mem::replace(&mut self.known.lock().others, others.clone());
         if before != others {
@@ -426,7 +425,7 @@ impl VoterDirectory {
         by: MemberId,
         found: &[AnnouncedProvider],
     ) -> Result<Vec<NodeId>, NoVoter> {
-        let (voters, _) = of_one_cluster(found, Some(by))?;
+        let (voters, _) = select_cluster(found, Some(by))?;
         let voters = self.confirmed(&voters, Some(by)).await?;
         let mut known = self.known.lock();
         if known.used == Some(used) {
@@ -448,7 +447,7 @@ impl VoterDirectory {
             former.contains(&voter.node) && announced_group(voter).is_some_and(|now| now != used)
         };
         for voter in found.iter().filter(has_moved) {
-            let status = self.status_of(voter.node, FORMER_WITHIN).await;
+            let status = self.status_of(voter.node, STATUS_TIMEOUT).await;
             if let Some(recovered) = status.as_ref().and_then(recovered_by) {
                 return Some(recovered);
             }
@@ -458,14 +457,14 @@ impl VoterDirectory {
 
     /// Returns the cluster in which a former voter of `used` votes now, if none of them is still in `used`.
     async fn successor(&self, used: MemberId) -> Option<MemberId> {
-        let answered = self.status_of_all(self.found_voters(), FORMER_WITHIN).await;
-        let now: BTreeSet<MemberId> = answered.iter().filter_map(|status| status.group).collect();
+        let statuses = self.status_of_all(self.found_voters(), STATUS_TIMEOUT).await;
+        let now: BTreeSet<MemberId> = statuses.iter().filter_map(|status| status.group).collect();
         now.iter().find(|cluster| self.may_use(cluster)).filter(|_| !now.contains(&used)).copied()
     }
 
     /// Records that a voter is in another cluster than the request named. That is newer than the
     /// voter's announcement.
-    pub(super) async fn note_other_cluster(&self, voter: NodeId, found: MemberId) {
+    pub(super) async fn on_other_cluster(&self, voter: NodeId, found: MemberId) {
         {
             let mut known = self.known.lock();
             known.voters.retain(|other| *other != voter);
@@ -475,7 +474,7 @@ impl VoterDirectory {
             }
             // While other voters are known, one alone does not lead to another cluster.
             if known.used.is_none() && known.voters.is_empty() && self.may_use(&found) {
-                known.note(Some(found), BTreeSet::from([voter]));
+                known.set_found(Some(found), BTreeSet::from([voter]));
                 known.voters = vec![voter];
                 return;
             }
@@ -493,20 +492,20 @@ impl VoterDirectory {
     /// Returns the status of each known voter that answers.
     pub(super) async fn responding(&self) -> Vec<ClusterMemberStatus> {
         let known = self.known.lock().voters.clone();
-        self.status_of_all(known, PATIENCE).await
+        self.status_of_all(known, PROBE_TIMEOUT).await
     }
 
     /// Returns the status of one of the voters that were found last, if it is in touch with their leader. That needs
     /// no search, which would dial many nodes. `None` on a voter.
     pub(super) async fn listed_voter_status(
         &self,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<ClusterMemberStatus> {
         let (voter, group) = {
             let known = self.known.lock();
             (*known.found_voters.first().filter(|_| self.parts.local.is_none())?, known.found)
         };
-        self.status_of(voter, within)
+        self.status_of(voter, timeout)
             .await
             .filter(|status| status.is_in_touch && status.group == group)
     }
@@ -514,20 +513,20 @@ impl VoterDirectory {
     /// Returns the status of each voter in the directory that answers.
     pub(in crate::kv) async fn announced(
         &self,
-        find_within: Duration,
-        within: Duration,
+        find_timeout: Duration,
+        timeout: Duration,
     ) -> Vec<ClusterMemberStatus> {
-        let found = tokio::time::timeout(find_within, self.find()).await;
-        self.status_of_all(found.ok().and_then(Result::ok).unwrap_or_default(), within).await
+        let found = tokio::time::timeout(find_timeout, self.find()).await;
+        self.status_of_all(found.ok().and_then(Result::ok).unwrap_or_default(), timeout).await
     }
 
     async fn status_of_all(
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
-        within: Duration,
+        timeout: Duration,
     ) -> Vec<ClusterMemberStatus> {
-        let asked = nodes.into_iter().map(|node| self.status_of(node, within));
-        join_all(asked).await.into_iter().flatten().collect()
+        let queries = nodes.into_iter().map(|node| self.status_of(node, timeout));
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
     /// Returns the status of this node's own member, if it has one.
@@ -539,11 +538,11 @@ impl VoterDirectory {
     pub(in crate::kv) async fn status_of(
         &self,
         node: NodeId,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<ClusterMemberStatus> {
         if node == self.parts.node && self.parts.local.is_some() {
             return self.own_status();
         }
-        voters::status_of(&*self.parts.call, node, within).await
+        voters::status_of(&*self.parts.call, node, timeout).await
     }
 }

@@ -14,7 +14,7 @@ macro_rules! expected {
 }
 pub(in crate::kv) use expected;
 
-/// Error of a client's request. [`may_be_done`](Self::may_have_run) reports whether the request may
+/// Error of a client's request. [`may_have_run`](Self::may_have_run) reports whether the request may
 /// have been applied all the same.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -122,7 +122,7 @@ impl Error {
             Self::ClusterReplaced { used, found, .. } => {
                 Self::ClusterReplaced { used, found, may_be_done: true }
             }
-            Self::Unknown(why) => Self::Unknown(format!("{why}; {state}")),
+            Self::Unknown(reason) => Self::Unknown(format!("{reason}; {state}")),
             other => Self::Unknown(format!("{other}; {state}")),
         }
     }
@@ -130,7 +130,7 @@ impl Error {
     /// Converts the error for a request that changes nothing, even if it was executed.
     pub(super) fn of_read(self) -> Self {
         match self {
-            Self::Unknown(why) => Self::NotDone(why),
+            Self::Unknown(reason) => Self::NotDone(reason),
             Self::ClusterReplaced { used, found, .. } => {
                 Self::ClusterReplaced { used, found, may_be_done: false }
             }

@@ -8,13 +8,13 @@ use macula_core::features::Feature;
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 
-use super::discovery::{PATIENCE, VoterDirectory};
+use super::discovery::{PROBE_TIMEOUT, VoterDirectory};
 use crate::kv::voters::status_of;
 use crate::kv::wire::{self, KvRequest, KvResponse};
 use crate::raft::timer;
 
 /// Interval at which the leader is tried directly again, and timeout of that.
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Voter that forwards to a leader, if one is needed. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -35,10 +35,10 @@ impl Forwarder {
         let route = guard.as_mut().filter(|route| route.leader == leader)?;
         let (now, via) = (timer::now(), route.via);
         if now >= route.retry_at {
-            route.retry_at = now + RETRY_EVERY;
+            route.retry_at = now + RETRY_INTERVAL;
             let (forwarder, call) = (self.clone(), Arc::clone(&voters.parts.call));
             tokio::spawn(async move {
-                if status_of(&*call, leader, RETRY_EVERY).await.is_some() {
+                if status_of(&*call, leader, RETRY_INTERVAL).await.is_some() {
                     forwarder.clear(via);
                 }
             });
@@ -50,7 +50,7 @@ impl Forwarder {
     /// Uses a voter for the requests to a leader, if all voters support that.
     pub(super) fn set(&self, leader: NodeId, via: NodeId, voters: &VoterDirectory) {
         if voters.can_use(Feature::KvForwarding, via) {
-            let retry_at = timer::now() + RETRY_EVERY;
+            let retry_at = timer::now() + RETRY_INTERVAL;
             *self.0.lock() = Some(ForwardingRoute { leader, via, retry_at });
         }
     }
@@ -86,17 +86,17 @@ impl Forwarder {
                     }
                 }
             }
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(PROBE_TIMEOUT).await;
         }
     }
 }
 
 /// Returns true if a leader responds directly, or through another voter.
 async fn responds(voters: &VoterDirectory, leader: NodeId, via: Option<NodeId>) -> bool {
-    let Some(via) = via else { return voters.status_of(leader, PATIENCE).await.is_some() };
-    let ask = KvRequest::Forward { to: leader.into(), ask: Box::new(KvRequest::Status) };
+    let Some(via) = via else { return voters.status_of(leader, PROBE_TIMEOUT).await.is_some() };
+    let request = KvRequest::Forward { to: leader.into(), request: Box::new(KvRequest::Status) };
     matches!(
-        wire::exchange(&*voters.parts.call, via, &ask, RETRY_EVERY, Duration::MAX).await,
+        wire::exchange(&*voters.parts.call, via, &request, RETRY_INTERVAL, Duration::MAX).await,
         Ok(KvResponse::Status(_))
     )
 }

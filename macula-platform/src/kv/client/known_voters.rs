@@ -29,9 +29,9 @@ impl RequestHandler for KnownVotersServer {
 pub(crate) async fn voters_known_to(
     call: &dyn RequestClient,
     client: NodeId,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Vec<NodeId>, NoReport> {
-    match call.call(client, Bytes::new(), within).await {
+    match call.call(client, Bytes::new(), timeout).await {
         Ok(response) => {
             let voters: Vec<RawNodeId> =
                 wire::read(&response).map_err(|_unreadable| NoReport::Silent)?;

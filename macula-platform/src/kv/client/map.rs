@@ -173,8 +173,8 @@ impl<T: Serialize + DeserializeOwned> Map<T> {
                 return Ok(Some(entry));
             }
             if timer::now() >= until {
-                let why = "other clients changed the entry between each read and write";
-                return Err(Error::NotDone(why.to_owned()));
+                let reason = "other clients changed the entry between each read and write";
+                return Err(Error::NotDone(reason.to_owned()));
             }
         }
         Ok(None)

@@ -13,8 +13,8 @@ use super::error::{Error, expected};
 use crate::kv::limits::departed_key;
 use crate::kv::server::StoreServer;
 use crate::kv::server::availability::AvailabilityCheck;
-use crate::kv::server::reconfigure::{CHANGE_WITHIN, SNAPSHOT_WITHIN};
-use crate::kv::voters::{furthest, no_majority};
+use crate::kv::server::reconfigure::{CHANGE_TIMEOUT, SNAPSHOT_TIMEOUT};
+use crate::kv::voters::{most_advanced, no_majority};
 use crate::kv::wire::report::report_of;
 use crate::kv::wire::{
     self, ClusterChange, ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse, LostVoter,
@@ -26,16 +26,16 @@ use crate::raft::{ClusterMembers, timer};
 const HOPS_MAX: usize = 4;
 
 /// Timeout of a status request, after which the member counts as silent.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time for which a leader that resigns waits for another change.
-const RESIGN_WITHIN: Duration = Duration::from_secs(5);
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval at which a change is requested while another one is in progress.
-const TURN_EVERY: Duration = Duration::from_millis(200);
+const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Interval at which the status is polled for a leader.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Administration client of the cluster: changes its members and its leader. Only one change is
 /// made at a time. A change without a response can be requested again, and then continues.
@@ -94,20 +94,20 @@ impl ClusterAdmin {
         if let Some(node) = node {
             return self.status_of(KvRequestTarget::Node(node)).await;
         }
-        let status = match self.in_group().await.or_else(|| self.voters().own_status()) {
+        let status = match self.member_status().await.or_else(|| self.voters().own_status()) {
             Some(status) => status,
             None => self.status_of(KvRequestTarget::Any).await?,
         };
-        Ok(self.of_leader(status).await)
+        Ok(self.leader_status(status).await)
     }
 
     /// Returns the status of the leader that a member names, or that of the member if the leader does not answer.
-    async fn of_leader(&self, mut status: ClusterMemberStatus) -> ClusterMemberStatus {
+    async fn leader_status(&self, mut status: ClusterMemberStatus) -> ClusterMemberStatus {
         // A former leader names the next one. A leader that does not answer is skipped.
         for _hop in 0..HOPS_MAX {
             let leader = status.leader.filter(|leader| *leader != status.member);
             let Some(Ok(leader)) = leader.map(|leader| leader.node()) else { break };
-            let Some(next) = self.voters().status_of(leader, ANSWER_WITHIN).await else { break };
+            let Some(next) = self.voters().status_of(leader, STATUS_TIMEOUT).await else { break };
             // After the loss of its files, the node is another member, which knows nothing.
             if Some(next.member) != status.leader {
                 break;
@@ -125,20 +125,20 @@ impl ClusterAdmin {
 
     /// Returns which voters do not respond, or `None` if no voter is found at once.
     pub async fn health(&self) -> Option<VoterHealth> {
-        let known = match self.voters().listed_voter_status(ANSWER_WITHIN).await.filter(is_in_group)
-        {
-            Some(listed) => listed,
-            None => self.in_group().await?,
-        };
-        let status = self.of_leader(known).await;
-        self.voters().note_listed_voters(&status);
+        let known =
+            match self.voters().listed_voter_status(STATUS_TIMEOUT).await.filter(is_in_group) {
+                Some(listed) => listed,
+                None => self.member_status().await?,
+            };
+        let status = self.leader_status(known).await;
+        self.voters().record_listed_voters(&status);
         let voters = &status.members.voters;
         let lost = if let Some(lost) = &status.lost_voters {
             let silence = |lost: &LostVoter| Some(Duration::from_millis(lost.silent_ms));
             lost.iter().map(|lost| (lost.member, silence(lost))).collect()
         } else {
-            let answers = self.status_all(&status.members).await;
-            let is_lost = |member: &MemberId| answers.get(member).is_none_or(Option::is_none);
+            let statuses = self.status_all(&status.members).await;
+            let is_lost = |member: &MemberId| statuses.get(member).is_none_or(Option::is_none);
             voters.iter().filter(|member| is_lost(member)).map(|member| (*member, None)).collect()
         };
         Some(VoterHealth { voters: voters.len(), lost })
@@ -146,18 +146,18 @@ impl ClusterAdmin {
 
     /// Returns the status of a member that is in a cluster: this node's own, or the most advanced
     /// of the known or announced ones. `None` if there is none now.
-    async fn in_group(&self) -> Option<ClusterMemberStatus> {
+    async fn member_status(&self) -> Option<ClusterMemberStatus> {
         let voters = self.voters();
         if let Some(own) = voters.own_status().filter(is_in_group) {
             return Some(own);
         }
-        let known = furthest(&voters.responding().await).filter(|it| is_in_group(it)).cloned();
+        let known = most_advanced(&voters.responding().await).filter(|it| is_in_group(it)).cloned();
         if known.is_some() {
             return known;
         }
-        let find_within = Duration::from_millis(self.kv.inner.config.attempt_ms);
-        let announced = voters.announced(find_within, ANSWER_WITHIN).await;
-        furthest(&announced).filter(|it| is_in_group(it)).cloned()
+        let find_timeout = Duration::from_millis(self.kv.inner.config.attempt_ms);
+        let announced = voters.announced(find_timeout, STATUS_TIMEOUT).await;
+        most_advanced(&announced).filter(|it| is_in_group(it)).cloned()
     }
 
     /// Returns the status of each member, requested from all at once. `None` for each that does not
@@ -167,28 +167,29 @@ impl ClusterAdmin {
         members: &ClusterMembers,
     ) -> BTreeMap<MemberId, Option<ClusterMemberStatus>> {
         let all = members.voters.union(&members.learners).copied();
-        let asked = all.map(|member| async move {
+        let queries = all.map(|member| async move {
             let Ok(node) = member.node() else { return (member, None) };
-            let status = self.voters().status_of(node, ANSWER_WITHIN).await;
+            let status = self.voters().status_of(node, STATUS_TIMEOUT).await;
             // After a restart without files, the node is another member.
             (member, status.filter(|status| status.member == member))
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(queries).await.into_iter().collect()
     }
 
-    async fn ask(
+    async fn request(
         &self,
-        ask: KvRequest,
+        request: KvRequest,
         target: KvRequestTarget,
         until: Instant,
-        longer: Duration,
+        extra_timeout: Duration,
     ) -> Result<KvResponse, Error> {
-        let answered = self.kv.inner.router.ask(&ask, target, until, longer, None).await;
+        let answered = self.kv.inner.router.ask(&request, target, until, extra_timeout, None).await;
         answered.map(|answered| answered.reply)
     }
 
     async fn status_of(&self, target: KvRequestTarget) -> Result<ClusterMemberStatus, Error> {
-        let reply = self.ask(KvRequest::Status, target, self.kv.until(), Duration::ZERO).await?;
+        let reply =
+            self.request(KvRequest::Status, target, self.kv.until(), Duration::ZERO).await?;
         expected!(reply, KvResponse::Status(status) => *status)
     }
 
@@ -198,9 +199,9 @@ impl ClusterAdmin {
     ///
     /// [`Error`]; [`Error::NoChange`] if it votes.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), Error> {
-        if has(&self.changeable().await?.voters, node) {
-            let why = "is a voter: to make the node a learner, remove the voter first";
-            return Err(no_change(node, why));
+        if has(&self.check_quorum().await?.voters, node) {
+            let reason = "is a voter: to make the node a learner, remove the voter first";
+            return Err(no_change(node, reason));
         }
         self.change(ClusterChange::AddLearner(node.into())).await
     }
@@ -211,7 +212,7 @@ impl ClusterAdmin {
     ///
     /// [`Error`].
     pub async fn add_voter(&self, node: NodeId) -> Result<(), Error> {
-        self.changeable().await?;
+        self.check_quorum().await?;
         self.change(ClusterChange::AddVoter(node.into())).await
     }
 
@@ -221,7 +222,7 @@ impl ClusterAdmin {
     ///
     /// [`Error`]; [`Error::NoChange`] if the node is not in the cluster.
     pub async fn remove(&self, node: NodeId) -> Result<(), Error> {
-        let members = self.changeable().await?;
+        let members = self.check_quorum().await?;
         let is_member = has(&members.voters, node) || has(&members.learners, node);
         if is_member || members.is_changing {
             self.change(ClusterChange::Remove(node.into())).await?;
@@ -235,7 +236,7 @@ impl ClusterAdmin {
 
     /// Removes a voter that has stopped in order, or is about to. The voter may join again by itself.
     pub(crate) async fn release(&self, node: NodeId) -> Result<(), Error> {
-        self.change_in_turn(ClusterChange::Remove(node.into()), RESIGN_WITHIN).await
+        self.change_with_retries(ClusterChange::Remove(node.into()), RESIGN_TIMEOUT).await
     }
 
     async fn forbid_return_of_removed(&self, node: NodeId) -> Result<(), Error> {
@@ -261,7 +262,7 @@ impl ClusterAdmin {
     ///
     /// [`Error`]; [`Error::NoChange`] if `old` does not vote, or `new` votes already.
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), Error> {
-        let members = self.changeable().await?;
+        let members = self.check_quorum().await?;
         if !has(&members.voters, old) && !members.is_changing {
             if old != new && self.forbid_return(old).await? {
                 let added = self.change(ClusterChange::AddVoter(new.into())).await;
@@ -272,8 +273,8 @@ impl ClusterAdmin {
             return Err(no_change(old, "is not a voter, and cannot be replaced"));
         }
         if new != old && !members.is_changing && has(&members.voters, new) {
-            let why = "is a voter already, and cannot replace another one: remove the other voter instead";
-            return Err(no_change(new, why));
+            let reason = "is a voter already, and cannot replace another one: remove the other voter instead";
+            return Err(no_change(new, reason));
         }
         let change = ClusterChange::Replace { old: old.into(), new: new.into() };
         if old != new {
@@ -281,7 +282,7 @@ impl ClusterAdmin {
             return self.forbid_return_of_removed(old).await;
         }
         // The node may be replacing its earlier member by itself.
-        self.change_in_turn(change, CHANGE_WITHIN).await
+        self.change_with_retries(change, CHANGE_TIMEOUT).await
     }
 
     /// Transfers leadership to a node.
@@ -290,7 +291,7 @@ impl ClusterAdmin {
     ///
     /// [`Error`].
     pub async fn transfer(&self, node: NodeId) -> Result<(), Error> {
-        self.changeable().await?;
+        self.check_quorum().await?;
         self.change(ClusterChange::Transfer(node.into())).await
     }
 
@@ -308,7 +309,7 @@ impl ClusterAdmin {
             .filter(|successor| !successor.is_draining)
             .and_then(|successor| successor.status.member.node().ok());
         let Some(successor) = successor else { return Ok(None) };
-        self.change_in_turn(ClusterChange::Transfer(successor.into()), RESIGN_WITHIN).await?;
+        self.change_with_retries(ClusterChange::Transfer(successor.into()), RESIGN_TIMEOUT).await?;
         Ok(Some(successor))
     }
 
@@ -330,12 +331,12 @@ impl ClusterAdmin {
         };
         let leader = leader.node().map_err(|error| error.to_string())?;
         let encoded = wire::write(&KvRequest::Change(change))?;
-        let response = parts.change.call(leader, encoded, CHANGE_WITHIN).await;
+        let response = parts.change.call(leader, encoded, CHANGE_TIMEOUT).await;
         match wire::read(&response.map_err(|error| error.to_string())?)? {
             KvResponse::Changed => Ok(()),
-            KvResponse::Declined(KvErrorResponse::NoChange(why) | KvErrorResponse::Away(why)) => {
-                Err(why)
-            }
+            KvResponse::Declined(
+                KvErrorResponse::NoChange(reason) | KvErrorResponse::Unavailable(reason),
+            ) => Err(reason),
             _ => Err("the leader is busy with another change".to_owned()),
         }
     }
@@ -354,36 +355,37 @@ impl ClusterAdmin {
         // Fails early if the node is unreachable or has no member: the timeout of a snapshot is
         // long.
         self.status(Some(node)).await?;
-        let until = timer::now() + SNAPSHOT_WITHIN + SNAPSHOT_WITHIN;
+        let until = timer::now() + SNAPSHOT_TIMEOUT + SNAPSHOT_TIMEOUT;
         let target = KvRequestTarget::Node(node);
-        let reply = self.ask(KvRequest::Snapshot, target, until, SNAPSHOT_WITHIN).await?;
+        let reply = self.request(KvRequest::Snapshot, target, until, SNAPSHOT_TIMEOUT).await?;
         expected!(reply, KvResponse::Changed => ())
     }
 
     /// Returns the members of the cluster, if enough voters answer for a change. Otherwise the change would be made
     /// later, at an unknown time.
-    async fn changeable(&self) -> Result<ClusterMembers, Error> {
+    async fn check_quorum(&self) -> Result<ClusterMembers, Error> {
         let until = self.kv.until();
         let mut status = self.status(None).await?;
         // A node that has just started may not have found the cluster yet.
         while !is_in_group(&status) && timer::now() < until {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             status = self.status(None).await?;
         }
         if status.is_in_touch && status.leader == Some(status.member) {
             return Ok(status.members);
         }
-        let answers = self.status_all(&status.members).await;
+        let statuses = self.status_all(&status.members).await;
         let voters = &status.members.voters;
-        let there = answers.iter().filter(|(id, status)| status.is_some() && voters.contains(id));
-        match no_majority(there.count(), voters.len()) {
-            Some(why) => Err(Error::NoChange(why)),
+        let responding =
+            statuses.iter().filter(|(id, status)| status.is_some() && voters.contains(id));
+        match no_majority(responding.count(), voters.len()) {
+            Some(reason) => Err(Error::NoChange(reason)),
             None => Ok(status.members),
         }
     }
 
     /// Returns the request for a change. A leader of release 0.1.0 checks no change, so this node does it instead.
-    async fn checked(&self, change: ClusterChange) -> Result<ClusterChange, Error> {
+    async fn prepare_change(&self, change: ClusterChange) -> Result<ClusterChange, Error> {
         // An addition never costs the quorum.
         if matches!(change, ClusterChange::AddLearner(_) | ClusterChange::AddVoter(_))
             && !self.is_forced
@@ -393,7 +395,7 @@ impl ClusterAdmin {
         let parts = &self.voters().parts;
         let leader = self.status(None).await?.leader.and_then(|leader| leader.node().ok());
         let report = match leader.filter(|leader| *leader != parts.node) {
-            Some(leader) => report_of(&*parts.call, leader, ANSWER_WITHIN).await.ok(),
+            Some(leader) => report_of(&*parts.call, leader, STATUS_TIMEOUT).await.ok(),
             None => None,
         };
         match (report.filter(|leader| leader.is_legacy), self.is_forced) {
@@ -409,13 +411,17 @@ impl ClusterAdmin {
         }
     }
 
-    /// Makes a change, and waits for at most `within` until another one has ended.
-    async fn change_in_turn(&self, change: ClusterChange, within: Duration) -> Result<(), Error> {
-        let until = timer::now() + within;
+    /// Makes a change, and waits for at most `timeout` until another one has ended.
+    async fn change_with_retries(
+        &self,
+        change: ClusterChange,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let until = timer::now() + timeout;
         loop {
             match self.change(change.clone()).await {
                 Err(Error::Changing) if timer::now() < until => {
-                    tokio::time::sleep(TURN_EVERY).await;
+                    tokio::time::sleep(CHANGE_RETRY_DELAY).await;
                 }
                 changed => return changed,
             }
@@ -423,23 +429,23 @@ impl ClusterAdmin {
     }
 
     async fn change(&self, change: ClusterChange) -> Result<(), Error> {
-        let change = Box::pin(self.checked(change)).await?;
-        let until = timer::now() + CHANGE_WITHIN + CHANGE_WITHIN;
-        let (ask, target) = (KvRequest::Change(change), KvRequestTarget::Leader);
-        expected!(self.ask(ask, target, until, CHANGE_WITHIN).await?, KvResponse::Changed => ())?;
-        self.settle().await;
+        let change = Box::pin(self.prepare_change(change)).await?;
+        let until = timer::now() + CHANGE_TIMEOUT + CHANGE_TIMEOUT;
+        let (request, target) = (KvRequest::Change(change), KvRequestTarget::Leader);
+        expected!(self.request(request, target, until, CHANGE_TIMEOUT).await?, KvResponse::Changed => ())?;
+        self.wait_for_leader().await;
         Ok(())
     }
 
     /// Waits a moment until this node knows the leader, which may have changed.
-    async fn settle(&self) {
+    async fn wait_for_leader(&self) {
         let settled = async {
             while let Ok(ClusterMemberStatus { leader: None, .. }) = self.status(None).await {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         // The change is made, whether that is known or not.
-        drop(tokio::time::timeout(ANSWER_WITHIN, settled).await);
+        drop(tokio::time::timeout(STATUS_TIMEOUT, settled).await);
     }
 }
 
@@ -454,6 +460,6 @@ fn has(members: &BTreeSet<MemberId>, node: NodeId) -> bool {
     members.iter().any(|member| member.node() == Ok(node))
 }
 
-fn no_change(node: NodeId, why: &str) -> Error {
-    Error::NoChange(format!("{} {why}", node.short()))
+fn no_change(node: NodeId, reason: &str) -> Error {
+    Error::NoChange(format!("{} {reason}", node.short()))
 }

@@ -1,10 +1,10 @@
-//! Presence: which nodes take part in something right now.
+//! Presence: the nodes that are currently registered under a name.
 //!
 //! Each node that is present has a key, `macula/presence/NAME/NODE`, on a lease that it keeps alive. At a drain or
 //! an orderly stop the key is deleted at once, and otherwise with the lease. [`Presence`] is a [live map](crate::kv::Map::live) of
 //! these keys.
 
-mod keeper;
+mod renewer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::error::Error;
 use super::map::LiveMap;
 use crate::kv::limits::PRESENCE;
 use crate::supervised_task;
-use keeper::PresenceKeeper;
+use renewer::PresenceRenewer;
 
 /// Delay before the restart of a worker that has failed.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(10));
@@ -86,12 +86,13 @@ impl Kv {
     pub fn presence_worker(&self, name: &str, ttl: Duration) -> Result<ChildSpec, InvalidId> {
         let id = format!("presence:{}", name.replace('/', ":"));
         let node = self.inner.router.voters.parts.node;
-        let keeper = PresenceKeeper::new(self, format!("{}{node}", prefix(name)), ttl);
-        let keeper = Arc::new(keeper);
-        let why = "the task that keeps the node present has ended";
-        let worker = supervised_task::stoppable(&id, why, keeper::LEAVE_WITHIN, move |stop| {
-            Ok(Arc::clone(&keeper).run(stop))
-        })?;
+        let renewer = PresenceRenewer::new(self, format!("{}{node}", prefix(name)), ttl);
+        let renewer = Arc::new(renewer);
+        let reason = "the task that keeps the node present has ended";
+        let worker =
+            supervised_task::stoppable(&id, reason, renewer::LEAVE_TIMEOUT, move |stop| {
+                Ok(Arc::clone(&renewer).run(stop))
+            })?;
         Ok(worker.backoff(BACKOFF).into())
     }
 }

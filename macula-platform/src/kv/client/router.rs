@@ -10,12 +10,13 @@ use macula_core::identity::NodeId;
 
 use super::attempt::{AttemptSender, KvAttempt, KvAttemptResult};
 use super::discovery::{
-    FORMER_WITHIN, KvRequestTarget, PATIENCE, SEARCH_WITHIN, StoreClientParts, VoterDirectory,
+    KvRequestTarget, PROBE_TIMEOUT, SEARCH_TIMEOUT, STATUS_TIMEOUT, StoreClientParts,
+    VoterDirectory,
 };
 use super::error::Error;
 use super::forwarder::Forwarder;
 use crate::kv::command::KvRejection;
-use crate::kv::voters::{NoVoter, furthest, no_majority};
+use crate::kv::voters::{NoVoter, most_advanced, no_majority};
 use crate::kv::wire::{KvRequest, KvResponse};
 use crate::raft::timer;
 use crate::raft::types::MemberId;
@@ -30,7 +31,7 @@ pub(in crate::kv) struct VoterRouter {
     /// Timeout of a request to one voter.
     attempt: Duration,
     /// Lock of the search for another leader, which one request makes for all.
-    looking: tokio::sync::Mutex<()>,
+    search_lock: tokio::sync::Mutex<()>,
     sender: AttemptSender,
     forwarder: Forwarder,
 }
@@ -47,7 +48,7 @@ pub(in crate::kv) struct Answered {
 
 /// Reason why no voter has answered a request so far.
 struct LastRefusal {
-    why: String,
+    reason: String,
     /// Cluster that was used, and the only one that is found.
     other: Option<(MemberId, MemberId)>,
     /// True if the voters have no capacity for the request.
@@ -55,8 +56,8 @@ struct LastRefusal {
 }
 
 impl LastRefusal {
-    const fn new(why: String) -> Self {
-        Self { why, other: None, is_overload: false }
+    const fn new(reason: String) -> Self {
+        Self { reason, other: None, is_overload: false }
     }
 }
 
@@ -66,7 +67,7 @@ struct PendingKvRequest {
     /// True if an attempt may have been applied.
     was_tried: bool,
     /// Number of failed attempts.
-    tries: u32,
+    attempts: u32,
     /// Number of waits between them. An attempt that follows a hint at once does not lengthen the next wait.
     waits: u32,
     /// Voter that has not responded to an attempt.
@@ -81,10 +82,10 @@ impl VoterRouter {
     ) -> Self {
         let sender = AttemptSender::new(&parts.call, attempt);
         let (voters, forwarder) = (VoterDirectory::new(parts, founder), Forwarder::default());
-        Self { voters, attempt, looking: tokio::sync::Mutex::new(()), sender, forwarder }
+        Self { voters, attempt, search_lock: tokio::sync::Mutex::new(()), sender, forwarder }
     }
 
-    /// Sends a request until there is a response or the timeout has passed. `longer` extends the
+    /// Sends a request until there is a response or the timeout has passed. `extra_timeout` extends the
     /// usual timeout of one voter. `used` is the cluster that was used before, if any.
     ///
     /// # Errors
@@ -94,69 +95,69 @@ impl VoterRouter {
     /// and rejections by a voter.
     pub(super) fn ask<'a>(
         &'a self,
-        ask: &'a KvRequest,
+        request: &'a KvRequest,
         target: KvRequestTarget,
         until: Instant,
-        longer: Duration,
+        extra_timeout: Duration,
         used: Option<MemberId>,
     ) -> BoxFuture<'a, Result<Answered, Error>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.exchange(ask, target, until, longer, used))
+        Box::pin(self.exchange(request, target, until, extra_timeout, used))
     }
 
     async fn exchange(
         &self,
-        ask: &KvRequest,
+        request: &KvRequest,
         target: KvRequestTarget,
         until: Instant,
-        longer: Duration,
+        extra_timeout: Duration,
         used: Option<MemberId>,
     ) -> Result<Answered, Error> {
         let voters = &self.voters;
-        let used = used.or_else(|| voters.used()).filter(|_| ask.is_of_cluster());
+        let used = used.or_else(|| voters.used_cluster()).filter(|_| request.is_data_request());
         let last = LastRefusal::new(String::new());
         let mut pending =
-            PendingKvRequest { last, was_tried: false, tries: 0, waits: 0, silent: None };
-        let mut ask = ask.clone();
+            PendingKvRequest { last, was_tried: false, attempts: 0, waits: 0, silent: None };
+        let mut request = request.clone();
         loop {
             voters.check_cluster(used, pending.was_tried)?;
             let left = until.saturating_duration_since(timer::now());
             if left.is_zero() {
-                return Err(Box::pin(self.timed_out(&ask, target, pending)).await);
+                return Err(Box::pin(self.timeout_error(&request, target, pending)).await);
             }
-            let within = left.min(self.attempt + longer);
-            let to = match voters.next(target, within.max(left.min(SEARCH_WITHIN))).await {
+            let timeout = left.min(self.attempt + extra_timeout);
+            let to = match voters.next(target, timeout.max(left.min(SEARCH_TIMEOUT))).await {
                 Ok(voter) => voter,
                 Err(none) => {
-                    let why = none.to_string();
+                    let reason = none.to_string();
                     let other = match none {
                         NoVoter::Others { used, found } => Some((used, found)),
                         _ => pending.last.other,
                     };
-                    pending.last = LastRefusal { other, ..LastRefusal::new(why) };
+                    pending.last = LastRefusal { other, ..LastRefusal::new(reason) };
                     self.back_off(&mut pending, None, left).await;
                     continue;
                 }
             };
             let group = voters.group();
-            if let Some(named) = ask.group() {
+            if let Some(named) = request.group() {
                 *named = group;
             }
-            let may_forward = target == KvRequestTarget::Leader && ask.can_be_forwarded();
+            let may_forward = target == KvRequestTarget::Leader && request.can_be_forwarded();
             let via = may_forward.then(|| self.forwarder.to(to, voters)).flatten();
             let attempt = KvAttempt {
-                ask: &ask,
+                request: &request,
                 group,
                 to,
                 via,
-                may_batch: pending.tries == 0,
-                within,
+                may_batch: pending.attempts == 0,
+                timeout,
                 left,
             };
-            match self.watched(attempt, target).await {
+            match self.attempt_or_reroute(attempt, target).await {
                 KvAttemptResult::Answered(reply) => {
                     if target == KvRequestTarget::Leader {
-                        voters.note_leader(to, group);
+                        voters.on_leader_response(to, group);
                     }
                     return Ok(Answered { reply, was_tried: pending.was_tried, group });
                 }
@@ -176,11 +177,13 @@ impl VoterRouter {
         until: Instant,
     ) -> Result<(), Error> {
         let (voters, was_tried) = (&self.voters, pending.was_tried);
-        let (failed, left) =
-            (self.checked(to, failed, group).await, until.saturating_duration_since(timer::now()));
-        let (why, hint, may_be_done, wait) = match failed {
+        let (failed, left) = (
+            self.verify_cluster(to, failed, group).await,
+            until.saturating_duration_since(timer::now()),
+        );
+        let (reason, hint, may_have_run, wait) = match failed {
             KvAttemptResult::Answered(_) | KvAttemptResult::Repeat => {
-                (pending.was_tried, pending.tries) = (true, pending.tries + 1);
+                (pending.was_tried, pending.attempts) = (true, pending.attempts + 1);
                 return Ok(());
             }
             // The change in progress may be that of this client's earlier attempt.
@@ -193,33 +196,33 @@ impl VoterRouter {
                 error @ (Error::Forbidden(_) | Error::Refused(KvRejection::Full { .. })),
             ) if was_tried => return Err(Error::Unknown(error.to_string())),
             KvAttemptResult::Failed(error) => return Err(error),
-            KvAttemptResult::Elsewhere(found) => {
-                pending.last.why = format!("{} is in cluster {found}", to.short());
-                drop(tokio::time::timeout(left, voters.note_other_cluster(to, found)).await);
+            KvAttemptResult::WrongCluster(found) => {
+                pending.last.reason = format!("{} is in cluster {found}", to.short());
+                drop(tokio::time::timeout(left, voters.on_other_cluster(to, found)).await);
                 self.back_off(pending, None, left).await;
                 return Ok(());
             }
-            KvAttemptResult::Silent { why, may_be_done } => {
+            KvAttemptResult::Silent { reason, may_have_run } => {
                 pending.silent = Some(via.unwrap_or(to));
-                (why, None, may_be_done, None)
+                (reason, None, may_have_run, None)
             }
-            KvAttemptResult::Again { why, hint, may_be_done, wait } => {
+            KvAttemptResult::Retry { reason, hint, may_have_run, wait } => {
                 if let Some(leader) =
-                    hint.filter(|hint| !may_be_done && pending.silent == Some(*hint))
+                    hint.filter(|hint| !may_have_run && pending.silent == Some(*hint))
                 {
                     self.forwarder.set(leader, to, voters);
                 }
-                (why, hint, may_be_done, wait)
+                (reason, hint, may_have_run, wait)
             }
         };
-        pending.last = LastRefusal::new(format!("{}: {why}", to.short()));
+        pending.last = LastRefusal::new(format!("{}: {reason}", to.short()));
         pending.last.is_overload = wait.is_some();
-        pending.was_tried |= may_be_done;
+        pending.was_tried |= may_have_run;
         // An overloaded voter is asked again.
         via.filter(|_| wait.is_none()).inspect(|via| self.forwarder.clear(*via));
-        let has_next = wait.is_none() && voters.note_failure(to, hint);
-        if has_next && pending.tries <= 3 {
-            pending.tries += 1;
+        let has_next = wait.is_none() && voters.on_failure(to, hint);
+        if has_next && pending.attempts <= 3 {
+            pending.attempts += 1;
         } else {
             self.back_off(pending, wait, left).await;
         }
@@ -227,49 +230,51 @@ impl VoterRouter {
     }
 
     /// Returns the error after a timeout.
-    async fn timed_out(
+    async fn timeout_error(
         &self,
-        ask: &KvRequest,
+        request: &KvRequest,
         target: KvRequestTarget,
         pending: PendingKvRequest,
     ) -> Error {
-        let (LastRefusal { mut why, other, is_overload }, may_be_done) =
+        let (LastRefusal { mut reason, other, is_overload }, may_have_run) =
             (pending.last, pending.was_tried);
-        if why.is_empty() {
-            "no time was left for a request".clone_into(&mut why);
+        if reason.is_empty() {
+            "no time was left for a request".clone_into(&mut reason);
         }
         if let Some((used, found)) = other {
-            return Error::OtherCluster { used, found, may_be_done };
+            return Error::OtherCluster { used, found, may_be_done: may_have_run };
         }
-        if is_overload && matches!(ask, KvRequest::Events { .. }) {
-            return Error::Overloaded(why);
+        if is_overload && matches!(request, KvRequest::Events { .. }) {
+            return Error::Overloaded(reason);
         }
         if target == KvRequestTarget::Leader {
-            why = self.no_majority().await.unwrap_or(why);
+            reason = self.no_majority().await.unwrap_or(reason);
         }
-        if may_be_done { Error::Unknown(why) } else { Error::NotDone(why) }
+        if may_have_run { Error::Unknown(reason) } else { Error::NotDone(reason) }
     }
 
     /// Checks the cluster of a voter that does not know a lease or a revision. Voters of earlier
     /// releases ignore which cluster a request names.
-    async fn checked(
+    async fn verify_cluster(
         &self,
         voter: NodeId,
-        tried: KvAttemptResult,
-        asked: Option<MemberId>,
+        result: KvAttemptResult,
+        requested: Option<MemberId>,
     ) -> KvAttemptResult {
         let is_unknown = matches!(
-            tried,
+            result,
             KvAttemptResult::Failed(Error::Refused(
                 KvRejection::NoLease(_) | KvRejection::NoRevision { .. }
             ))
         );
-        if !is_unknown || asked.is_none() {
-            return tried;
+        if !is_unknown || requested.is_none() {
+            return result;
         }
-        let status = Box::pin(self.voters.status_of(voter, FORMER_WITHIN)).await;
+        let status = Box::pin(self.voters.status_of(voter, STATUS_TIMEOUT)).await;
         let group = status.and_then(|status| status.group);
-        group.filter(|group| Some(*group) != asked).map_or(tried, KvAttemptResult::Elsewhere)
+        group
+            .filter(|group| Some(*group) != requested)
+            .map_or(result, KvAttemptResult::WrongCluster)
     }
 
     async fn back_off(
@@ -278,7 +283,7 @@ impl VoterRouter {
         wait: Option<Duration>,
         left: Duration,
     ) {
-        pending.tries += 1;
+        pending.attempts += 1;
         pending.waits += 1;
         let wait = exponential_delay(RETRY.0, RETRY.1, pending.waits).max(wait.unwrap_or_default());
         // Half of it is random, so that clients do not come together.
@@ -289,37 +294,41 @@ impl VoterRouter {
 
     /// Makes an attempt. An attempt at the leader ends early when a voter reports another leader, or when there is a
     /// better route. Only one of all waiting requests searches for these.
-    async fn watched(&self, attempt: KvAttempt<'_>, target: KvRequestTarget) -> KvAttemptResult {
-        let KvAttempt { ask, to, via, .. } = attempt;
+    async fn attempt_or_reroute(
+        &self,
+        attempt: KvAttempt<'_>,
+        target: KvRequestTarget,
+    ) -> KvAttemptResult {
+        let KvAttempt { request, to, via, .. } = attempt;
         let search = async || {
-            let _guard = self.looking.lock().await;
+            let _guard = self.search_lock.lock().await;
             tokio::select! {
                 biased;
-                other = self.voters.other_leader(to) => KvAttemptResult::Again {
-                    why: "another voter leads".to_owned(),
+                other = self.voters.other_leader(to) => KvAttemptResult::Retry {
+                    reason: "another voter leads".to_owned(),
                     hint: Some(other),
-                    may_be_done: true,
+                    may_have_run: true,
                     wait: None,
                 },
-                () = self.forwarder.better_route(to, via, &self.voters), if ask.can_be_forwarded() => KvAttemptResult::Repeat,
+                () = self.forwarder.better_route(to, via, &self.voters), if request.can_be_forwarded() => KvAttemptResult::Repeat,
             }
         };
         let interrupted = async {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(PROBE_TIMEOUT).await;
             Box::pin(search()).await
         };
         tokio::select! {
             biased;
-            tried = self.sender.send(&self.voters, attempt) => tried,
+            result = self.sender.send(&self.voters, attempt) => result,
             result = interrupted, if target == KvRequestTarget::Leader => result,
-            result = async { Box::pin(self.silence(attempt)).await }, if matches!(ask, KvRequest::Events { .. }) => result,
+            result = async { Box::pin(self.detect_silence(attempt)).await }, if matches!(request, KvRequest::Events { .. }) => result,
         }
     }
 
     /// Completes when the voter of a long request for events turns out to be silent.
     ///
     /// The voter is asked only while there are signs of a fault, so that an idle watch causes no further traffic.
-    async fn silence(
+    async fn detect_silence(
         &self,
         KvAttempt { to, may_batch: is_first, .. }: KvAttempt<'_>,
     ) -> KvAttemptResult {
@@ -327,25 +336,26 @@ impl VoterRouter {
         if to == voters.parts.node {
             return std::future::pending().await;
         }
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(PROBE_TIMEOUT).await;
         loop {
             // A node with a voter asks another one only if its own has lost the leader.
             let is_suspect = voters.parts.local.is_some() || !is_first || !voters.is_next(to);
-            if is_suspect && voters.status_of(to, FORMER_WITHIN).await.is_none() {
+            if is_suspect && voters.status_of(to, STATUS_TIMEOUT).await.is_none() {
                 return KvAttemptResult::Silent {
-                    why: "no response".to_owned(),
-                    may_be_done: false,
+                    reason: "no response".to_owned(),
+                    may_have_run: false,
                 };
             }
-            tokio::time::sleep(FORMER_WITHIN).await;
+            tokio::time::sleep(STATUS_TIMEOUT).await;
         }
     }
 
     /// Returns a message if the voters that answer are no majority.
     async fn no_majority(&self) -> Option<String> {
-        let answered = self.voters.responding().await;
-        let voters = Some(&furthest(&answered)?.members.voters).filter(|all| !all.is_empty())?;
-        let there = answered.iter().filter(|status| voters.contains(&status.member)).count();
-        no_majority(there, voters.len())
+        let statuses = self.voters.responding().await;
+        let voters =
+            Some(&most_advanced(&statuses)?.members.voters).filter(|all| !all.is_empty())?;
+        let responding = statuses.iter().filter(|status| voters.contains(&status.member)).count();
+        no_majority(responding, voters.len())
     }
 }

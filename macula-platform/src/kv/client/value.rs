@@ -17,7 +17,7 @@ impl KeyValue {
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         // Values of any depth are legal, and their length has a limit.
         decode(&self.value)
-            .map_err(|why| Error::Decode { revision: self.modified, why: why.to_string() })
+            .map_err(|reason| Error::Decode { revision: self.modified, why: reason.to_string() })
     }
 }
 

@@ -178,7 +178,7 @@ impl Watch {
             if let Some(error) = &self.ended {
                 return Err(error.clone());
             }
-            self.more(self.kv.inner.config.watch_wait_ms).await?;
+            self.request_more(self.kv.inner.config.watch_wait_ms).await?;
         }
         if self.ready.is_empty() {
             self.returned = self.requested;
@@ -202,7 +202,7 @@ impl Watch {
                 return Err(error.clone());
             }
             let wait_ms = if waits { self.kv.inner.config.watch_wait_ms } else { 0 };
-            self.more(wait_ms).await?;
+            self.request_more(wait_ms).await?;
         }
         self.returned = self.requested;
         Ok(std::mem::take(&mut self.ready).into())
@@ -240,11 +240,11 @@ impl Watch {
                 self.cluster = self.cluster.or_else(|| self.kv.used_cluster());
                 Ok(())
             }
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.on_error(error)),
         }
     }
 
-    fn more(&mut self, wait_ms: u64) -> BoxFuture<'_, Result<(), WatchError>> {
+    fn request_more(&mut self, wait_ms: u64) -> BoxFuture<'_, Result<(), WatchError>> {
         // Boxed, so that programs do not compile it again.
         Box::pin(self.request_events(wait_ms))
     }
@@ -254,7 +254,7 @@ impl Watch {
             self.check().await?;
         }
         let config = &self.kv.inner.config;
-        let ask = KvRequest::Events {
+        let request = KvRequest::Events {
             prefix: self.prefix.clone(),
             after: self.requested,
             max: validate::size(config.watch_events_max),
@@ -264,8 +264,8 @@ impl Watch {
         };
         let wait = Duration::from_millis(wait_ms);
         let (router, until) = (&self.kv.inner.router, self.kv.until() + wait);
-        let answered = router.ask(&ask, KvRequestTarget::Any, until, wait, self.cluster).await;
-        let answered = answered.map_err(|error| self.failed(error))?;
+        let answered = router.ask(&request, KvRequestTarget::Any, until, wait, self.cluster).await;
+        let answered = answered.map_err(|error| self.on_error(error))?;
         self.cluster = self.cluster.or(answered.group);
         let KvResponse::Events(found) = answered.reply else {
             return Err(WatchError::NoAnswer(Error::unexpected(&answered.reply).to_string()));
@@ -276,11 +276,11 @@ impl Watch {
     }
 
     /// Converts an error of a request, and ends the watch if it cannot continue.
-    fn failed(&mut self, error: Error) -> WatchError {
+    fn on_error(&mut self, error: Error) -> WatchError {
         let after = self.requested;
         self.is_overloaded = matches!(error, Error::Overloaded(_));
         self.denial = match &error {
-            Error::Forbidden(why) => Some(why.clone()),
+            Error::Forbidden(reason) => Some(reason.clone()),
             _ => None,
         };
         match error {

@@ -9,8 +9,7 @@ use macula_core::network::{AnnouncedProvider, NameStore};
 use macula_core::path::InvalidId;
 use macula_core::supervision::Worker;
 
-use super::StoreServer;
-use super::quorum;
+use super::{KvMember, StoreServer, quorum};
 use crate::kv::metrics;
 use crate::kv::state::State;
 use crate::kv::validate::size;
@@ -21,21 +20,20 @@ use crate::raft::metrics::real;
 use crate::supervised_task::{self, SupervisedTask, stopped};
 
 /// Delay before a failed announcement is retried: the first one, and the longest.
-const ANNOUNCE_AGAIN: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+const ANNOUNCE_RETRY_DELAYS: (Duration, Duration) =
+    (Duration::from_millis(50), Duration::from_secs(5));
 
 /// Maximum time for which a voter that stops waits until the directory has its withdrawal.
-const WITHDRAW_WITHIN: Duration = Duration::from_secs(1);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which the directory is searched for other clusters.
-const SEARCH_EVERY: Duration = Duration::from_secs(15);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Interval that these searches reach while no member joins or departs.
-const QUIET_SEARCH_MAX: Duration = Duration::from_secs(6 * 3_600);
+const SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(6 * 3_600);
 
 /// Interval at which gauges are updated.
-const METRICS_EVERY: Duration = Duration::from_secs(1);
-
-type VotingMember = Arc<ConsensusNode<State>>;
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the worker that counts the leases of this node's member and announces it, with the id
 /// `kv`. The worker restarts with the member, so it comes after the member in their supervisor's
@@ -48,8 +46,8 @@ pub fn worker(
     service: StoreServer,
     directory: Arc<dyn NameStore>,
 ) -> Result<Worker<SupervisedTask>, InvalidId> {
-    let why = "the member or one of its tasks has ended";
-    supervised_task::stoppable("kv", why, WITHDRAW_WITHIN, move |mut stop| {
+    let reason = "the member or one of its tasks has ended";
+    supervised_task::stoppable("kv", reason, WITHDRAW_TIMEOUT, move |mut stop| {
         let (service, directory) = (service.clone(), Arc::clone(&directory));
         Ok(async move {
             tokio::select! {
@@ -86,7 +84,7 @@ async fn run(service: StoreServer, directory: Arc<dyn NameStore>) {
 }
 
 /// Announces a member with its cluster while it votes. Ends with the member.
-pub(in crate::kv) async fn announce(member: VotingMember, directory: Arc<dyn NameStore>) {
+pub(in crate::kv) async fn announce(member: KvMember, directory: Arc<dyn NameStore>) {
     let (mut changes, mut announced, mut attempt) = (member.changes(), None, 1);
     loop {
         drop(changes.borrow_and_update());
@@ -102,7 +100,7 @@ pub(in crate::kv) async fn announce(member: VotingMember, directory: Arc<dyn Nam
                 Err(error) => tracing::debug!(%error, "failed to announce the voter, retrying"),
             }
         }
-        let (first, max) = ANNOUNCE_AGAIN;
+        let (first, max) = ANNOUNCE_RETRY_DELAYS;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(exponential_delay(first, max, attempt)), if now != announced => {
@@ -120,16 +118,17 @@ pub(in crate::kv) async fn announce(member: VotingMember, directory: Arc<dyn Nam
 /// has the other's data.
 pub(in crate::kv) async fn find_other_clusters(
     service: StoreServer,
-    member: VotingMember,
+    member: KvMember,
     directory: Arc<dyn NameStore>,
 ) {
     let (mut mesh, mut quiet_searches) = (service.0.mesh_members.get().cloned(), 0);
     loop {
-        tokio::time::sleep(SEARCH_EVERY).await;
+        tokio::time::sleep(SEARCH_INTERVAL).await;
         // Each search dials up to k nodes, and another cluster comes with a change of the members.
         if let Some(mesh) = mesh.as_mut().filter(|_| service.0.foreign_voters.lock().is_empty()) {
-            let pause = exponential_delay(SEARCH_EVERY, QUIET_SEARCH_MAX, quiet_searches + 1);
-            let changed = tokio::time::timeout(pause.saturating_sub(SEARCH_EVERY), mesh.changed());
+            let pause = exponential_delay(SEARCH_INTERVAL, SEARCH_INTERVAL_MAX, quiet_searches + 1);
+            let changed =
+                tokio::time::timeout(pause.saturating_sub(SEARCH_INTERVAL), mesh.changed());
             quiet_searches = if changed.await.is_ok() { 0 } else { quiet_searches + 1 };
         }
         let Some(own) = member.group() else { continue };
@@ -161,8 +160,8 @@ async fn report_metrics(service: &StoreServer, member: &ConsensusNode<State>) {
         ::metrics::gauge!(metrics::REVISION).set(real(revision));
         ::metrics::gauge!(metrics::WATCHES).set(real(service.watches()));
         ::metrics::gauge!(metrics::LEASES).set(real(size(service.0.leases.len())));
-        ::metrics::gauge!(metrics::STRANGERS)
+        ::metrics::gauge!(metrics::FOREIGN_VOTERS)
             .set(real(size(service.0.foreign_voters.lock().len())));
-        tokio::time::sleep(METRICS_EVERY).await;
+        tokio::time::sleep(METRICS_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Reports of changes to the audit of the node: who changed the cluster, or asked a leader to resign.
+//! Reports to the audit of the node: changes of the cluster, and requested resignations.
 
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
@@ -54,9 +54,9 @@ impl ChangeReporter {
     }
 
     /// Returns the change that a request asks for. `None` for requests that concern only data.
-    pub(in crate::kv) fn change(&self, ask: &KvRequest) -> Option<AuditedRequest> {
+    pub(in crate::kv) fn change(&self, request: &KvRequest) -> Option<AuditedRequest> {
         let (_, resignation) = self.0.get()?;
-        match ask {
+        match request {
             KvRequest::Change(change) => Some(AuditedRequest::of(change)),
             KvRequest::Apply(apply) => match apply.command() {
                 Command::Txn(txn) => {
@@ -69,8 +69,13 @@ impl ChangeReporter {
     }
 
     /// Reports a change with its outcome, unless another voter has to decide.
-    pub(in crate::kv) fn report(&self, from: NodeId, change: AuditedRequest, reply: &KvResponse) {
-        if let (Some((audit, _)), Some(outcome)) = (self.0.get(), outcome(reply)) {
+    pub(in crate::kv) fn report(
+        &self,
+        from: NodeId,
+        change: AuditedRequest,
+        response: &KvResponse,
+    ) {
+        if let (Some((audit, _)), Some(outcome)) = (self.0.get(), outcome(response)) {
             let AuditedRequest { action, name } = change;
             let (origin, refusal) = (RequestOrigin::Node(from), outcome.err());
             audit.record(RequestedChange { origin, action, name, refusal });
@@ -79,8 +84,8 @@ impl ChangeReporter {
 }
 
 /// Returns whether a change was made, or the reason why not. `None` if the voter has not decided.
-fn outcome(reply: &KvResponse) -> Option<Result<(), String>> {
-    let declined = match reply {
+fn outcome(response: &KvResponse) -> Option<Result<(), String>> {
+    let declined = match response {
         KvResponse::Applied(result) => match decode(result) {
             Ok(KvCommandResult::Done { held: true, .. }) => return Some(Ok(())),
             Ok(KvCommandResult::Refused(rejection)) => return Some(Err(rejection.to_string())),
@@ -91,16 +96,16 @@ fn outcome(reply: &KvResponse) -> Option<Result<(), String>> {
     };
     Some(Err(match declined {
         KvErrorResponse::NotLeader(_)
-        | KvErrorResponse::Away(_)
+        | KvErrorResponse::Unavailable(_)
         | KvErrorResponse::OtherGroup(_)
         // Voters that join at the same time ask again until it is their turn.
         | KvErrorResponse::Changing => return None,
-        KvErrorResponse::Busy(why)
-        | KvErrorResponse::NoChange(why)
-        | KvErrorResponse::Forbidden(why) => why.clone(),
-        KvErrorResponse::TooOften { .. } => "the node exceeds its rate limit".to_owned(),
+        KvErrorResponse::Busy(reason)
+        | KvErrorResponse::NoChange(reason)
+        | KvErrorResponse::Forbidden(reason) => reason.clone(),
+        KvErrorResponse::RateLimited { .. } => "the node exceeds its rate limit".to_owned(),
         KvErrorResponse::Refused(rejection) => rejection.to_string(),
-        KvErrorResponse::Unknown { why, .. } => format!("unknown outcome: {why}"),
+        KvErrorResponse::Unknown { reason, .. } => format!("unknown outcome: {reason}"),
     }))
 }
 
@@ -115,7 +120,7 @@ mod tests {
 
     #[test]
     fn change_during_another_one_is_no_refusal() {
-        let declined = |why| outcome(&KvResponse::Declined(why));
+        let declined = |reason| outcome(&KvResponse::Declined(reason));
         assert_eq!(declined(KvErrorResponse::Changing), None);
         let refused = KvErrorResponse::NoChange("is not a voter".to_owned());
         assert_eq!(declined(refused), Some(Err("is not a voter".to_owned())));
@@ -126,19 +131,19 @@ mod tests {
         let applied = |result: KvCommandResult| KvResponse::Applied(wire::write(&result).unwrap());
         let declined = KvResponse::Declined;
         let outdated = KvCommandResult::Done { held: false, found: Vec::new(), revision: 1 };
-        let unknown = KvErrorResponse::Unknown { why: "lost".to_owned(), leader: None };
-        for (reply, why) in [
+        let unknown = KvErrorResponse::Unknown { reason: "lost".to_owned(), leader: None };
+        for (response, reason) in [
             (applied(KvCommandResult::Refused(KvRejection::NoKey)), "the key is empty"),
             (applied(outdated), "another node leads by now"),
             (declined(KvErrorResponse::Busy("busy".to_owned())), "busy"),
             (
-                declined(KvErrorResponse::TooOften { again_in_ms: 1 }),
+                declined(KvErrorResponse::RateLimited { retry_after_ms: 1 }),
                 "the node exceeds its rate limit",
             ),
             (declined(KvRejection::NoKey.into()), "the key is empty"),
             (declined(unknown), "unknown outcome: lost"),
         ] {
-            assert_eq!(outcome(&reply), Some(Err(why.to_owned())));
+            assert_eq!(outcome(&response), Some(Err(reason.to_owned())));
         }
     }
 

@@ -16,13 +16,13 @@ use crate::raft::timer;
 use crate::raft::types::MemberId;
 
 /// Timeout of a voter's report.
-const REPORT_WITHIN: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time in which enough voters have to be available. A new leader needs a moment to reach them.
-const AVAILABLE_WITHIN: Duration = Duration::from_secs(2);
+const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before the voters are asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Reason why a voter does not count for a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -53,19 +53,19 @@ impl AvailabilityCheck<'_> {
         let checked = async {
             match *change {
                 ClusterChange::AddVoter(node) | ClusterChange::Transfer(node) => {
-                    self.stays(node).await
+                    self.check_not_draining(node).await
                 }
-                ClusterChange::Remove(node) => self.removal(node, 0).await,
+                ClusterChange::Remove(node) => self.check_removal(node, 0).await,
                 ClusterChange::Replace { old, new } => {
-                    self.stays(new).await?;
-                    self.removal(old, 1).await
+                    self.check_not_draining(new).await?;
+                    self.check_removal(old, 1).await
                 }
                 ClusterChange::AddLearner(_) | ClusterChange::Forced(_) => Ok(()),
             }
         };
-        checked
-            .await
-            .map_err(|why| format!("{why}. Nothing was changed. `--force` overrides this check"))
+        checked.await.map_err(|reason| {
+            format!("{reason}. Nothing was changed. `--force` overrides this check")
+        })
     }
 
     /// Checks that the other voters have a majority while one is stopped.
@@ -90,8 +90,8 @@ impl AvailabilityCheck<'_> {
     /// Returns the most advanced voter, except one, that can lead next. A drained voter is the last resort.
     pub(in crate::kv) async fn successor(&self, of: MemberId) -> Option<VoterReport> {
         let others = self.without(of.into());
-        let asked: FuturesUnordered<_> = others.iter().map(|voter| self.report(*voter)).collect();
-        let reports: Vec<_> = asked.collect().await;
+        let queries: FuturesUnordered<_> = others.iter().map(|voter| self.report(*voter)).collect();
+        let reports: Vec<_> = queries.collect().await;
         let rank = |report: &VoterReport| {
             (!report.is_draining, report.is_current, report.status.applied, report.status.member)
         };
@@ -99,7 +99,7 @@ impl AvailabilityCheck<'_> {
     }
 
     /// Checks that a node does not prepare for its stop.
-    async fn stays(&self, node: RawNodeId) -> Result<(), String> {
+    async fn check_not_draining(&self, node: RawNodeId) -> Result<(), String> {
         let Ok(node) = node.node() else { return Ok(()) };
         if self.report_of_node(node).await.is_some_and(|report| report.is_draining) {
             return Err(format!("{} is drained, and about to stop", node.short()));
@@ -108,14 +108,14 @@ impl AvailabilityCheck<'_> {
     }
 
     /// Checks that a majority is available after a node has left, and `added` available voters have joined.
-    async fn removal(&self, node: RawNodeId, added: usize) -> Result<(), String> {
+    async fn check_removal(&self, node: RawNodeId, added: usize) -> Result<(), String> {
         let remaining = self.without(node);
         let Some(leaving) = self.voters.difference(&remaining).next() else { return Ok(()) };
         let all = remaining.len() + added;
         let needed = (all / 2 + 1 - added).min(remaining.len());
         let missing = self.unavailable(&remaining, needed).await;
         let available = remaining.len() - missing.len();
-        let silent = missing.values().filter(|why| **why == Unavailable::Silent).count();
+        let silent = missing.values().filter(|reason| **reason == Unavailable::Silent).count();
         // A voter that does not respond is no loss, if enough others do.
         if available >= needed
             || (remaining.len() - silent >= needed && self.report(*leaving).await.is_none())
@@ -135,13 +135,13 @@ impl AvailabilityCheck<'_> {
         voters: &BTreeSet<MemberId>,
         needed: usize,
     ) -> BTreeMap<MemberId, Unavailable> {
-        let until = timer::now() + AVAILABLE_WITHIN;
+        let until = timer::now() + AVAILABILITY_TIMEOUT;
         let mut missing: BTreeMap<_, _> =
             voters.iter().map(|voter| (*voter, Unavailable::Silent)).collect();
         while voters.len() - missing.len() < needed && timer::now() < until {
-            let ask = |voter: MemberId| async move { (voter, self.report(voter).await) };
-            let mut asked: FuturesUnordered<_> = missing.keys().copied().map(ask).collect();
-            while let Some((voter, report)) = asked.next().await {
+            let query = |voter: MemberId| async move { (voter, self.report(voter).await) };
+            let mut queries: FuturesUnordered<_> = missing.keys().copied().map(query).collect();
+            while let Some((voter, report)) = queries.next().await {
                 match report {
                     None => missing.insert(voter, Unavailable::Silent),
                     Some(report) if report.is_draining => {
@@ -156,7 +156,7 @@ impl AvailabilityCheck<'_> {
                     return missing;
                 }
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         missing
     }
@@ -169,15 +169,15 @@ impl AvailabilityCheck<'_> {
     async fn report_of_node(&self, node: NodeId) -> Option<VoterReport> {
         match self.own.filter(|own| own.status.member.node() == Ok(node)) {
             Some(own) => Some(own.clone()),
-            None => report_of(self.call, node, REPORT_WITHIN).await.ok(),
+            None => report_of(self.call, node, REPORT_TIMEOUT).await.ok(),
         }
     }
 }
 
 fn no_quorum(available: usize, all: usize, missing: &BTreeMap<MemberId, Unavailable>) -> String {
-    let reason = |(voter, why): (&MemberId, &Unavailable)| match voter.node() {
-        Ok(node) => format!(". {} {why}", node.short()),
-        Err(_invalid) => format!(". {voter} {why}"),
+    let describe = |(voter, reason): (&MemberId, &Unavailable)| match voter.node() {
+        Ok(node) => format!(". {} {reason}", node.short()),
+        Err(_invalid) => format!(". {voter} {reason}"),
     };
     let advice = if missing.is_empty() {
         "Add a voter first"
@@ -187,6 +187,6 @@ fn no_quorum(available: usize, all: usize, missing: &BTreeMap<MemberId, Unavaila
     format!(
         "the store would lose its quorum: {available} of {all} voters would be available, and {} are needed{}. {advice}",
         all / 2 + 1,
-        missing.iter().map(reason).collect::<String>()
+        missing.iter().map(describe).collect::<String>()
     )
 }

@@ -10,12 +10,13 @@ use crate::kv::validate;
 use crate::kv::wire::{BATCH_COUNT_MAX, Consistency, KvErrorResponse, KvRequest, KvResponse};
 
 /// Returns the number of reads or writes in a request, by which limits count it.
-pub(super) fn count(ask: &KvRequest) -> Result<usize, KvErrorResponse> {
-    let (KvRequest::Writes { commands: items, .. } | KvRequest::Reads { keys: items, .. }) = ask
+pub(super) fn count(request: &KvRequest) -> Result<usize, KvErrorResponse> {
+    let (KvRequest::Writes { commands: items, .. } | KvRequest::Reads { keys: items, .. }) =
+        request
     else {
         return Ok(1);
     };
-    validate::few("requests", items.len(), BATCH_COUNT_MAX)?;
+    validate::check_count("requests", items.len(), BATCH_COUNT_MAX)?;
     Ok(items.len().max(1))
 }
 
@@ -26,17 +27,17 @@ pub(super) async fn read_all(
     keys: &[Bytes],
     level: Consistency,
 ) -> Result<Vec<KvResponse>, KvErrorResponse> {
-    let look = |state: &State| {
+    let query = |state: &State| {
         let got = |key: &Bytes| KvResponse::Got {
             item: state.get(key).cloned(),
             revision: state.revision(),
         };
         keys.iter().map(got).collect()
     };
-    let mut responses: Vec<KvResponse> = read(member, level, look).await?;
+    let mut responses: Vec<KvResponse> = read(member, level, query).await?;
     for (key, response) in keys.iter().zip(&mut responses) {
-        if let Err(why) = permissions::check_key(caller, key) {
-            *response = KvResponse::Declined(KvErrorResponse::Forbidden(why));
+        if let Err(reason) = permissions::check_key(caller, key) {
+            *response = KvResponse::Declined(KvErrorResponse::Forbidden(reason));
         }
     }
     Ok(responses)

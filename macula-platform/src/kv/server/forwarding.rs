@@ -12,7 +12,7 @@ use super::{KvMember, StoreServer, permissions};
 use crate::kv::wire::{self, Forwarded, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
 
 /// Time limit of a forwarded request whose caller has none.
-const FORWARD_WITHIN: Duration = Duration::from_secs(5);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Rights of a node whose keys another voter has checked.
 #[derive(Debug)]
@@ -35,14 +35,14 @@ impl CallerRights for ForwardedRights {
             .then(|| format!("the access rules of the forwarding voter deny {}", operation.name))
     }
 
-    fn report(&self, operation: &str, why: &str) {
-        tracing::warn!(operation, why, "denied a forwarded request");
+    fn report(&self, operation: &str, reason: &str) {
+        tracing::warn!(operation, why = reason, "denied a forwarded request");
     }
 }
 
-fn check_kind(ask: &KvRequest) -> Result<(), KvErrorResponse> {
+fn check_kind(request: &KvRequest) -> Result<(), KvErrorResponse> {
     let refusal = || KvErrorResponse::NoChange("such a request is not forwarded".to_owned());
-    ask.can_be_forwarded().then_some(()).ok_or_else(refusal)
+    request.can_be_forwarded().then_some(()).ok_or_else(refusal)
 }
 
 impl StoreServer {
@@ -52,44 +52,45 @@ impl StoreServer {
         member: &KvMember,
         caller: &Caller,
         to: RawNodeId,
-        ask: Box<KvRequest>,
+        request: Box<KvRequest>,
     ) -> Result<KvResponse, KvErrorResponse> {
-        check_kind(&ask)?;
-        permissions::check_keys(caller, &ask)?;
+        check_kind(&request)?;
+        permissions::check_keys(caller, &request)?;
         let leader = member.leader_in_contact().map(RawNodeId::from);
         let is_other = |node: &_| leader == Some(to) && *node != self.0.node;
         let to = to.node().ok().filter(is_other).ok_or(KvErrorResponse::NotLeader(leader))?;
         let may_change_leases = caller.may(permissions::lease_change(member, caller));
-        let forwarded = Forwarded { origin: caller.node().into(), may_change_leases, ask };
-        let request =
-            wire::write(&KvRequest::Forwarded(forwarded)).map_err(KvErrorResponse::Away)?;
-        let _capacity = self.reserve(caller.node(), request.len())?;
-        let within = self.0.call.time_left().unwrap_or(FORWARD_WITHIN);
-        let unknown = |why| KvErrorResponse::Unknown { why, leader: None };
-        match self.0.call.call(to, request, within).await {
+        let forwarded = Forwarded { origin: caller.node().into(), may_change_leases, request };
+        let encoded =
+            wire::write(&KvRequest::Forwarded(forwarded)).map_err(KvErrorResponse::Unavailable)?;
+        let _capacity = self.reserve(caller.node(), encoded.len())?;
+        let timeout = self.0.call.time_left().unwrap_or(FORWARD_TIMEOUT);
+        let unknown = |reason| KvErrorResponse::Unknown { reason, leader: None };
+        match self.0.call.call(to, encoded, timeout).await {
             Ok(response) => wire::read(&response).map_err(unknown),
-            Err(RequestClientError::Forbidden(why)) => Err(KvErrorResponse::Forbidden(why)),
+            Err(RequestClientError::Forbidden(reason)) => Err(KvErrorResponse::Forbidden(reason)),
             Err(
                 error @ (RequestClientError::Unreachable(_)
                 | RequestClientError::NotServed(_)
                 | RequestClientError::Refused(_)),
-            ) => Err(KvErrorResponse::Away(error.to_string())),
+            ) => Err(KvErrorResponse::Unavailable(error.to_string())),
             Err(error) => Err(unknown(error.to_string())),
         }
     }
 
     /// Answers a request that the caller forwards, if the caller votes.
-    pub(super) async fn answer_forwarded(
+    pub(super) async fn respond_forwarded(
         &self,
         member: &KvMember,
         caller: &Caller,
-        Forwarded { origin, may_change_leases, ask }: Forwarded,
+        Forwarded { origin, may_change_leases, request }: Forwarded,
     ) -> Result<KvResponse, KvErrorResponse> {
-        check_kind(&ask)?;
+        check_kind(&request)?;
         let origin = origin.node().ok().filter(|_| permissions::votes(member, caller.node()));
-        let origin = origin
-            .ok_or_else(|| KvErrorResponse::Away("only voters forward requests".to_owned()))?;
+        let origin = origin.ok_or_else(|| {
+            KvErrorResponse::Unavailable("only voters forward requests".to_owned())
+        })?;
         let origin = Caller::new(origin, Arc::new(ForwardedRights { may_change_leases }));
-        Ok(self.answer_boxed(&origin, *ask).await)
+        Ok(self.respond_boxed(&origin, *request).await)
     }
 }

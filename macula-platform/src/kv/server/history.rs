@@ -9,7 +9,7 @@ use super::{KvMember, StoreServer, leases};
 use crate::kv::command::Command;
 
 /// Minimum interval of checks.
-const CHECK_EVERY: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl StoreServer {
     /// Deletes the oldest events while the member leads, whenever there are a quarter too many. Ends with the member.
@@ -25,7 +25,7 @@ impl StoreServer {
                     drop(leases::propose(&member, Command::Compact { revision }).await);
                 }
             }
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }

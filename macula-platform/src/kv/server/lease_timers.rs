@@ -29,7 +29,7 @@ use crate::raft::DRIFT;
 const REVOKING_MAX: usize = 64;
 
 /// Delay before a failed revocation is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,9 +62,9 @@ pub enum Output {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    Ends(LeaseId),
-    Again(LeaseId),
-    Note(LeaseId),
+    Expiry(LeaseId),
+    Retry(LeaseId),
+    Checkpoint(LeaseId),
 }
 
 /// Leases of a leader, with their timers. An expired lease cannot be renewed, even if its
@@ -78,9 +78,9 @@ pub struct LeaseTimers {
     ended: BTreeSet<LeaseId>,
     revoking: BTreeSet<LeaseId>,
     /// Leases with a possibly replicated checkpoint, and the number of the last one.
-    noted: BTreeMap<LeaseId, u64>,
+    checkpointed: BTreeMap<LeaseId, u64>,
     /// Number of checkpoints so far.
-    notes: u64,
+    checkpoint_count: u64,
     /// Start of the leadership. Checkpoints are made at whole seconds after it, so that one covers
     /// many leases.
     began: Option<Instant>,
@@ -88,17 +88,17 @@ pub struct LeaseTimers {
 }
 
 /// Minimum interval between checkpoints.
-const NOTE_EVERY: Duration = Duration::from_secs(1);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of leases in a checkpoint.
-const NOTED_MAX: usize = 4_096;
+const CHECKPOINT_LEASES_MAX: usize = 4_096;
 
 fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns how long the leader waits before it revokes a lease.
-fn wait(ttl_ms: u64) -> Duration {
+fn expiry_delay(ttl_ms: u64) -> Duration {
     let ttl = Duration::from_millis(ttl_ms);
     ttl + ttl / DRIFT
 }
@@ -108,14 +108,14 @@ impl LeaseTimers {
     /// expired or does not exist, or if this member does not lead.
     #[must_use]
     pub fn ttl_ms(&self, now: Instant, lease: LeaseId) -> Option<u64> {
-        let holds = self.deadlines.get(Timer::Ends(lease)).is_some_and(|ends| now < ends);
+        let holds = self.deadlines.get(Timer::Expiry(lease)).is_some_and(|ends| now < ends);
         self.ttls.get(&lease).copied().filter(|_| self.leads && holds)
     }
 
     /// Returns the part of a lease's TTL that is left, in milliseconds. `None` if the lease is not counted.
     pub(in crate::kv) fn left_ms(&self, now: Instant, lease: LeaseId) -> Option<u64> {
         let ttl_ms = self.ttls.get(&lease).copied()?;
-        let ends = self.deadlines.get(Timer::Ends(lease)).unwrap_or(now);
+        let ends = self.deadlines.get(Timer::Expiry(lease)).unwrap_or(now);
         let margin = Duration::from_millis(ttl_ms) / DRIFT;
         Some(millis(ends.saturating_duration_since(now).saturating_sub(margin)))
     }
@@ -124,10 +124,10 @@ impl LeaseTimers {
     /// not exist, or if this member does not lead.
     pub fn keep_alive(&mut self, now: Instant, lease: LeaseId) -> Option<u64> {
         let ttl_ms = self.ttl_ms(now, lease)?;
-        self.deadlines.set(Timer::Ends(lease), now + wait(ttl_ms));
-        if !self.noted.contains_key(&lease) {
+        self.deadlines.set(Timer::Expiry(lease), now + expiry_delay(ttl_ms));
+        if !self.checkpointed.contains_key(&lease) {
             // An active holder sends its next keep-alive before that.
-            self.note_after(now, lease, Duration::from_millis(ttl_ms) / 2);
+            self.schedule_checkpoint(now, lease, Duration::from_millis(ttl_ms) / 2);
         }
         Some(ttl_ms)
     }
@@ -135,38 +135,45 @@ impl LeaseTimers {
     /// Returns the checkpoint that must be replicated before a keep-alive is acknowledged, if any.
     pub fn renewal(&mut self, lease: LeaseId) -> Option<LeaseCheckpoint> {
         let ttl_ms = self.ttls.get(&lease).copied()?;
-        let number = self.noted.get_mut(&lease)?;
-        self.notes += 1;
-        *number = self.notes;
-        Some(LeaseCheckpoint { number: self.notes, leases: vec![(lease, millis(wait(ttl_ms)))] })
+        let number = self.checkpointed.get_mut(&lease)?;
+        self.checkpoint_count += 1;
+        *number = self.checkpoint_count;
+        Some(LeaseCheckpoint {
+            number: self.checkpoint_count,
+            leases: vec![(lease, millis(expiry_delay(ttl_ms)))],
+        })
     }
 
     /// Schedules a checkpoint of a lease after this time, or a little later.
-    fn note_after(&mut self, now: Instant, lease: LeaseId, span: Duration) {
+    fn schedule_checkpoint(&mut self, now: Instant, lease: LeaseId, span: Duration) {
         let Some(began) = self.began else { return };
-        let rounds = (now + span).saturating_duration_since(began).as_secs() / NOTE_EVERY.as_secs();
+        let rounds =
+            (now + span).saturating_duration_since(began).as_secs() / CHECKPOINT_INTERVAL.as_secs();
         let rounds = u32::try_from(rounds).unwrap_or(u32::MAX - 1) + 1;
-        if let Some(at) = NOTE_EVERY.checked_mul(rounds).and_then(|after| began.checked_add(after))
+        if let Some(at) =
+            CHECKPOINT_INTERVAL.checked_mul(rounds).and_then(|after| began.checked_add(after))
         {
-            self.deadlines.set(Timer::Note(lease), at);
+            self.deadlines.set(Timer::Checkpoint(lease), at);
         }
     }
 
     /// Makes checkpoints of these leases, and schedules the next ones.
-    fn note(&mut self, now: Instant, leases: &[LeaseId]) {
-        for leases in leases.chunks(NOTED_MAX) {
-            self.notes += 1;
+    fn checkpoint(&mut self, now: Instant, leases: &[LeaseId]) {
+        for leases in leases.chunks(CHECKPOINT_LEASES_MAX) {
+            self.checkpoint_count += 1;
             let mut left = Vec::new();
             for lease in leases {
-                let Some(ends) = self.deadlines.get(Timer::Ends(*lease)) else { continue };
+                let Some(ends) = self.deadlines.get(Timer::Expiry(*lease)) else { continue };
                 left.push((*lease, millis(ends.saturating_duration_since(now)) + 1));
-                self.noted.insert(*lease, self.notes);
+                self.checkpointed.insert(*lease, self.checkpoint_count);
                 let ttl_ms = self.ttls.get(lease).copied().unwrap_or_default();
-                self.note_after(now, *lease, Duration::from_millis(ttl_ms) / 8);
+                self.schedule_checkpoint(now, *lease, Duration::from_millis(ttl_ms) / 8);
             }
             if !left.is_empty() {
-                self.out
-                    .push_back(Output::Note(LeaseCheckpoint { number: self.notes, leases: left }));
+                self.out.push_back(Output::Note(LeaseCheckpoint {
+                    number: self.checkpoint_count,
+                    leases: left,
+                }));
             }
         }
     }
@@ -191,8 +198,8 @@ impl LeaseTimers {
 
     fn grant(&mut self, now: Instant, lease: LeaseId, ttl_ms: u64) {
         self.ttls.insert(lease, ttl_ms);
-        self.deadlines.set(Timer::Ends(lease), now + wait(ttl_ms));
-        self.note_after(now, lease, Duration::from_millis(ttl_ms) / 8);
+        self.deadlines.set(Timer::Expiry(lease), now + expiry_delay(ttl_ms));
+        self.schedule_checkpoint(now, lease, Duration::from_millis(ttl_ms) / 8);
     }
 
     /// Revokes expired leases, up to the limit of concurrent revocations.
@@ -220,17 +227,18 @@ impl Machine for LeaseTimers {
             Input::Left(leases) => {
                 for (lease, left_ms) in leases {
                     let ends = now + Duration::from_millis(left_ms);
-                    if self.deadlines.get(Timer::Ends(lease)).is_some_and(|before| ends < before) {
-                        self.deadlines.set(Timer::Ends(lease), ends);
+                    if self.deadlines.get(Timer::Expiry(lease)).is_some_and(|before| ends < before)
+                    {
+                        self.deadlines.set(Timer::Expiry(lease), ends);
                     }
                 }
             }
             Input::Renewed(lease, number) => {
                 // A later checkpoint remains valid.
-                if self.noted.get(&lease) == Some(&number) {
-                    self.noted.remove(&lease);
+                if self.checkpointed.get(&lease) == Some(&number) {
+                    self.checkpointed.remove(&lease);
                     let ttl_ms = self.ttls.get(&lease).copied().unwrap_or_default();
-                    self.note_after(now, lease, Duration::from_millis(ttl_ms) / 2);
+                    self.schedule_checkpoint(now, lease, Duration::from_millis(ttl_ms) / 2);
                 }
             }
             Input::Granted(lease, ttl_ms) => {
@@ -240,33 +248,33 @@ impl Machine for LeaseTimers {
             }
             Input::Gone(lease) => {
                 self.ttls.remove(&lease);
-                self.deadlines.clear(Timer::Ends(lease));
-                self.deadlines.clear(Timer::Again(lease));
-                self.deadlines.clear(Timer::Note(lease));
-                self.noted.remove(&lease);
+                self.deadlines.clear(Timer::Expiry(lease));
+                self.deadlines.clear(Timer::Retry(lease));
+                self.deadlines.clear(Timer::Checkpoint(lease));
+                self.checkpointed.remove(&lease);
                 self.ended.remove(&lease);
                 self.revoking.remove(&lease);
                 self.revoke();
             }
             Input::NotRevoked(lease) => {
                 if self.revoking.remove(&lease) {
-                    self.deadlines.set(Timer::Again(lease), now + AGAIN);
+                    self.deadlines.set(Timer::Retry(lease), now + RETRY_DELAY);
                 }
             }
         }
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        let mut to_note = Vec::new();
+        let mut to_checkpoint = Vec::new();
         while let Some(timer) = self.deadlines.due(now) {
             match timer {
-                Timer::Ends(lease) | Timer::Again(lease) => {
+                Timer::Expiry(lease) | Timer::Retry(lease) => {
                     self.ended.insert(lease);
                 }
-                Timer::Note(lease) => to_note.push(lease),
+                Timer::Checkpoint(lease) => to_checkpoint.push(lease),
             }
         }
-        self.note(now, &to_note);
+        self.checkpoint(now, &to_checkpoint);
         self.revoke();
     }
 
@@ -276,16 +284,16 @@ impl Machine for LeaseTimers {
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.deadlines.next().map(|(at, timer)| match timer {
-            Timer::Ends(_) => (at, "lease expiry"),
-            Timer::Again(_) => (at, "retry of a lease revocation"),
-            Timer::Note(_) => (at, "lease checkpoint"),
+            Timer::Expiry(_) => (at, "lease expiry"),
+            Timer::Retry(_) => (at, "retry of a lease revocation"),
+            Timer::Checkpoint(_) => (at, "lease checkpoint"),
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{AGAIN, Input, LeaseCheckpoint, LeaseTimers, Output, REVOKING_MAX};
+    use super::{Input, LeaseCheckpoint, LeaseTimers, Output, RETRY_DELAY, REVOKING_MAX};
     use macula_core::machine::Machine as _;
     use proptest::prelude::*;
     use std::time::{Duration, Instant};
@@ -294,13 +302,18 @@ mod tests {
         expiry: LeaseTimers,
         began: Instant,
         ms: u64,
-        notes: Vec<LeaseCheckpoint>,
+        checkpoint_count: Vec<LeaseCheckpoint>,
     }
 
     impl One {
         #[expect(clippy::disallowed_methods, reason = "a test has to begin somewhere")]
         fn new() -> Self {
-            Self { expiry: LeaseTimers::default(), began: Instant::now(), ms: 0, notes: Vec::new() }
+            Self {
+                expiry: LeaseTimers::default(),
+                began: Instant::now(),
+                ms: 0,
+                checkpoint_count: Vec::new(),
+            }
         }
 
         fn now(&self) -> Instant {
@@ -330,7 +343,7 @@ mod tests {
             let mut told = Vec::new();
             while let Some(output) = self.expiry.poll_output() {
                 match output {
-                    Output::Note(left) => self.notes.push(left),
+                    Output::Note(left) => self.checkpoint_count.push(left),
                     Output::Revoke(_) => told.push(output),
                 }
             }
@@ -382,7 +395,7 @@ mod tests {
         assert_eq!(one.tell(Input::Gone(1)).len(), 1);
         assert_eq!(one.tell(Input::NotRevoked(2)), []);
         assert_eq!(one.keep_alive(2), None);
-        let again = 2_000 + u64::try_from(AGAIN.as_millis()).unwrap();
+        let again = 2_000 + u64::try_from(RETRY_DELAY.as_millis()).unwrap();
         // A lease that was not tried yet is revoked first.
         assert_eq!(one.at(again - 1).len(), 1);
         assert_eq!(one.at(again), []);
@@ -393,24 +406,24 @@ mod tests {
     #[derive(Default)]
     struct Group {
         leaders: u64,
-        noted: Option<(u64, u64, u64)>,
+        checkpointed: Option<(u64, u64, u64)>,
     }
 
     impl Group {
-        fn agree(&mut self, notes: Vec<LeaseCheckpoint>) {
-            for LeaseCheckpoint { number, leases } in notes {
+        fn agree(&mut self, checkpoint_count: Vec<LeaseCheckpoint>) {
+            for LeaseCheckpoint { number, leases } in checkpoint_count {
                 let left_ms = leases.first().unwrap().1;
-                self.noted = self.noted.max(Some((self.leaders, number, left_ms)));
+                self.checkpointed = self.checkpointed.max(Some((self.leaders, number, left_ms)));
             }
         }
 
         /// Another one leads.
         fn lead(&mut self, one: &mut One, ttl_ms: u64) {
             self.leaders += 1;
-            one.notes.clear();
+            one.checkpoint_count.clear();
             assert_eq!(one.tell(Input::Leads(vec![(1, ttl_ms)])), []);
-            let noted = self.noted.filter(|(leader, ..)| leader + 1 == self.leaders);
-            let left = noted.map(|(.., left_ms)| (1, left_ms)).into_iter().collect();
+            let checkpointed = self.checkpointed.filter(|(leader, ..)| leader + 1 == self.leaders);
+            let left = checkpointed.map(|(.., left_ms)| (1, left_ms)).into_iter().collect();
             assert_eq!(one.tell(Input::Left(left)), []);
         }
     }
@@ -426,7 +439,7 @@ mod tests {
                     assert!(one.ms > 6_600 && restart < 5, "after {} ms", one.ms);
                     return;
                 }
-                group.agree(std::mem::take(&mut one.notes));
+                group.agree(std::mem::take(&mut one.checkpoint_count));
             }
         }
         panic!("the lease never ends");
@@ -437,17 +450,17 @@ mod tests {
         let (mut one, mut group) = (One::new(), Group::default());
         group.lead(&mut one, 6_000);
         one.at(2_000);
-        assert_eq!(one.notes.len(), 1);
+        assert_eq!(one.checkpoint_count.len(), 1);
         assert_eq!(one.keep_alive(1), Some(6_000));
         let renewal = one.expiry.renewal(1).unwrap();
         assert_eq!(renewal.leases, [(1, 6_600)]);
         one.tell(Input::Renewed(1, renewal.number));
-        one.notes.clear();
+        one.checkpoint_count.clear();
         for round in 2..20 {
             one.at(round * 2_000);
             assert_eq!((one.keep_alive(1), one.expiry.renewal(1)), (Some(6_000), None));
         }
-        assert_eq!(one.notes, []);
+        assert_eq!(one.checkpoint_count, []);
     }
 
     proptest! {
@@ -467,7 +480,7 @@ mod tests {
                 }
                 // Notes may be lost, or come late.
                 if what != 5 {
-                    group.agree(std::mem::take(&mut one.notes));
+                    group.agree(std::mem::take(&mut one.checkpoint_count));
                 }
                 match what {
                     // The holder sent its keep-alive some time ago, and receives the

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use super::lease_timers::{Input, LeaseTimers, Output};
 use super::reconfigure::ClusterChanger;
-use crate::kv::command::{Command, KvRejection, KvSessionRequest, LeaseId, NOBODY, TxnOp};
+use crate::kv::command::{Command, KvRejection, KvSessionRequest, LeaseId, NO_SESSION, TxnOp};
 use crate::kv::limits::{CLAIMS, LEASES_MAX, PAGE_LEN_MAX, PAGE_MAX};
 use crate::kv::metrics;
 use crate::kv::state::{Lease, State};
@@ -32,16 +32,16 @@ use crate::raft::bootstrap::RaftCounters;
 use crate::raft::{ConsensusNode, ProposeError};
 
 /// Timeout of a command. If it passes, the leader has probably lost its leadership.
-pub(super) const APPLY_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before a member that has begun to lead tries again to load the leases.
-const LOAD_AGAIN: Duration = Duration::from_millis(50);
+const LOAD_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Size of a key on a page of leases beside its bytes, so that a page has a limited number of short keys.
 const KEY_OVERHEAD_LEN: usize = 16;
 
 /// Leases of this node's member.
-pub(in crate::kv) struct LeaseKeeper {
+pub(in crate::kv) struct LeaseManager {
     timers: Mutex<LeaseTimers>,
     /// Notification of a new deadline.
     changed: Notify,
@@ -77,9 +77,10 @@ pub(super) async fn propose(
     member: &ConsensusNode<State>,
     command: Command,
 ) -> Result<(), ProposeError> {
-    let once = KvSessionRequest { session: NOBODY, opened: 0, serial: 0, done_below: 0, command };
-    let command = wire::write(&once).map_err(ProposeError::Failed)?;
-    match tokio::time::timeout(APPLY_WITHIN, member.propose(command)).await {
+    let request =
+        KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command };
+    let command = wire::write(&request).map_err(ProposeError::Failed)?;
+    match tokio::time::timeout(APPLY_TIMEOUT, member.propose(command)).await {
         Ok(proposed) => proposed.map(drop),
         Err(_elapsed) => {
             Err(ProposeError::Failed("the entry was not committed in time".to_owned()))
@@ -87,7 +88,7 @@ pub(super) async fn propose(
     }
 }
 
-impl LeaseKeeper {
+impl LeaseManager {
     pub(in crate::kv) fn new(counters: RaftCounters) -> Self {
         let shares = Mutex::new(FairShares::new(LEASES_MAX));
         Self { timers: Mutex::default(), changed: Notify::new(), counters, shares }
@@ -107,10 +108,10 @@ impl LeaseKeeper {
     ) -> Result<u64, KvErrorResponse> {
         member.read_index().await?;
         let no_lease = || KvErrorResponse::Refused(KvRejection::NoLease(lease));
-        let (kept, renewal) = {
+        let (renewed_ttl, renewal) = {
             let mut timers = self.timers.lock();
             if !timers.leads() {
-                return Err(KvErrorResponse::Away(
+                return Err(KvErrorResponse::Unavailable(
                     "the leader has not loaded the leases yet".to_owned(),
                 ));
             }
@@ -123,12 +124,12 @@ impl LeaseKeeper {
             (timers.keep_alive(now, lease), timers.renewal(lease))
         };
         self.changed.notify_one();
-        if let (Some(_), Some(renewal)) = (kept, renewal) {
+        if let (Some(_), Some(renewal)) = (renewed_ttl, renewal) {
             let number = renewal.number;
             propose(member, Command::NoteLeft(renewal)).await?;
             self.timers.lock().handle(member.now(), Input::Renewed(lease, number));
         }
-        kept.ok_or_else(no_lease)
+        renewed_ttl.ok_or_else(no_lease)
     }
 
     /// Returns a page of these leases, with the time that each has left.
@@ -171,12 +172,12 @@ impl LeaseKeeper {
             let state = member.state();
             let ttl_ms = created_claim_ttl(&state, command);
             if ttl_ms.is_some() && state.has_unknown_leases() {
-                let why = "the cluster was founded again, and a leader of the earlier cluster may still hold its lease";
-                return Err(KvErrorResponse::Away(why.to_owned()));
+                let reason = "the cluster was founded again, and a leader of the earlier cluster may still hold its lease";
+                return Err(KvErrorResponse::Unavailable(reason.to_owned()));
             }
             ttl_ms
         };
-        self.note_claim(ttl_ms).await;
+        self.record_claim_ttl(ttl_ms).await;
         Ok(())
     }
 
@@ -213,7 +214,7 @@ impl LeaseKeeper {
     }
 
     /// Stores the TTL of a lease-bound key, if it is the longest so far.
-    async fn note_claim(&self, ttl_ms: Option<u64>) {
+    async fn record_claim_ttl(&self, ttl_ms: Option<u64>) {
         if let Some(ttl_ms) = ttl_ms.filter(|ttl_ms| self.counters.is_longest(*ttl_ms)) {
             let counters = self.counters.clone();
             // If the disk fails, the value is still in memory.
@@ -237,8 +238,8 @@ impl LeaseKeeper {
             applied.borrow_and_update();
             drop(changes.borrow_and_update());
             let is_settled = task.follow_leadership().await;
-            task.compare().await;
-            task.carry_out();
+            task.sync_leases().await;
+            task.run_outputs();
             let deadline = self.timers.lock().poll_timeout();
             let due = OptionFuture::from(deadline.map(|(at, _)| member.timer().until(at)));
             tokio::select! {
@@ -251,14 +252,14 @@ impl LeaseKeeper {
                 }
                 () = self.changed.notified() => {}
                 Some(()) = due => self.timers.lock().handle_timeout(member.now()),
-                () = tokio::time::sleep(LOAD_AGAIN), if !is_settled => {}
+                () = tokio::time::sleep(LOAD_RETRY_DELAY), if !is_settled => {}
             }
         }
     }
 }
 
 struct LeaseExpiryTask<'a> {
-    leases: &'a LeaseKeeper,
+    leases: &'a LeaseManager,
     changer: &'a ClusterChanger,
     member: Arc<ConsensusNode<State>>,
     /// Term in which the member leads and counts leases.
@@ -300,7 +301,7 @@ impl LeaseExpiryTask<'_> {
         }
         let now = member.state().lease_map().clone();
         self.leases.replace_known(&mut self.known, now);
-        self.leases.note_claim(self.known.values().filter_map(claim_ttl).max()).await;
+        self.leases.record_claim_ttl(self.known.values().filter_map(claim_ttl).max()).await;
         let leases = self.known.iter().map(|(id, lease)| (*id, lease.ttl_ms)).collect();
         self.handle(Input::Leads(leases));
         let left = member.state().left();
@@ -321,7 +322,7 @@ impl LeaseExpiryTask<'_> {
 
     /// Reports new and deleted leases to the timers, if this member leads. Each voter records the
     /// longest TTL of a lease-bound key, because it may have to continue alone.
-    async fn compare(&mut self) {
+    async fn sync_leases(&mut self) {
         let now = self.member.state().lease_map().clone();
         let (leads, mut longest_claim) = (self.term.is_some(), None);
         for difference in self.known.diff(&now) {
@@ -342,10 +343,10 @@ impl LeaseExpiryTask<'_> {
             longest_claim = longest_claim.max(claim_ttl(lease));
         }
         self.leases.replace_known(&mut self.known, now);
-        self.leases.note_claim(longest_claim).await;
+        self.leases.record_claim_ttl(longest_claim).await;
     }
 
-    fn carry_out(&mut self) {
+    fn run_outputs(&mut self) {
         while let Some(output) = {
             let mut timers = self.leases.timers.lock();
             timers.poll_output()

@@ -23,11 +23,11 @@ pub(crate) const JOIN_CLUSTER: ReservedOperation<'static> =
     ReservedOperation { name: CHANGE_CLUSTER, roles: &[OPERATOR, VOTER], is_exempt: false };
 
 /// Checks whether a caller may use all keys of a request.
-pub(super) fn check_keys(caller: &Caller, ask: &KvRequest) -> Result<(), KvErrorResponse> {
+pub(super) fn check_keys(caller: &Caller, request: &KvRequest) -> Result<(), KvErrorResponse> {
     if !caller.has_part_rules() {
         return Ok(());
     }
-    let checked = match ask {
+    let checked = match request {
         KvRequest::Get { key, .. } => check_key(caller, key),
         // The response has no key, but the revision at which a watch begins.
         KvRequest::Range { from, to: None, max: 0, .. } => caller.check_part(&access_pattern(from)),

@@ -11,21 +11,21 @@ use crate::raft::ConsensusNode;
 use crate::raft::types::MemberId;
 
 /// Interval at which the voter's state is read.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Number of reads without a leader after which the loss is logged. An election takes less.
 const LOST_AFTER: u32 = 8;
 
 /// Number of further reads after which the other voters are counted again.
-const COUNT_EVERY: u32 = 40;
+const RECOUNT_AFTER: u32 = 40;
 
 /// Time limit for a voter's answer, after which the voter counts as silent.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that was logged last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LoggedLeaderState {
-    /// Nothing yet.
+    /// No state was logged yet.
     Nothing,
     /// The voters have this leader.
     Leader(MemberId),
@@ -39,7 +39,7 @@ enum LoggedLeaderState {
 pub(in crate::kv) async fn watch(service: &StoreServer, member: &ConsensusNode<State>) {
     let (mut logged, mut reads) = (LoggedLeaderState::Nothing, 0_u32);
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if !member.is_in_group() {
             continue;
         }
@@ -48,15 +48,15 @@ pub(in crate::kv) async fn watch(service: &StoreServer, member: &ConsensusNode<S
             LoggedLeaderState::Leader(leader)
         } else {
             reads += 1;
-            if reads < LOST_AFTER || !(reads - LOST_AFTER).is_multiple_of(COUNT_EVERY) {
+            if reads < LOST_AFTER || !(reads - LOST_AFTER).is_multiple_of(RECOUNT_AFTER) {
                 continue;
             }
             // A leader may have returned meanwhile, which the next read finds.
             match missing_majority(service, member).await {
-                Some(why) => {
+                Some(reason) => {
                     if logged != LoggedLeaderState::NoMajority {
                         tracing::warn!(
-                            why,
+                            why = reason,
                             "writes and linearizable reads fail until more voters respond; `macula raft status` lists the unreachable ones"
                         );
                     }
@@ -97,11 +97,11 @@ fn log_change(before: LoggedLeaderState, now: LoggedLeaderState) {
 /// Returns a message if the voters that answer are no majority.
 async fn missing_majority(service: &StoreServer, member: &ConsensusNode<State>) -> Option<String> {
     let voters = member.members().voters;
-    let answers = voters.iter().map(|voter| async move {
+    let probes = voters.iter().map(|voter| async move {
         let Ok(node) = voter.node() else { return false };
-        let status = || status_of(&*service.0.call, node, ANSWER_WITHIN);
+        let status = || status_of(&*service.0.call, node, STATUS_TIMEOUT);
         *voter == member.id() || status().await.is_some_and(|status| status.member == *voter)
     });
-    let there = join_all(answers).await.into_iter().filter(|answers| *answers).count();
-    no_majority(there, voters.len())
+    let responding = join_all(probes).await.into_iter().filter(|responds| *responds).count();
+    no_majority(responding, voters.len())
 }

@@ -10,7 +10,7 @@ use macula_core::rate_limit::{TokenBucket, TokenRate};
 const NODES_MAX: usize = 10_000;
 
 /// Minimum interval at which nodes without recent requests are removed.
-const SWEEP_EVERY: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Rate limiter of requests, for each node.
 #[derive(Debug)]
@@ -43,14 +43,14 @@ impl NodeRateLimiter {
     /// # Errors
     ///
     /// The time until the node may send its next request.
-    pub(in crate::kv) fn ask(
+    pub(in crate::kv) fn admit(
         &mut self,
         now: Instant,
         node: NodeId,
         count: usize,
     ) -> Result<(), Duration> {
         let rate = self.rate;
-        let is_due = self.swept_at.is_none_or(|at| now >= at + SWEEP_EVERY);
+        let is_due = self.swept_at.is_none_or(|at| now >= at + SWEEP_INTERVAL);
         if (is_due || self.nodes.len() >= NODES_MAX) && !self.nodes.contains_key(&node) {
             self.swept_at = Some(now);
             self.nodes.retain(|_, bucket| !bucket.is_full(now, rate));
@@ -74,13 +74,13 @@ mod tests {
     fn rate_limiter_limits_each_node_and_refills_over_time() {
         let (mut rates, now) = (NodeRateLimiter::new(10), Instant::now());
         let node = |number: u8| Keypair::from_seed([number; 32]).node_id();
-        assert!((0..10).all(|_| rates.ask(now, node(1), 1).is_ok()));
-        assert_eq!(rates.ask(now, node(1), 1), Err(Duration::from_millis(100)));
-        assert_eq!(rates.ask(now, node(2), 1), Ok(()));
+        assert!((0..10).all(|_| rates.admit(now, node(1), 1).is_ok()));
+        assert_eq!(rates.admit(now, node(1), 1), Err(Duration::from_millis(100)));
+        assert_eq!(rates.admit(now, node(2), 1), Ok(()));
         let later = now + Duration::from_millis(300);
-        assert!((0..3).all(|_| rates.ask(later, node(1), 1).is_ok()));
-        assert!(rates.ask(later, node(1), 1).is_err());
-        assert_eq!(rates.ask(later + super::SWEEP_EVERY, node(3), 1), Ok(()));
+        assert!((0..3).all(|_| rates.admit(later, node(1), 1).is_ok()));
+        assert!(rates.admit(later, node(1), 1).is_err());
+        assert_eq!(rates.admit(later + super::SWEEP_INTERVAL, node(3), 1), Ok(()));
         assert_eq!(rates.nodes.len(), 1, "nodes without recent requests were not removed");
     }
 }

@@ -6,40 +6,38 @@ use std::time::Duration;
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 
+use super::KvMember;
 use super::availability::AvailabilityCheck;
-use crate::kv::state::State;
 use crate::kv::voters::{NO_MEMBER, status_of};
 use crate::kv::wire::{
     self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,
 };
+use crate::raft::timer;
 use crate::raft::types::MemberId;
-use crate::raft::{ConsensusNode, timer};
 
 /// Time limit of a membership change: a new member has to copy all data.
-pub(in crate::kv) const CHANGE_WITHIN: Duration = Duration::from_secs(120);
+pub(in crate::kv) const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time limit of a snapshot.
-pub(in crate::kv) const SNAPSHOT_WITHIN: Duration = Duration::from_secs(60);
+pub(in crate::kv) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit of a leadership transfer.
-const TRANSFER_WITHIN: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for a node to report its member id.
-const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before a node is asked again for its member id.
-const LOOKUP_AGAIN: Duration = Duration::from_millis(50);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Interval at which a member that copies the data is asked for its status.
-const LEARNER_CHECK_EVERY: Duration = Duration::from_secs(1);
+const LEARNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time without such a status after which the member is not added.
 const LEARNER_SILENT_MAX: Duration = Duration::from_secs(15);
 
-type LeadingMember = Arc<ConsensusNode<State>>;
-
-fn no_change(why: impl Into<String>) -> KvErrorResponse {
-    KvErrorResponse::NoChange(why.into())
+fn no_change(reason: impl Into<String>) -> KvErrorResponse {
+    KvErrorResponse::NoChange(reason.into())
 }
 
 /// Makes changes of the cluster. Clones share the lock.
@@ -60,7 +58,7 @@ impl ClusterChanger {
     /// waiting. `own` is the report of this member.
     pub(in crate::kv) async fn change(
         &self,
-        member: &LeadingMember,
+        member: &KvMember,
         change: ClusterChange,
         own: VoterReport,
     ) -> Result<KvResponse, KvErrorResponse> {
@@ -73,7 +71,8 @@ impl ClusterChanger {
         let (changer, member) = (self.clone(), Arc::clone(member));
         let changed = tokio::spawn(async move {
             let _guard = guard;
-            tokio::time::timeout(CHANGE_WITHIN, Box::pin(changer.make(&member, change, &own))).await
+            tokio::time::timeout(CHANGE_TIMEOUT, Box::pin(changer.make(&member, change, &own)))
+                .await
         });
         match changed.await {
             Ok(Ok(made)) => made.map(|()| KvResponse::Changed),
@@ -84,14 +83,14 @@ impl ClusterChanger {
 
     /// Completes a change that an earlier leader has begun. After a failure, the next leader or the next change
     /// does it.
-    pub(in crate::kv) async fn resume(self, member: LeadingMember) {
+    pub(in crate::kv) async fn resume(self, member: KvMember) {
         let _guard = self.lock.lock().await;
         drop(self.finish(&member).await);
     }
 
     fn voters<'a>(
         &'a self,
-        member: &LeadingMember,
+        member: &KvMember,
         own: Option<&'a VoterReport>,
     ) -> AvailabilityCheck<'a> {
         AvailabilityCheck { call: &*self.call, own, voters: member.members().voters }
@@ -99,7 +98,7 @@ impl ClusterChanger {
 
     async fn make(
         &self,
-        member: &LeadingMember,
+        member: &KvMember,
         change: ClusterChange,
         own: &VoterReport,
     ) -> Result<(), KvErrorResponse> {
@@ -132,7 +131,7 @@ impl ClusterChanger {
                 let voters = member.members().voters;
                 let to = voters.into_iter().find(|voter| RawNodeId::from(*voter) == node);
                 let to = to.ok_or_else(|| no_change("the node is not a voter"))?;
-                Ok(member.transfer(to, TRANSFER_WITHIN).await?)
+                Ok(member.transfer(to, TRANSFER_TIMEOUT).await?)
             }
         }
     }
@@ -141,7 +140,7 @@ impl ClusterChanger {
     /// of the node is a voter, that one has to be replaced instead.
     async fn add_learner(
         &self,
-        member: &LeadingMember,
+        member: &KvMember,
         node: RawNodeId,
         replaced: Option<RawNodeId>,
     ) -> Result<MemberId, KvErrorResponse> {
@@ -172,17 +171,17 @@ impl ClusterChanger {
             biased;
             added = member.add_learner(id) => Ok(added.map(|()| id)?),
             // Otherwise no other change could be made until the time limit.
-            () = self.lost(id, member.group()) => Err(no_change(format!("{id} was lost while it copied the data"))),
+            () = self.wait_lost(id, member.group()) => Err(no_change(format!("{id} was lost while it copied the data"))),
         }
     }
 
     /// Waits until a new member has been silent for long, has lost its files, or is in another cluster.
-    async fn lost(&self, id: MemberId, group: Option<MemberId>) {
+    async fn wait_lost(&self, id: MemberId, group: Option<MemberId>) {
         let Ok(node) = id.node() else { return };
         let mut heard_at = timer::now();
         while timer::now() < heard_at + LEARNER_SILENT_MAX {
-            tokio::time::sleep(LEARNER_CHECK_EVERY).await;
-            match status_of(&*self.call, node, LOOKUP_WITHIN).await {
+            tokio::time::sleep(LEARNER_CHECK_INTERVAL).await;
+            match status_of(&*self.call, node, LOOKUP_TIMEOUT).await {
                 Some(status) if status.member != id || status.group.or(group) != group => return,
                 Some(_copying) => heard_at = timer::now(),
                 None => {}
@@ -192,7 +191,7 @@ impl ClusterChanger {
 
     async fn replace(
         &self,
-        member: &LeadingMember,
+        member: &KvMember,
         old: RawNodeId,
         id: MemberId,
     ) -> Result<(), KvErrorResponse> {
@@ -212,21 +211,21 @@ impl ClusterChanger {
     /// Returns the current member id of a node, and its cluster.
     async fn member_of(
         &self,
-        member: &LeadingMember,
+        member: &KvMember,
         node: RawNodeId,
     ) -> Result<(MemberId, Option<MemberId>), KvErrorResponse> {
         let node = node.node().map_err(|error| no_change(error.to_string()))?;
         if member.id().node() == Ok(node) {
             return Ok((member.id(), member.group()));
         }
-        let until = timer::now() + LOOKUP_WITHIN;
+        let until = timer::now() + LOOKUP_TIMEOUT;
         loop {
             match self.look_up(node).await? {
                 Ok(found) => return Ok(found),
                 // A node that has just started has its member in a moment.
-                Err(_) if timer::now() < until => tokio::time::sleep(LOOKUP_AGAIN).await,
-                Err(why) => {
-                    return Err(no_change(format!("{} does not respond: {why}", node.short())));
+                Err(_) if timer::now() < until => tokio::time::sleep(LOOKUP_RETRY_DELAY).await,
+                Err(reason) => {
+                    return Err(no_change(format!("{} does not respond: {reason}", node.short())));
                 }
             }
         }
@@ -237,24 +236,26 @@ impl ClusterChanger {
         &self,
         node: NodeId,
     ) -> Result<Result<(MemberId, Option<MemberId>), String>, KvErrorResponse> {
-        let failed = |why: String| no_change(format!("{}: {why}", node.short()));
+        let failed = |reason: String| no_change(format!("{}: {reason}", node.short()));
         let encoded = wire::write(&KvRequest::Status).map_err(failed)?;
-        let answer = match self.call.call(node, encoded, LOOKUP_WITHIN).await {
-            Ok(answer) => answer,
+        let response = match self.call.call(node, encoded, LOOKUP_TIMEOUT).await {
+            Ok(response) => response,
             Err(RequestClientError::NotServed(_)) => return Err(failed(NO_MEMBER.to_owned())),
             Err(other) => return Ok(Err(other.to_string())),
         };
-        match wire::read(&answer) {
+        match wire::read(&response) {
             Ok(KvResponse::Status(status)) if status.member.node() == Ok(node) => {
                 Ok(Ok((status.member, status.group)))
             }
-            Ok(KvResponse::Declined(KvErrorResponse::Away(why))) | Err(why) => Ok(Err(why)),
+            Ok(KvResponse::Declined(KvErrorResponse::Unavailable(reason))) | Err(reason) => {
+                Ok(Err(reason))
+            }
             Ok(other) => Err(failed(format!("unexpected response {other:?}"))),
         }
     }
 
     /// Completes a change that an earlier leader has begun.
-    async fn finish(&self, member: &LeadingMember) -> Result<(), KvErrorResponse> {
+    async fn finish(&self, member: &KvMember) -> Result<(), KvErrorResponse> {
         let members = member.members();
         if members.is_changing {
             // openraft has a leader that is not a voter lead on until its next tick, which never comes.
@@ -266,7 +267,7 @@ impl ClusterChanger {
         Ok(())
     }
 
-    async fn remove(&self, member: &LeadingMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
+    async fn remove(&self, member: &KvMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
         let mut members = member.members();
         let is_node = |other: &MemberId| RawNodeId::from(*other) == node;
         for learner in members.learners.iter().filter(|learner| is_node(learner)) {
@@ -287,20 +288,20 @@ impl ClusterChanger {
 
     /// Transfers leadership to another voter, which can then make the change. Returns the redirect for
     /// the client.
-    async fn hand_over(&self, member: &LeadingMember) -> Result<KvErrorResponse, KvErrorResponse> {
+    async fn hand_over(&self, member: &KvMember) -> Result<KvErrorResponse, KvErrorResponse> {
         let successor = self.voters(member, None).successor(member.id()).await;
         let successor = successor
             .ok_or_else(|| no_change("the node leads, and no other voter responds to take over"))?
             .status
             .member;
-        member.transfer(successor, TRANSFER_WITHIN).await?;
+        member.transfer(successor, TRANSFER_TIMEOUT).await?;
         Ok(KvErrorResponse::NotLeader(Some(successor.into())))
     }
 }
 
 /// Checks that a cluster without data keeps its expected voters. With fewer it would accept no request.
 fn check_expected(
-    member: &LeadingMember,
+    member: &KvMember,
     change: &ClusterChange,
     expected: usize,
 ) -> Result<(), KvErrorResponse> {

@@ -14,38 +14,38 @@ use crate::kv::wire::KvErrorResponse;
 use crate::raft::timer;
 
 /// Time after a refusal for which nodes above their share get nothing new.
-const WANTED: Duration = Duration::from_secs(10);
+const CONTENTION_PERIOD: Duration = Duration::from_secs(10);
 
 /// Shares of the nodes, and whether a node waits for its share.
 #[derive(Debug)]
 struct NodeShares {
     shares: FairShares<NodeId>,
     /// Time until which a node below its share is assumed to wait.
-    wanted_until: Option<Instant>,
+    contended_until: Option<Instant>,
 }
 
 impl NodeShares {
     const fn new(max: usize) -> Self {
-        Self { shares: FairShares::new(max), wanted_until: None }
+        Self { shares: FairShares::new(max), contended_until: None }
     }
 
-    fn is_wanted(&self, now: Instant) -> bool {
-        self.wanted_until.is_some_and(|until| now < until)
+    fn is_contended(&self, now: Instant) -> bool {
+        self.contended_until.is_some_and(|until| now < until)
     }
 
     /// Takes capacity for a node. Returns false if there is none for it.
     fn take(&mut self, now: Instant, node: NodeId, count: usize) -> bool {
         let is_fair = self.shares.is_fair(node, count);
-        let is_taken = (is_fair || !self.is_wanted(now)) && self.shares.take(node, count);
+        let is_taken = (is_fair || !self.is_contended(now)) && self.shares.take(node, count);
         if is_fair && !is_taken {
-            self.wanted_until = Some(now + WANTED);
+            self.contended_until = Some(now + CONTENTION_PERIOD);
         }
         is_taken
     }
 
     /// Returns true if another node needs what this one has above its share.
     fn must_yield(&self, now: Instant, node: NodeId) -> bool {
-        self.is_wanted(now) && !self.shares.is_fair(node, 0)
+        self.is_contended(now) && !self.shares.is_fair(node, 0)
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
 
     use macula_core::identity::{Keypair, NodeId};
 
-    use super::{NodeShares, WANTED};
+    use super::{CONTENTION_PERIOD, NodeShares};
 
     fn node(number: u8) -> NodeId {
         Keypair::from_seed([number; 32]).node_id()
@@ -136,7 +136,7 @@ mod tests {
         shares.shares.release(node(1), 1);
         assert!(!shares.take(now, node(1), 1), "a node above its share took what another needs");
         assert!(shares.take(now, node(3), 1));
-        let later = now + WANTED;
+        let later = now + CONTENTION_PERIOD;
         shares.shares.release(node(1), 20);
         assert!(shares.take(later, node(1), 1) && !shares.must_yield(later, node(1)));
     }

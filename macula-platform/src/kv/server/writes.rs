@@ -7,9 +7,9 @@ use bytes::Bytes;
 use macula_core::features::Feature;
 use macula_core::network::Caller;
 
-use super::leases::APPLY_WITHIN;
+use super::leases::APPLY_TIMEOUT;
 use super::shares::CapacityInUse;
-use super::{KvMember, StoreServer, permissions, too_often};
+use super::{KvMember, StoreServer, permissions, rate_limited};
 use crate::kv::command::{Command, KvRejection, KvSessionRequest};
 use crate::kv::state::log_entry::LoggedCommand;
 use crate::kv::validate;
@@ -17,7 +17,7 @@ use crate::kv::wire::{self, Apply, KvErrorResponse, KvResponse};
 use crate::raft::{Proposal, ProposeError, timer, transfer_time};
 
 /// Time without acknowledgements of a majority after which a leader accepts no more commands.
-const QUIET_MAX: Duration = Duration::from_secs(2);
+const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// First byte of a command with exactly the fields of a [`KvSessionRequest`]: a map of five entries.
 const SESSION_REQUEST_MARKER: u8 = 0x85;
@@ -39,7 +39,7 @@ impl StoreServer {
         apply: Apply,
     ) -> Result<KvResponse, KvErrorResponse> {
         validate::command(apply.command())?;
-        member.may_propose(QUIET_MAX)?;
+        member.may_propose(QUORUM_SILENCE_MAX)?;
         let admitted = self.admit(member, caller, apply, None).await?;
         Ok(results(member, vec![admitted]).await.pop().unwrap_or(KvResponse::Deferred))
     }
@@ -51,7 +51,7 @@ impl StoreServer {
         caller: &Caller,
         commands: Vec<Bytes>,
     ) -> Result<Vec<KvResponse>, KvErrorResponse> {
-        member.may_propose(QUIET_MAX)?;
+        member.may_propose(QUORUM_SILENCE_MAX)?;
         // A member of an earlier release has another decoder, so it gets only entries that this one has encoded.
         let members = member.members();
         let is_new = |node| {
@@ -62,16 +62,16 @@ impl StoreServer {
         let mut admitted = Vec::with_capacity(commands.len());
         for encoded in commands {
             let checked = async {
-                let once: KvSessionRequest =
+                let request: KvSessionRequest =
                     wire::read(&encoded).map_err(KvRejection::Unreadable)?;
-                if !wire::fits_batch(&once.command, encoded.len()) {
+                if !wire::fits_batch(&request.command, encoded.len()) {
                     return Ok(Admitted::Answered(KvResponse::Deferred));
                 }
-                validate::command(&once.command)?;
-                permissions::check_command_keys(caller, &once.command)
+                validate::command(&request.command)?;
+                permissions::check_command_keys(caller, &request.command)
                     .map_err(KvErrorResponse::Forbidden)?;
                 let is_entry = keeps_encoding && encoded.first() == Some(&SESSION_REQUEST_MARKER);
-                self.admit(member, caller, once.into(), is_entry.then_some(encoded)).await
+                self.admit(member, caller, request.into(), is_entry.then_some(encoded)).await
             };
             let declined = |declined| Admitted::Answered(KvResponse::Declined(declined));
             admitted.push(checked.await.unwrap_or_else(declined));
@@ -88,24 +88,24 @@ impl StoreServer {
         entry: Option<Bytes>,
     ) -> Result<Admitted<'_>, KvErrorResponse> {
         let (node, is_for_key) = (caller.node(), apply.is_for_key);
-        let once = KvSessionRequest::from(apply);
-        if once.command == Command::Open && node != self.0.node {
-            self.0.session_rates.lock().ask(timer::now(), node, 1).map_err(too_often)?;
+        let request = KvSessionRequest::from(apply);
+        if request.command == Command::Open && node != self.0.node {
+            self.0.session_rates.lock().admit(timer::now(), node, 1).map_err(rate_limited)?;
         }
-        permissions::check_command(member, caller, &once.command).await?;
+        permissions::check_command(member, caller, &request.command).await?;
         // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
         // longer than the client's attempt, and retries would add to the load that delays the commits.
-        let stored = member.state().stored_result(&once);
+        let stored = member.state().stored_result(&request);
         if let Some(result) = stored {
             return Ok(Admitted::Answered(KvResponse::Applied(result)));
         }
-        match &once.command {
+        match &request.command {
             Command::Grant { .. } => self.0.leases.check_share(node)?,
             Command::Txn(txn) => member.state().check_quota(txn, self.quota())?,
             _ => {}
         }
-        self.0.leases.check_claims(member, &once.command).await?;
-        let encode = || wire::write(&LoggedCommand::new(once, node).for_key(is_for_key));
+        self.0.leases.check_claims(member, &request.command).await?;
+        let encode = || wire::write(&LoggedCommand::new(request, node).for_key(is_for_key));
         let entry = entry.map_or_else(encode, Ok).map_err(KvRejection::Unreadable)?;
         let (len, capacity) = (entry.len(), self.reserve(node, entry.len())?);
         Ok(Admitted::Proposed(member.submit(entry).await, len, capacity))
@@ -118,10 +118,11 @@ async fn results(member: &KvMember, commands: Vec<Admitted<'_>>) -> Vec<KvRespon
         Admitted::Answered(_) => 0,
         Admitted::Proposed(_, len, _) => *len,
     };
-    let within = APPLY_WITHIN + transfer_time(commands.iter().map(len_of).sum());
+    let timeout = APPLY_TIMEOUT + transfer_time(commands.iter().map(len_of).sum());
     // After a full disk, the commands are applied once it has space, unless the member ends before.
-    let mut given_up = pin!(tokio::time::timeout(within, member.disk_filled()));
-    let unknown = |why, leader| KvResponse::Declined(KvErrorResponse::Unknown { why, leader });
+    let mut given_up = pin!(tokio::time::timeout(timeout, member.disk_filled()));
+    let unknown =
+        |reason, leader| KvResponse::Declined(KvErrorResponse::Unknown { reason, leader });
     let (mut responses, mut failure) = (Vec::with_capacity(commands.len()), None);
     for command in commands {
         responses.push(match (command, &failure) {
@@ -137,9 +138,9 @@ async fn results(member: &KvMember, commands: Vec<Admitted<'_>>) -> Vec<KvRespon
                     }
                     Err(error) => unknown(error.to_string(), None),
                 },
-                why = &mut given_up => {
-                    let why = why.unwrap_or_else(|_elapsed| "the command was not committed in time".to_owned());
-                    failure.insert(unknown(why, None)).clone()
+                reason = &mut given_up => {
+                    let reason = reason.unwrap_or_else(|_elapsed| "the command was not committed in time".to_owned());
+                    failure.insert(unknown(reason, None)).clone()
                 }
             },
         });

@@ -16,7 +16,7 @@ use super::super::limits::{
 };
 use super::super::validate::{self, event_len, item_len, size};
 use super::sessions::DuplicateCheck;
-use super::{Lease, Noted, State};
+use super::{Lease, State, StoredCheckpoint};
 use crate::kv::wire::RawNodeId;
 use crate::raft::wire;
 
@@ -29,9 +29,9 @@ fn len_of(key: &Bytes, item: Option<&KeyValue>) -> u64 {
 
 impl State {
     /// Returns the result of a command that was applied before, if it is still stored.
-    pub(in crate::kv) fn stored_result(&self, once: &KvSessionRequest) -> Option<Bytes> {
-        match self.sessions.look(once) {
-            DuplicateCheck::Answered(result) => Some(result),
+    pub(in crate::kv) fn stored_result(&self, request: &KvSessionRequest) -> Option<Bytes> {
+        match self.sessions.check_duplicate(request) {
+            DuplicateCheck::Applied(result) => Some(result),
             DuplicateCheck::Fresh | DuplicateCheck::Forgotten => None,
         }
     }
@@ -41,27 +41,27 @@ impl State {
     pub(super) fn command(
         &mut self,
         index: u64,
-        once: &KvSessionRequest,
+        request: &KvSessionRequest,
         node: Option<RawNodeId>,
     ) -> Bytes {
-        match self.sessions.look(once) {
-            DuplicateCheck::Answered(answer) => return answer,
+        match self.sessions.check_duplicate(request) {
+            DuplicateCheck::Applied(result) => return result,
             DuplicateCheck::Forgotten => {
                 return encode(&KvCommandResult::Refused(KvRejection::Forgotten));
             }
             DuplicateCheck::Fresh => {}
         }
-        let answer = match &once.command {
+        let result = match &request.command {
             Command::Open => Ok(KvCommandResult::Opened { at: index }),
             Command::Txn(txn) => self.txn(index, txn),
             Command::Grant { ttl_ms } => self.grant(index, *ttl_ms, node),
             Command::Revoke { lease } => self.revoke(index, *lease),
             Command::Compact { revision } => self.compact(*revision),
-            Command::NoteLeft(left) => Ok(self.note_left(left)),
+            Command::NoteLeft(left) => Ok(self.apply_checkpoint(left)),
         };
-        let answer = encode(&answer.unwrap_or_else(KvCommandResult::Refused));
-        self.sessions.note(index, once, answer.clone());
-        answer
+        let result = encode(&result.unwrap_or_else(KvCommandResult::Refused));
+        self.sessions.record(index, request, result.clone());
+        result
     }
 
     fn txn(&mut self, index: u64, txn: &Txn) -> Result<KvCommandResult, KvRejection> {
@@ -102,17 +102,17 @@ impl State {
     }
 
     /// Checks the limits for the operations of a transaction.
-    fn check(&self, done: &[TxnOp]) -> Result<(), KvRejection> {
-        let found = done.iter().map(|op| len_of(op.key(), self.items.get(op.key()))).sum::<u64>();
+    fn check(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
+        let found = ops.iter().map(|op| len_of(op.key(), self.items.get(op.key()))).sum::<u64>();
         if found > size(FOUND_LEN_MAX) {
             let (what, max) = ("answer".to_owned(), size(FOUND_LEN_MAX));
             return Err(KvRejection::TooLong { what, len: found, max });
         }
-        for op in done {
+        for op in ops {
             validate::claim(op, self.items.get(op.key()).and_then(|item| item.lease))?;
         }
-        self.check_leases(done)?;
-        self.check_growth(done, ALL_LEN_MAX, "bytes of keys and values")
+        self.check_leases(ops)?;
+        self.check_growth(ops, ALL_LEN_MAX, "bytes of keys and values")
     }
 
     /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. The keys by which nodes
@@ -162,9 +162,9 @@ impl State {
     }
 
     /// Checks that the leases of all puts exist and have capacity for their keys.
-    fn check_leases(&self, done: &[TxnOp]) -> Result<(), KvRejection> {
+    fn check_leases(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
         let mut more: BTreeMap<LeaseId, usize> = BTreeMap::new();
-        for op in done {
+        for op in ops {
             let TxnOp::Put { key, lease: Some(id), .. } = op else { continue };
             let lease = self.leases.get(id).ok_or(KvRejection::NoLease(*id))?;
             let more = more.entry(*id).or_default();
@@ -187,11 +187,11 @@ impl State {
         if before.is_none() && item.is_none() {
             return;
         }
-        let hangs_on = |item: &Option<KeyValue>| item.as_ref().and_then(|item| item.lease);
-        let (old, new) = (hangs_on(&before), hangs_on(&item));
+        let lease_of = |item: &Option<KeyValue>| item.as_ref().and_then(|item| item.lease);
+        let (old, new) = (lease_of(&before), lease_of(&item));
         if old != new {
-            self.hang(old, |keys| drop(keys.remove(key)));
-            self.hang(new, |keys| drop(keys.insert(key.clone())));
+            self.update_lease_keys(old, |keys| drop(keys.remove(key)));
+            self.update_lease_keys(new, |keys| drop(keys.insert(key.clone())));
         }
         self.len = self.len.saturating_sub(len_of(key, before.as_ref()));
         self.len += len_of(key, item.as_ref());
@@ -201,7 +201,11 @@ impl State {
         self.events.push_back(event);
     }
 
-    fn hang(&mut self, lease: Option<LeaseId>, change: impl FnOnce(&mut OrdSet<Bytes>)) {
+    fn update_lease_keys(
+        &mut self,
+        lease: Option<LeaseId>,
+        change: impl FnOnce(&mut OrdSet<Bytes>),
+    ) {
         if let Some(lease) = lease.and_then(|lease| self.leases.get_mut(&lease)) {
             change(&mut lease.keys);
             lease.is_unused = lease.is_for_key && lease.keys.is_empty();
@@ -239,12 +243,12 @@ impl State {
         Ok(KvCommandResult::Granted(index))
     }
 
-    fn note_left(&mut self, left: &LeaseCheckpoint) -> KvCommandResult {
+    fn apply_checkpoint(&mut self, left: &LeaseCheckpoint) -> KvCommandResult {
         let (leaders, number) = (self.leaders, left.number);
         for (lease, left_ms) in &left.leases {
             let Some(lease) = self.leases.get_mut(lease) else { continue };
             if lease.left.is_none_or(|before| (before.leaders, before.number) < (leaders, number)) {
-                lease.left = Some(Noted { left_ms: *left_ms, leaders, number });
+                lease.left = Some(StoredCheckpoint { left_ms: *left_ms, leaders, number });
             }
         }
         KvCommandResult::Noted

@@ -26,8 +26,8 @@ pub(in crate::kv) struct LoggedCommand {
 }
 
 impl LoggedCommand {
-    pub(in crate::kv) fn new(once: KvSessionRequest, node: NodeId) -> Self {
-        let KvSessionRequest { session, opened, serial, done_below, command } = once;
+    pub(in crate::kv) fn new(request: KvSessionRequest, node: NodeId) -> Self {
+        let KvSessionRequest { session, opened, serial, done_below, command } = request;
         let node = matches!(command, Command::Grant { .. }).then(|| node.into());
         Self { session, opened, serial, done_below, command, node, is_for_key: false }
     }
@@ -55,14 +55,14 @@ mod tests {
     use serde::Deserialize;
 
     use super::LoggedCommand;
-    use crate::kv::command::{Command, KvCommandResult, KvSessionRequest, LeaseId, NOBODY};
+    use crate::kv::command::{Command, KvCommandResult, KvSessionRequest, LeaseId, NO_SESSION};
     use crate::kv::state::{LeaseOwner, State};
     use crate::kv::wire::write;
     use crate::raft::ReplicatedState as _;
 
     fn grant() -> KvSessionRequest {
         let command = Command::Grant { ttl_ms: 1_000 };
-        KvSessionRequest { session: NOBODY, opened: 0, serial: 0, done_below: 0, command }
+        KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command }
     }
 
     /// Lease as release 546fc10 stores it.
@@ -114,14 +114,14 @@ mod tests {
     }
 
     #[test]
-    fn commands_have_same_result_whoever_sent_them() {
+    fn command_results_do_not_depend_on_sender() {
         let mut states = [State::default(), State::default()];
         let [one, other] = [1, 2].map(|seed| Keypair::from_seed([seed; 32]).node_id());
         let revoke = KvSessionRequest { command: Command::Revoke { lease: 1 }, ..grant() };
-        for (index, (once, node)) in (1..).zip([(grant(), one), (revoke, other)]) {
-            let entry = write(&LoggedCommand::new(once.clone(), node)).unwrap();
+        for (index, (request, node)) in (1..).zip([(grant(), one), (revoke, other)]) {
+            let entry = write(&LoggedCommand::new(request.clone(), node)).unwrap();
             let [new, old] = &mut states;
-            assert_eq!(new.apply(index, &entry), old.apply(index, &write(&once).unwrap()));
+            assert_eq!(new.apply(index, &entry), old.apply(index, &write(&request).unwrap()));
         }
         assert_eq!(states[0], states[1]);
         assert_eq!(

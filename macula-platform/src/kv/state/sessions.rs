@@ -4,7 +4,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::super::command::{Command, KvSessionRequest, NOBODY};
+use super::super::command::{Command, KvSessionRequest, NO_SESSION};
 use super::super::limits::{ANSWERS_LEN_MAX, ANSWERS_MAX, SESSIONS_MAX};
 
 /// Stored sessions.
@@ -21,10 +21,12 @@ pub(super) struct KvSessionTable {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReplicatedSession {
     opened: u64,
-    heard_at: u64,
+    #[serde(rename = "heard_at")]
+    last_index: u64,
     /// Results before this serial number are deleted, because the client has them.
     done_below: u64,
-    answers: OrdMap<u64, Bytes>,
+    #[serde(rename = "answers")]
+    results: OrdMap<u64, Bytes>,
 }
 
 /// Result of the search for a command.
@@ -32,29 +34,29 @@ pub(super) enum DuplicateCheck {
     /// The command was not applied.
     Fresh,
     /// The command was applied, with this result.
-    Answered(Bytes),
+    Applied(Bytes),
     /// The result is deleted, so it is unknown whether the command was applied.
     Forgotten,
 }
 
 impl KvSessionTable {
     /// Returns whether a command was applied.
-    pub(super) fn look(&self, once: &KvSessionRequest) -> DuplicateCheck {
-        if once.session == NOBODY {
+    pub(super) fn check_duplicate(&self, request: &KvSessionRequest) -> DuplicateCheck {
+        if request.session == NO_SESSION {
             return DuplicateCheck::Fresh;
         }
-        let Some(session) = self.by_id.get(&once.session) else {
+        let Some(session) = self.by_id.get(&request.session) else {
             // An unknown session may have been evicted, unless this command opens it.
-            let is_new = once.command == Command::Open;
+            let is_new = request.command == Command::Open;
             return if is_new { DuplicateCheck::Fresh } else { DuplicateCheck::Forgotten };
         };
-        if once.command != Command::Open && once.opened != session.opened {
+        if request.command != Command::Open && request.opened != session.opened {
             return DuplicateCheck::Forgotten;
         }
-        if let Some(answer) = session.answers.get(&once.serial) {
-            return DuplicateCheck::Answered(answer.clone());
+        if let Some(result) = session.results.get(&request.serial) {
+            return DuplicateCheck::Applied(result.clone());
         }
-        if once.serial < session.done_below {
+        if request.serial < session.done_below {
             DuplicateCheck::Forgotten
         } else {
             DuplicateCheck::Fresh
@@ -62,32 +64,32 @@ impl KvSessionTable {
     }
 
     /// Stores the result of a command that was applied at an index.
-    pub(super) fn note(&mut self, index: u64, once: &KvSessionRequest, answer: Bytes) {
-        if once.session == NOBODY {
+    pub(super) fn record(&mut self, index: u64, request: &KvSessionRequest, result: Bytes) {
+        if request.session == NO_SESSION {
             return;
         }
-        if !self.by_id.contains_key(&once.session) {
-            let (opened, heard_at) = (index, index);
-            let new = ReplicatedSession { opened, heard_at, ..ReplicatedSession::default() };
-            self.by_id.insert(once.session, new);
+        if !self.by_id.contains_key(&request.session) {
+            let (opened, last_index) = (index, index);
+            let new = ReplicatedSession { opened, last_index, ..ReplicatedSession::default() };
+            self.by_id.insert(request.session, new);
         }
-        let Some(session) = self.by_id.get_mut(&once.session) else { return };
-        self.by_index.remove(&session.heard_at);
-        self.by_index.insert(index, once.session);
-        session.heard_at = index;
-        session.done_below = session.done_below.max(once.done_below.min(once.serial));
+        let Some(session) = self.by_id.get_mut(&request.session) else { return };
+        self.by_index.remove(&session.last_index);
+        self.by_index.insert(index, request.session);
+        session.last_index = index;
+        session.done_below = session.done_below.max(request.done_below.min(request.serial));
         // A sum of all results for each command would take longer than the command.
-        self.len += answer.len() as u64;
-        let mut removed = session.answers.insert(once.serial, answer).map_or(0, |old| old.len());
+        self.len += result.len() as u64;
+        let mut removed = session.results.insert(request.serial, result).map_or(0, |old| old.len());
         // Results are removed one by one, because splitting the map would copy it.
-        while let Some(serial) = session.answers.get_min().map(|(serial, _)| *serial) {
-            if session.answers.len() > ANSWERS_MAX {
+        while let Some(serial) = session.results.get_min().map(|(serial, _)| *serial) {
+            if session.results.len() > ANSWERS_MAX {
                 session.done_below = session.done_below.max(serial + 1);
             }
             if serial >= session.done_below {
                 break;
             }
-            removed += session.answers.remove(&serial).map_or(0, |old| old.len());
+            removed += session.results.remove(&serial).map_or(0, |old| old.len());
         }
         self.len = self.len.saturating_sub(removed as u64);
         let is_full = |sessions: &Self| {
@@ -102,14 +104,14 @@ impl KvSessionTable {
 
     fn take(&mut self, id: u128) -> Option<ReplicatedSession> {
         let session = self.by_id.remove(&id)?;
-        self.by_index.remove(&session.heard_at);
+        self.by_index.remove(&session.last_index);
         self.len = self.len.saturating_sub(session.len());
         Some(session)
     }
 
     /// Stores a session.
     pub(super) fn put(&mut self, id: u128, session: ReplicatedSession) {
-        self.by_index.insert(session.heard_at, id);
+        self.by_index.insert(session.last_index, id);
         self.len += session.len();
         self.by_id.insert(id, session);
     }
@@ -128,6 +130,6 @@ impl KvSessionTable {
 impl ReplicatedSession {
     /// Returns the size of the session's results, in bytes.
     pub(super) fn len(&self) -> u64 {
-        self.answers.values().map(|answer| answer.len() as u64).sum()
+        self.results.values().map(|result| result.len() as u64).sum()
     }
 }

@@ -83,7 +83,7 @@ fn grouped<T: Serialize>(elements: impl Iterator<Item = T>) -> impl Iterator<Ite
 }
 
 impl State {
-    /// Adds the lease that represents those that this state may lack.
+    /// Adds a placeholder for the leases that this state may lack.
     fn add_unknown_lease(&mut self, at: Beginning) {
         if let Some(ttl_ms) = at.unknown_ttl_ms {
             self.unknown = at.index;
@@ -98,8 +98,8 @@ impl ReplicatedState for State {
         match decode::<LoggedCommand>(command) {
             Ok(logged) => {
                 let is_for_key = logged.is_for_key;
-                let (once, node) = logged.into();
-                let result = self.command(index, &once, node);
+                let (request, node) = logged.into();
+                let result = self.command(index, &request, node);
                 // The id of a lease is the index of its grant.
                 if is_for_key && let Some(lease) = self.leases.get_mut(&index) {
                     lease.is_for_key = true;

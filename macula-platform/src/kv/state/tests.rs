@@ -10,7 +10,7 @@ use super::log_entry::LoggedCommand;
 use super::sessions::{DuplicateCheck, KvSessionTable};
 use crate::kv::command::{
     Command, Compare, KvCommandResult, KvRejection, KvSessionRequest, LeaseCheckpoint, LeaseId,
-    NOBODY, Txn, TxnCondition, TxnOp,
+    NO_SESSION, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::limits::{
     ALL_LEN_MAX, ANSWERS_LEN_MAX, ANSWERS_MAX, ENTITIES, ENTITY_DELETION, ENTITY_FENCES,
@@ -25,7 +25,7 @@ const MIB: usize = 1 << 20;
 const GRANT: Command = Command::Grant { ttl_ms: 1_000 };
 
 fn request(command: Command) -> KvSessionRequest {
-    KvSessionRequest { session: NOBODY, opened: 0, serial: 0, done_below: 0, command }
+    KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command }
 }
 
 /// Applies a command without encoding it, so that large values are shared.
@@ -257,9 +257,9 @@ fn session_accepts_overtaken_command_unless_client_has_given_it_up() {
     let mut sessions = KvSessionTable::default();
     let grant =
         |serial| KvSessionRequest { session: 7, opened: 1, serial, done_below: 3, command: GRANT };
-    sessions.note(1, &grant(4), Bytes::new());
-    assert!(matches!(sessions.look(&grant(3)), DuplicateCheck::Fresh));
-    assert!(matches!(sessions.look(&grant(2)), DuplicateCheck::Forgotten));
+    sessions.record(1, &grant(4), Bytes::new());
+    assert!(matches!(sessions.check_duplicate(&grant(3)), DuplicateCheck::Fresh));
+    assert!(matches!(sessions.check_duplicate(&grant(2)), DuplicateCheck::Forgotten));
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn sessions_beyond_length_limit_are_evicted_oldest_first_except_the_last() {
         for _ in 0..results {
             index += 1;
             let once = KvSessionRequest { session, serial: index, ..request(GRANT) };
-            sessions.note(index, &once, result.clone());
+            sessions.record(index, &once, result.clone());
         }
         assert_eq!(sessions.iter().map(|(id, _)| id).collect::<Vec<_>>(), kept);
     }

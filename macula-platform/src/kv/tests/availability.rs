@@ -125,9 +125,9 @@ async fn nothing_is_forwarded_while_a_voter_lacks_the_feature() {
 #[tokio::test(start_paused = true)]
 async fn leader_accepts_forwarded_requests_only_from_voters_and_only_once() {
     let (world, leader, _) = cluster().await;
-    let forwarded = |ask| {
-        let (origin, ask) = (node(CLIENT).into(), Box::new(ask));
-        KvRequest::Forwarded(Forwarded { origin, may_change_leases: true, ask })
+    let forwarded = |request| {
+        let (origin, request) = (node(CLIENT).into(), Box::new(request));
+        KvRequest::Forwarded(Forwarded { origin, may_change_leases: true, request })
     };
     let get =
         || KvRequest::Get { key: "key".into(), level: Consistency::Linearizable, group: None };
@@ -137,7 +137,10 @@ async fn leader_accepts_forwarded_requests_only_from_voters_and_only_once() {
         KvResponse::Got { item: Some(_), .. }
     ));
     let refused = answered(service, 51, forwarded(get())).await;
-    assert!(matches!(refused, KvResponse::Declined(KvErrorResponse::Away(_))), "{refused:?}");
+    assert!(
+        matches!(refused, KvResponse::Declined(KvErrorResponse::Unavailable(_))),
+        "{refused:?}"
+    );
     for nested in [forwarded(get()), KvRequest::Snapshot] {
         let refused = answered(service, voter, forwarded(nested)).await;
         assert!(

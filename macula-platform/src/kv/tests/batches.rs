@@ -9,7 +9,7 @@ use macula_core::features::{Feature, FeatureSet, Rollout};
 
 use super::world::{World, answered};
 use crate::kv::Kv;
-use crate::kv::command::{Command, Compare, KvRejection, KvSessionRequest, NOBODY};
+use crate::kv::command::{Command, Compare, KvRejection, KvSessionRequest, NO_SESSION};
 use crate::kv::limits::VALUE_LEN_MAX;
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvErrorResponse, KvRequest, KvResponse};
 use crate::raft::tests::harness::{Lane, node};
@@ -113,7 +113,8 @@ async fn voter_applies_only_ordinary_transactions_of_a_batch_within_its_limit() 
     let (world, leader, _) = cluster().await;
     let service = &world.services[&leader];
     let command = Command::Grant { ttl_ms: 1_000 };
-    let grant = KvSessionRequest { session: NOBODY, opened: 0, serial: 0, done_below: 0, command };
+    let grant =
+        KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command };
     let commands = vec![wire::write(&grant).unwrap(), Bytes::from_static(b"\xc1")];
     let response = answered(service, 50, KvRequest::Writes { commands, group: None }).await;
     let KvResponse::Batch(responses) = response else { panic!("{response:?}") };

@@ -241,8 +241,8 @@ async fn lease_read_skips_quorum_only_while_lease_is_valid() {
     assert_eq!(member.read_rounds(), before);
     // Cut off it believes for less than the lease that it leads; before another one can.
     world.cut(leader);
-    let until = member.lease_until().unwrap();
-    assert!(until - member.now() < Duration::from_millis(450));
+    let lease_end = member.lease_until().unwrap();
+    assert!(lease_end - member.now() < Duration::from_millis(450));
     until(|| member.lease_until().is_none_or(|until| until <= member.now())).await;
     assert!(
         world
@@ -317,7 +317,7 @@ async fn overload_is_rejected_with_specific_errors_and_clients_recover() {
         answers.push(answered(&service, 50, get()).await);
     }
     let refused = |reply: &&KvResponse| {
-        matches!(reply, KvResponse::Declined(KvErrorResponse::TooOften { .. }))
+        matches!(reply, KvResponse::Declined(KvErrorResponse::RateLimited { .. }))
     };
     assert_eq!(answers.iter().filter(refused).count(), 5);
     let nonsense = service.serve(node(60), Bytes::from_static(b"nonsense")).await;

@@ -306,8 +306,8 @@ async fn clients_find_new_voters_while_replaced_ones_are_still_announced() {
     for number in 1..=3 {
         world.board.at(node(number)).announce(NAME, announcement(cluster)).await.unwrap();
         // The node does not respond any more.
-        let until = raft::timer::now() + LONG * 10;
-        world.group.wires.paused.lock().insert(node(number), until.into());
+        let resumes_at = raft::timer::now() + LONG * 10;
+        world.group.wires.paused.lock().insert(node(number), resumes_at.into());
     }
     let began = raft::timer::now();
     assert_eq!(world.client().get("a").await.unwrap().unwrap().value, "1");

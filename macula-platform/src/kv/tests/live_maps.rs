@@ -150,7 +150,7 @@ async fn live_map_is_read_again_after_events_were_deleted_without_contact() {
     run(&kv, vec![put(1, 2), put(3, 2), TxnOp::Delete("m/00002".into())]).await;
     let newest = kv.put("other", "x").await.unwrap();
     kv.compact(newest).await.unwrap();
-    super::world::until(|| !live.is_current()).await;
+    until(|| !live.is_current()).await;
     assert_eq!(values(&live), before);
     world.mend();
     is_up_to_date(&mut live, &map).await;

@@ -59,7 +59,8 @@ async fn voter_refuses_requests_that_clients_must_not_send() {
 async fn forwarded_request_has_unknown_outcome_when_response_of_leader_is_lost() {
     let world = World::of(2, raft::Config::default()).await;
     world.group.wires.one_way_cuts.lock().insert((node(2), node(1)));
-    let forward = KvRequest::Forward { to: node(1).into(), ask: Box::new(KvRequest::KeepAlive(1)) };
+    let forward =
+        KvRequest::Forward { to: node(1).into(), request: Box::new(KvRequest::KeepAlive(1)) };
     let reply = answered(&world.services[&2], 9, forward).await;
     assert!(matches!(reply, KvResponse::Declined(KvErrorResponse::Unknown { .. })), "{reply:?}");
 }
@@ -69,7 +70,7 @@ async fn node_is_not_added_without_status_of_its_own() {
     let (world, kv) = single().await;
     world.script(9, |_| None);
     assert_fails(kv.operator().add_voter(node(9)).await, "unexpected response Status");
-    world.script(9, |_| declined(KvErrorResponse::Away(RETIRED.to_owned())));
+    world.script(9, |_| declined(KvErrorResponse::Unavailable(RETIRED.to_owned())));
     assert_fails(kv.operator().add_voter(node(9)).await, RETIRED);
     let call = From(Arc::clone(&world.group.wires), node(1), Lane::Kv);
     assert_eq!(report_of(&call, node(9), SETTLED).await, Err(NoReport::NoVoter));

@@ -39,7 +39,7 @@ async fn write_in_forgotten_session_is_repeated_unless_it_may_have_run() {
     world.reply_next(is_txn, vec![forgotten()]);
     kv.put("a", "2").await.unwrap();
 
-    let lost = || declined(KvErrorResponse::Unknown { why: "lost".to_owned(), leader: None });
+    let lost = || declined(KvErrorResponse::Unknown { reason: "lost".to_owned(), leader: None });
     let full = KvRejection::Full { what: "bytes".to_owned(), len: 2, max: 1 };
     for (why, reply) in [
         (KvRejection::Forgotten.to_string(), forgotten()),

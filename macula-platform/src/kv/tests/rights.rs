@@ -224,7 +224,7 @@ async fn live_map_ends_when_its_keys_are_no_longer_allowed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watches_of_one_node_make_room_for_those_of_others() {
+async fn watches_of_one_node_yield_to_those_of_others() {
     let mut world = World::empty(raft::Config::default());
     world.config.watches_max = 8;
     let world = world.grown(1).await;
@@ -270,7 +270,7 @@ async fn node_that_opens_sessions_without_end_is_slowed_down() {
         }
         opened += 1;
     };
-    assert!(matches!(last, KvResponse::Declined(KvErrorResponse::TooOften { .. })), "{last:?}");
+    assert!(matches!(last, KvResponse::Declined(KvErrorResponse::RateLimited { .. })), "{last:?}");
     let share = u128::try_from(SESSIONS_MAX / 8).unwrap();
     assert!((share..share * 2).contains(&opened), "{opened} sessions");
     let reply = answered(service, 51, open(u128::MAX)).await;

@@ -119,9 +119,10 @@ async fn voter_reports_progress_while_it_copies_the_store() {
     world.start(2).await.unwrap();
     world.group.wires.slow_pair(1, 2, Duration::from_millis(5), 500_000);
     let (operator, member) = (kv.operator(), &world.group.members[&2]);
-    let halfway = until(|| member.copied().is_some_and(|percent| (40..60).contains(&percent)));
+    let halfway =
+        until(|| member.copy_percent().is_some_and(|percent| (40..60).contains(&percent)));
     tokio::join!(operator.add_learner(node(2)), halfway).0.unwrap();
-    assert_eq!(member.copied(), None);
+    assert_eq!(member.copy_percent(), None);
 }
 
 #[tokio::test(start_paused = true)]

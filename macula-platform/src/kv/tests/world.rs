@@ -280,5 +280,5 @@ impl World {
 
 /// Sends a request of a node directly to a service.
 pub(in crate::kv) async fn answered(service: &StoreServer, from: u8, ask: KvRequest) -> KvResponse {
-    service.answer(&Caller::unrestricted(node(from)), ask).await
+    service.respond(&Caller::unrestricted(node(from)), ask).await
 }

@@ -46,15 +46,15 @@ pub(crate) enum NoReport {
 pub(crate) async fn report_of(
     call: &dyn RequestClient,
     node: NodeId,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<VoterReport, NoReport> {
-    let ask = async |request| {
+    let send = async |request| {
         let encoded = write(&request).map_err(RequestClientError::Refused)?;
-        Ok(read(&call.call(node, encoded, within + crate::raft::round_trips(call, node)).await?)
+        Ok(read(&call.call(node, encoded, timeout + crate::raft::round_trips(call, node)).await?)
             .ok())
     };
-    let response = match ask(KvRequest::Report).await {
-        Err(RequestClientError::Refused(_unknown_request)) => ask(KvRequest::Status).await,
+    let response = match send(KvRequest::Report).await {
+        Err(RequestClientError::Refused(_unknown_request)) => send(KvRequest::Status).await,
         response => response,
     };
     let report = match response {
@@ -63,7 +63,9 @@ pub(crate) async fn report_of(
         Err(RequestClientError::NotServed(_) | RequestClientError::Forbidden(_)) => {
             return Err(NoReport::NoVoter);
         }
-        Ok(Some(KvResponse::Declined(KvErrorResponse::Away(why)))) if why == RETIRED => {
+        Ok(Some(KvResponse::Declined(KvErrorResponse::Unavailable(reason))))
+            if reason == RETIRED =>
+        {
             return Err(NoReport::NoVoter);
         }
         _ => return Err(NoReport::Silent),

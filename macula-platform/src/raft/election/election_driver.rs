@@ -20,7 +20,7 @@ use crate::raft::timer::Timer;
 use crate::raft::types::{MemberId, Types};
 use crate::raft::wire::{RaftRequestBody, RaftResponse};
 
-/// Elector that any task can notify and query.
+/// Election timer that any task can notify and query.
 pub(crate) struct ElectionDriver {
     elector: Mutex<ElectionTimer>,
     wake: Notify,
@@ -40,7 +40,7 @@ impl ElectionDriver {
         self.timer.now()
     }
 
-    pub(crate) fn tell(&self, input: Input) {
+    pub(crate) fn handle(&self, input: Input) {
         // A message of a leader only postpones the timeout.
         let wakes = input != Input::Heard;
         self.elector.lock().handle(self.now(), input);
@@ -58,33 +58,35 @@ impl ElectionDriver {
     fn next(&self, elect: impl FnOnce(bool) -> bool) -> Option<(Output, bool)> {
         let mut elector = self.elector.lock();
         let output = elector.poll_output()?;
-        let Output::Elect { is_hurried } = output else { return Some((output, false)) };
-        let is_delivered = elect(is_hurried);
+        let Output::Elect { is_hurried: is_transfer } = output else {
+            return Some((output, false));
+        };
+        let is_delivered = elect(is_transfer);
         drop(elector);
         Some((output, !is_delivered))
     }
 
-    /// Requests the vote of openraft through `ask`, if `would` allows it now. The elector is locked
+    /// Requests the vote of openraft through `request`, if `is_granted` allows it now. The elector is locked
     /// meanwhile. So a leader whose message arrives later gets no promise from a member that has
     /// already voted.
     pub(crate) fn vote<T>(
         &self,
-        would: impl FnOnce(&ElectionTimer, Instant) -> bool,
-        ask: impl FnOnce() -> T,
+        is_granted: impl FnOnce(&ElectionTimer, Instant) -> bool,
+        request: impl FnOnce() -> T,
     ) -> Option<T> {
         let elector = self.elector.lock();
-        let asked = would(&elector, self.now()).then(ask);
+        let result = is_granted(&elector, self.now()).then(request);
         drop(elector);
-        asked
+        result
     }
 }
 
 /// Starts an election in openraft. Returns false if openraft has ended. openraft receives
 /// the command at once, though nothing is awaited.
-fn elect(raft: &Raft<Types>, network: &RaftPeerClientFactory, is_hurried: bool) -> bool {
-    if !is_hurried {
-        *network.offered.lock() = None;
-    } else if network.offered.lock().is_some_and(|leader| network.is_superseded(leader)) {
+fn elect(raft: &Raft<Types>, network: &RaftPeerClientFactory, is_transfer: bool) -> bool {
+    if !is_transfer {
+        *network.transfer_from.lock() = None;
+    } else if network.transfer_from.lock().is_some_and(|leader| network.is_superseded(leader)) {
         // Another voter has won since the request, and has the promise of this member.
         return true;
     }
@@ -101,18 +103,18 @@ fn role_and_config(
         voters: membership.voter_ids().collect(),
         groups: membership.get_joint_config().clone(),
         // A leader whose files turn out to be a copy sends no heartbeats, so that another one is elected.
-        leads: now.state == ServerState::Leader && restored.may_stand(),
+        leads: now.state == ServerState::Leader && restored.may_campaign(),
     }
 }
 
-/// Drives until openraft has ended.
+/// Runs the election timer until openraft has ended.
 pub(crate) async fn drive(
-    driving: Arc<ElectionDriver>,
+    driver: Arc<ElectionDriver>,
     raft: Raft<Types>,
     log: LogStore,
     network: RaftPeerClientFactory,
     restored: RestoredVoter,
-    ask_within: Duration,
+    request_timeout: Duration,
 ) {
     let mut changes = raft.server_metrics();
     let mut pre_votes = JoinSet::new();
@@ -121,63 +123,63 @@ pub(crate) async fn drive(
     loop {
         let role = role_and_config(&changes.borrow_and_update(), &restored);
         // A notification would wake this loop again and again.
-        driving.elector().handle(driving.now(), Input::Stands(role));
-        let elect = |is_hurried| elect(&raft, &network, is_hurried);
-        while let Some((output, has_ended)) = driving.next(elect) {
-            // If it has ended, so does this.
+        driver.elector().handle(driver.now(), Input::Stands(role));
+        let elect = |is_transfer| elect(&raft, &network, is_transfer);
+        while let Some((output, has_ended)) = driver.next(elect) {
             if has_ended {
                 return;
             }
             match output {
-                Output::Elect { is_hurried } => {
-                    let why = if is_hurried { "transfer" } else { "silence" };
-                    ::metrics::counter!(metrics::ELECTIONS, "why" => why).increment(1);
+                Output::Elect { is_hurried: is_transfer } => {
+                    let reason = if is_transfer { "transfer" } else { "silence" };
+                    ::metrics::counter!(metrics::ELECTIONS, "why" => reason).increment(1);
                 }
                 Output::Beat => {
                     while heartbeats.try_join_next().is_some() {}
                     let vote = changes.borrow().vote;
-                    for way in network.busy() {
-                        heartbeats.spawn(way.heartbeat(vote));
+                    for client in network.busy_clients() {
+                        heartbeats.spawn(client.heartbeat(vote));
                     }
                     if raft.trigger().heartbeat().await.is_err() {
                         return;
                     }
                 }
                 Output::Ask { round, member } => {
-                    let (way, last) = (network.to(member), log.last());
+                    let (client, last) = (network.client_for(member), log.last());
                     pre_votes.spawn(async move {
-                        let answer = way.ask(RaftRequestBody::WouldVote(last), ask_within).await;
-                        let would = matches!(answer, Ok(RaftResponse::WouldVote(true)));
-                        Input::Answered { round, member, would }
+                        let response =
+                            client.request(RaftRequestBody::PreVote(last), request_timeout).await;
+                        let is_granted = matches!(response, Ok(RaftResponse::PreVote(true)));
+                        Input::Answered { round, member, would: is_granted }
                     });
                 }
             }
         }
-        let timeout = driving.elector().poll_timeout();
+        let timeout = driver.elector().poll_timeout();
         let due = async {
             match timeout {
-                Some((at, _)) => driving.timer.until(at).await,
+                Some((at, _)) => driver.timer.until(at).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            Some(answered) = pre_votes.join_next() => {
-                if let Ok(answered) = answered {
-                    driving.elector().handle(driving.now(), answered);
+            Some(input) = pre_votes.join_next() => {
+                if let Ok(input) = input {
+                    driver.elector().handle(driver.now(), input);
                 }
             }
             changed = changes.changed() => if changed.is_err() { return },
-            () = driving.wake.notified() => {}
-            () = due => if restored.may_stand() {
+            () = driver.wake.notified() => {}
+            () = due => if restored.may_campaign() {
                 let voters = changes.borrow().membership_config.membership().voter_ids();
                 let round_trips = network.round_trips(voters);
-                let mut elector = driving.elector();
+                let mut elector = driver.elector();
                 elector.set_round_trips(round_trips);
-                elector.handle_timeout(driving.now());
+                elector.handle_timeout(driver.now());
             } else {
                 // Another member has to lead.
-                driving.elector().handle(driving.now(), Input::Voted);
+                driver.elector().handle(driver.now(), Input::Voted);
             },
         }
     }
@@ -200,24 +202,24 @@ mod tests {
         let (timer, own) = (Arc::new(Ticking), MemberId::from(1));
         let now = crate::raft::timer::now();
         let elector = ElectionTimer::new(Config::default(), own, SeededRng::from_seed(1), now);
-        let driving = ElectionDriver::new(elector, timer);
+        let driver = ElectionDriver::new(elector, timer);
         let voters = [own].into();
-        driving.tell(Input::Stands(RoleAndConfig {
+        driver.handle(Input::Stands(RoleAndConfig {
             groups: vec![[own].into()],
             voters,
             leads: false,
         }));
-        let (at, _) = driving.elector().poll_timeout().unwrap();
-        driving.elector().handle_timeout(at);
-        driving
+        let (at, _) = driver.elector().poll_timeout().unwrap();
+        driver.elector().handle_timeout(at);
+        driver
     }
 
     #[test]
     fn election_timer_is_locked_until_openraft_gets_election_request() {
-        let driving = about_to_stand();
-        let next = driving.next(|is_hurried| driving.elector.is_locked() && !is_hurried);
+        let driver = about_to_stand();
+        let next = driver.next(|is_transfer| driver.elector.is_locked() && !is_transfer);
         assert_eq!(next, Some((Output::Elect { is_hurried: false }, false)));
-        assert!(!driving.elector.is_locked());
+        assert!(!driver.elector.is_locked());
         // The end of openraft is reported.
         let next = about_to_stand().next(|_| false);
         assert_eq!(next, Some((Output::Elect { is_hurried: false }, true)));
@@ -225,19 +227,20 @@ mod tests {
 
     #[test]
     fn leader_contact_cancels_pending_election() {
-        let driving = about_to_stand();
-        driving.tell(Input::Heard);
-        assert_eq!(driving.next(|_| panic!("it is told")), None);
+        let driver = about_to_stand();
+        driver.handle(Input::Heard);
+        assert_eq!(driver.next(|_| panic!("it is told")), None);
     }
 
     #[test]
     fn election_timer_is_locked_until_openraft_gets_vote_request() {
-        let driving = about_to_stand();
-        let is_in_one_step = |_: &ElectionTimer, _| driving.elector.is_locked();
-        assert_eq!(driving.vote(is_in_one_step, || driving.elector.is_locked()), Some(true));
-        assert!(!driving.elector.is_locked());
-        driving.tell(Input::Heard);
-        let would = |elector: &ElectionTimer, now| elector.would_grant_pre_vote(now, None, None);
-        assert_eq!(driving.vote(would, || panic!("it is asked")), None::<()>);
+        let driver = about_to_stand();
+        let is_in_one_step = |_: &ElectionTimer, _| driver.elector.is_locked();
+        assert_eq!(driver.vote(is_in_one_step, || driver.elector.is_locked()), Some(true));
+        assert!(!driver.elector.is_locked());
+        driver.handle(Input::Heard);
+        let is_granted =
+            |elector: &ElectionTimer, now| elector.would_grant_pre_vote(now, None, None);
+        assert_eq!(driver.vote(is_granted, || panic!("it is asked")), None::<()>);
     }
 }

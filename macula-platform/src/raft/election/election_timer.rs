@@ -42,7 +42,7 @@ impl Default for Config {
 /// Role of a member, and the voters of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RoleAndConfig {
-    /// The members that vote, in their order.
+    /// Members that vote.
     pub voters: BTreeSet<MemberId>,
     /// Groups of voters, each of which needs a majority: two while the members change.
     pub groups: Vec<BTreeSet<MemberId>>,
@@ -50,17 +50,17 @@ pub struct RoleAndConfig {
     pub leads: bool,
 }
 
-/// Input of the elector.
+/// Input of the election timer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// The member is something else in its group than before, or the group is another.
+    /// Current role of the member, and the voters of its cluster.
     Stands(RoleAndConfig),
     /// Message from a leader.
     Heard,
     /// Vote for another candidate, which gets time to announce that it leads. This is not a
     /// promise.
     Voted,
-    /// A member would vote for this one, or not.
+    /// Response to a pre-vote request.
     Answered {
         /// Round of the request.
         round: u64,
@@ -76,12 +76,12 @@ pub enum Input {
     Quiet(bool),
 }
 
-/// Output of the elector.
+/// Output of the election timer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send a pre-vote request to a member.
     Ask {
-        /// In which round.
+        /// Round of the pre-vote.
         round: u64,
         /// Receiver of the request.
         member: MemberId,
@@ -106,10 +106,10 @@ pub struct ElectionTimer {
     /// last restart are unknown.
     heard_at: Instant,
     began_at: Instant,
-    stands_at: Instant,
+    election_at: Instant,
     /// Time of the next heartbeat.
-    beats_at: Instant,
-    is_quiet: bool,
+    heartbeat_at: Instant,
+    is_transferring: bool,
     /// Time that an election needs for the distance of the voters.
     round_trips: Duration,
     pre_vote: Option<PreVoteRound>,
@@ -119,12 +119,12 @@ pub struct ElectionTimer {
 
 #[derive(Debug)]
 struct PreVoteRound {
-    would: BTreeSet<MemberId>,
+    granted: BTreeSet<MemberId>,
     until: Instant,
 }
 
 impl ElectionTimer {
-    /// The elector of a member that has just begun.
+    /// Creates the timer of a member that has just started.
     #[must_use]
     pub fn new(config: Config, own: MemberId, entropy: SeededRng, now: Instant) -> Self {
         let mut elector = Self {
@@ -134,15 +134,15 @@ impl ElectionTimer {
             role: RoleAndConfig::default(),
             heard_at: now,
             began_at: now,
-            stands_at: now,
-            beats_at: now,
-            is_quiet: false,
+            election_at: now,
+            heartbeat_at: now,
+            is_transferring: false,
             round_trips: Duration::ZERO,
             pre_vote: None,
             round: 0,
             out: VecDeque::new(),
         };
-        elector.wait(now);
+        elector.reset_timeout(now);
         elector
     }
 
@@ -177,50 +177,50 @@ impl ElectionTimer {
 
     /// Resets the election timeout: the lease, the ranges of the voters before this one, and a
     /// random part of its own range.
-    fn wait(&mut self, now: Instant) {
-        self.wait_for(now, self.config.lease);
+    fn reset_timeout(&mut self, now: Instant) {
+        self.reset_timeout_after(now, self.config.lease);
     }
 
     /// Resets the election timeout, with `first` instead of the lease.
-    fn wait_for(&mut self, now: Instant, first: Duration) {
+    fn reset_timeout_after(&mut self, now: Instant, first: Duration) {
         self.pre_vote = None;
         let others_before = self.role.voters.range(..self.own).count();
         let before = self.config.band * u32::try_from(others_before).unwrap_or(u32::MAX);
         let band = u64::try_from(self.config.band.as_micros()).unwrap_or(u64::MAX);
         let drawn = Duration::from_micros(self.entropy.gen_range(band));
-        self.stands_at = now + first + before + drawn;
+        self.election_at = now + first + before + drawn;
     }
 
     /// Cancels a queued election, because another member leads or is about to.
     fn reset_election_timer(&mut self, now: Instant) {
         self.out.retain(|output| *output != Output::Elect { is_hurried: false });
-        self.wait(now);
+        self.reset_timeout(now);
     }
 
-    fn may_stand(&self) -> bool {
+    fn may_campaign(&self) -> bool {
         !self.role.leads && self.role.voters.contains(&self.own)
     }
 
     /// Sends pre-vote requests to all others, or starts an election at once if there are none.
-    fn ask(&mut self, now: Instant) {
+    fn start_pre_vote(&mut self, now: Instant) {
         self.round += 1;
         let round = self.round;
         let others = self.role.voters.iter().filter(|voter| **voter != self.own);
         self.out.extend(others.map(|member| Output::Ask { round, member: *member }));
-        let would = BTreeSet::from([self.own]);
+        let granted = BTreeSet::from([self.own]);
         self.pre_vote =
-            Some(PreVoteRound { would, until: now + self.config.ask_within + self.round_trips });
+            Some(PreVoteRound { granted, until: now + self.config.ask_within + self.round_trips });
         self.check_pre_vote_quorum(now);
     }
 
     /// Starts an election if a majority of each group would vote for this member. Otherwise an
     /// election would only raise the term, again and again, of members that could win.
     fn check_pre_vote_quorum(&mut self, now: Instant) {
-        let Some(PreVoteRound { would, .. }) = &self.pre_vote else { return };
-        let is_won = |group: &BTreeSet<_>| group.intersection(would).count() * 2 > group.len();
+        let Some(PreVoteRound { granted, .. }) = &self.pre_vote else { return };
+        let is_won = |group: &BTreeSet<_>| group.intersection(granted).count() * 2 > group.len();
         if self.role.groups.iter().all(is_won) {
             self.out.push_back(Output::Elect { is_hurried: false });
-            self.wait_for(now, self.config.lease + self.round_trips);
+            self.reset_timeout_after(now, self.config.lease + self.round_trips);
         }
     }
 }
@@ -234,11 +234,14 @@ impl Machine for ElectionTimer {
             Input::Stands(role) => {
                 if self.role != role {
                     // The first heartbeat comes with the election itself.
-                    self.beats_at = now + self.config.heartbeat;
+                    self.heartbeat_at = now + self.config.heartbeat;
                     self.role = role;
                     // A single voter has promised nothing to another member.
                     let is_alone = self.role.voters.iter().eq([&self.own]);
-                    self.wait_for(now, if is_alone { Duration::ZERO } else { self.config.lease });
+                    self.reset_timeout_after(
+                        now,
+                        if is_alone { Duration::ZERO } else { self.config.lease },
+                    );
                 }
             }
             Input::Heard => {
@@ -252,15 +255,15 @@ impl Machine for ElectionTimer {
                     && self.role.voters.contains(&member)
                     && let Some(pre_vote) = &mut self.pre_vote
                 {
-                    pre_vote.would.insert(member);
+                    pre_vote.granted.insert(member);
                     self.check_pre_vote_quorum(now);
                 }
             }
-            Input::Quiet(is_quiet) => self.is_quiet = is_quiet,
+            Input::Quiet(is_transferring) => self.is_transferring = is_transferring,
             Input::Hurry => {
-                if self.may_stand() {
+                if self.may_campaign() {
                     self.out.push_back(Output::Elect { is_hurried: true });
-                    self.wait(now);
+                    self.reset_timeout(now);
                 }
             }
         }
@@ -268,18 +271,18 @@ impl Machine for ElectionTimer {
 
     fn handle_timeout(&mut self, now: Instant) {
         if self.role.leads {
-            if now >= self.beats_at {
-                self.beats_at = now + self.config.heartbeat;
-                if !self.is_quiet {
+            if now >= self.heartbeat_at {
+                self.heartbeat_at = now + self.config.heartbeat;
+                if !self.is_transferring {
                     self.out.push_back(Output::Beat);
                 }
             }
         } else if self.pre_vote.as_ref().is_some_and(|pre_vote| now >= pre_vote.until) {
             // A pre-vote disturbs no member, so the next one can follow soon. The others may have
             // received the last message of a failed leader a moment later than this member.
-            self.wait_for(now, Duration::ZERO);
-        } else if self.pre_vote.is_none() && self.may_stand() && now >= self.stands_at {
-            self.ask(now);
+            self.reset_timeout_after(now, Duration::ZERO);
+        } else if self.pre_vote.is_none() && self.may_campaign() && now >= self.election_at {
+            self.start_pre_vote(now);
         }
     }
 
@@ -289,12 +292,12 @@ impl Machine for ElectionTimer {
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         if self.role.leads {
-            return Some((self.beats_at, "heartbeat"));
+            return Some((self.heartbeat_at, "heartbeat"));
         }
         if let Some(pre_vote) = &self.pre_vote {
             return Some((pre_vote.until, "pre-vote"));
         }
-        self.may_stand().then_some((self.stands_at, "election timeout"))
+        self.may_campaign().then_some((self.election_at, "election timeout"))
     }
 }
 

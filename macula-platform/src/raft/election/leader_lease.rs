@@ -14,8 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::raft::types::{MemberId, Vote};
 
-/// By which part of a span two clocks may differ over that span: a tenth. A leader counts that much
-/// less than it was promised.
+/// Maximum drift between two clocks, as a divisor: a tenth. A leader shortens its lease by that much.
 pub const DRIFT: u32 = 10;
 
 /// Returns the part of a span that a leader may count if others promised the span by their clocks.
@@ -29,14 +28,14 @@ pub fn minus_drift(span: Duration) -> Duration {
 #[derive(Debug, Default)]
 pub(crate) struct LeaderLease {
     vote: Vote,
-    asked: BTreeMap<MemberId, Instant>,
+    sent_at: BTreeMap<MemberId, Instant>,
     /// Send time of the first request that any member acknowledged.
     began: Option<Instant>,
     /// True once the state has all entries that were committed when the member began to lead.
     is_caught_up: bool,
     /// True once the member has offered leadership to another voter, which need not wait for the
     /// lease.
-    has_given_up: bool,
+    is_revoked: bool,
     /// For each member, an index that it had on disk before the leader, and since when.
     ahead_of_disk: BTreeMap<MemberId, (u64, Instant)>,
     /// True once the member sends no more requests with this vote.
@@ -45,7 +44,7 @@ pub(crate) struct LeaderLease {
 
 impl LeaderLease {
     /// Returns true if this is the current vote. A later vote resets the lease.
-    fn counts(&mut self, vote: Vote) -> bool {
+    fn observe_vote(&mut self, vote: Vote) -> bool {
         if vote > self.vote {
             *self = Self { vote, ..Self::default() };
         }
@@ -53,32 +52,32 @@ impl LeaderLease {
     }
 
     /// Records that a member acknowledged the leader with this vote, in response to a request sent
-    /// at `asked`.
-    pub(crate) fn acked(&mut self, vote: Vote, by: MemberId, asked: Instant) {
-        if self.counts(vote) {
-            self.began.get_or_insert(asked);
-            let last = self.asked.entry(by).or_insert(asked);
-            *last = asked.max(*last);
+    /// at `sent_at`.
+    pub(crate) fn on_ack(&mut self, vote: Vote, by: MemberId, sent_at: Instant) {
+        if self.observe_vote(vote) {
+            self.began.get_or_insert(sent_at);
+            let last = self.sent_at.entry(by).or_insert(sent_at);
+            *last = sent_at.max(*last);
         }
     }
 
-    /// The state has all that was agreed upon before this vote.
-    pub(crate) fn caught_up(&mut self, vote: Vote) {
-        if self.counts(vote) {
+    /// Records that the state has all entries that were committed before this vote.
+    pub(crate) fn on_caught_up(&mut self, vote: Vote) {
+        if self.observe_vote(vote) {
             self.is_caught_up = true;
         }
     }
 
-    /// For this vote there are no leases any more.
+    /// Revokes the lease of this vote for good.
     pub(crate) fn revoke(&mut self, vote: Vote) {
-        if self.counts(vote) {
-            self.has_given_up = true;
+        if self.observe_vote(vote) {
+            self.is_revoked = true;
         }
     }
 
     /// Records that the leader with this vote sends no more requests.
     pub(crate) fn step_down(&mut self, vote: Vote) {
-        if self.counts(vote) {
+        if self.observe_vote(vote) {
             self.has_stepped_down = true;
         }
     }
@@ -90,14 +89,15 @@ impl LeaderLease {
 
     /// Records that a member has the entry with an index on disk. `flushed_before` is the first index that the
     /// leader's disk lacks.
-    pub(crate) fn stored(
+    pub(crate) fn on_stored(
         &mut self,
         vote: Vote,
         member: MemberId,
-        (index, now): (u64, Instant),
+        index: u64,
+        now: Instant,
         flushed_before: u64,
     ) {
-        if self.counts(vote) && index >= flushed_before {
+        if self.observe_vote(vote) && index >= flushed_before {
             // The oldest entry that the leader still lacks shows how long its disk has hung.
             let ahead = self.ahead_of_disk.entry(member).or_insert((index, now));
             if ahead.0 < flushed_before {
@@ -126,23 +126,23 @@ impl LeaderLease {
 
     /// Returns true if reads may rely on a lease with this vote.
     pub(crate) fn may_lease(&self, vote: Vote) -> bool {
-        vote == self.vote && self.is_caught_up && !self.has_given_up
+        vote == self.vote && self.is_caught_up && !self.is_revoked
     }
 
     /// Returns the send time of the last request that a member acknowledged for this vote.
-    pub(crate) fn asked_of(&self, vote: Vote, member: MemberId) -> Option<Instant> {
-        self.asked.get(&member).copied().filter(|_| vote == self.vote)
+    pub(crate) fn last_acked_at(&self, vote: Vote, member: MemberId) -> Option<Instant> {
+        self.sent_at.get(&member).copied().filter(|_| vote == self.vote)
     }
 
     /// Returns the time from which on a member has not responded to the leader with this vote: the last
     /// acknowledgement, or the first one of any member.
     pub(crate) fn silent_since(&self, vote: Vote, member: MemberId) -> Option<Instant> {
-        self.asked_of(vote, member).or_else(|| self.began.filter(|_| vote == self.vote))
+        self.last_acked_at(vote, member).or_else(|| self.began.filter(|_| vote == self.vote))
     }
 
     /// Returns true if any member has acknowledged the leader with this vote.
-    pub(crate) fn has_any(&self, vote: Vote) -> bool {
-        vote == self.vote && !self.asked.is_empty()
+    pub(crate) fn has_acks(&self, vote: Vote) -> bool {
+        vote == self.vote && !self.sent_at.is_empty()
     }
 
     /// Returns the latest time such that a majority of each group acknowledged requests sent then
@@ -154,16 +154,16 @@ impl LeaderLease {
         groups: &[BTreeSet<MemberId>],
         now: Instant,
     ) -> Option<Instant> {
-        let asked = |member: &MemberId| {
-            if *member == own { Some(now) } else { self.asked_of(vote, *member) }
+        let sent_at = |member: &MemberId| {
+            if *member == own { Some(now) } else { self.last_acked_at(vote, *member) }
         };
-        let most = groups.iter().map(|group| {
-            let mut all: Vec<Option<Instant>> = group.iter().map(asked).collect();
+        let per_group = groups.iter().map(|group| {
+            let mut all: Vec<Option<Instant>> = group.iter().map(sent_at).collect();
             all.sort_unstable();
-            // As many are later, or as late, as make a majority with this one.
+            // A majority has acknowledged a request of this time or a later one.
             all.get((all.len().max(1) - 1) / 2).copied().flatten()
         });
-        most.min().flatten()
+        per_group.min().flatten()
     }
 }
 
@@ -191,32 +191,32 @@ mod tests {
     fn quorum_contact_needs_majority_of_each_configuration() {
         let (at, mut acks) = (times(), LeaderLease::default());
         let (five, joint) = (group(1..=5), [group(1..=3), group(3..=5)]);
-        let asked = |acks: &LeaderLease, groups: &[_]| {
+        let sent_at = |acks: &LeaderLease, groups: &[_]| {
             acks.quorum_contact_at(vote(1), 1.into(), groups, at(99))
         };
-        assert_eq!(asked(&acks, &[group([1])]), Some(at(99)));
-        acks.acked(vote(1), 2.into(), at(5));
-        assert_eq!(asked(&acks, std::slice::from_ref(&five)), None);
-        acks.acked(vote(1), 3.into(), at(3));
-        assert_eq!(asked(&acks, std::slice::from_ref(&five)), Some(at(3)));
-        assert_eq!(asked(&acks, &joint), None);
-        acks.acked(vote(1), 4.into(), at(4));
-        assert_eq!(asked(&acks, std::slice::from_ref(&five)), Some(at(4)));
-        assert_eq!(asked(&acks, &joint), Some(at(3)));
+        assert_eq!(sent_at(&acks, &[group([1])]), Some(at(99)));
+        acks.on_ack(vote(1), 2.into(), at(5));
+        assert_eq!(sent_at(&acks, std::slice::from_ref(&five)), None);
+        acks.on_ack(vote(1), 3.into(), at(3));
+        assert_eq!(sent_at(&acks, std::slice::from_ref(&five)), Some(at(3)));
+        assert_eq!(sent_at(&acks, &joint), None);
+        acks.on_ack(vote(1), 4.into(), at(4));
+        assert_eq!(sent_at(&acks, std::slice::from_ref(&five)), Some(at(4)));
+        assert_eq!(sent_at(&acks, &joint), Some(at(3)));
         // An answer that was overtaken takes nothing back.
-        acks.acked(vote(1), 4.into(), at(1));
-        assert_eq!(asked(&acks, &[five]), Some(at(4)));
+        acks.on_ack(vote(1), 4.into(), at(1));
+        assert_eq!(sent_at(&acks, &[five]), Some(at(4)));
         // A leader without a vote needs a majority of the others.
-        assert_eq!(asked(&acks, &[group(2..=4)]), Some(at(4)));
+        assert_eq!(sent_at(&acks, &[group(2..=4)]), Some(at(4)));
     }
 
     #[test]
     fn acknowledgements_for_another_vote_do_not_count() {
         let (at, mut acks) = (times(), LeaderLease::default());
-        acks.acked(vote(2), 2.into(), at(1));
-        acks.caught_up(vote(2));
+        acks.on_ack(vote(2), 2.into(), at(1));
+        acks.on_caught_up(vote(2));
         assert!(acks.may_lease(vote(2)) && !acks.may_lease(vote(1)) && !acks.may_lease(vote(3)));
-        acks.acked(vote(1), 3.into(), at(2));
+        acks.on_ack(vote(1), 3.into(), at(2));
         let quorum = |acks: &LeaderLease, term| {
             acks.quorum_contact_at(vote(term), 1.into(), &[group(1..=3)], at(9))
         };
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(acks.silent_since(vote(1), 3.into()), None);
         acks.revoke(vote(2));
         assert!(!acks.may_lease(vote(2)));
-        acks.caught_up(vote(3));
+        acks.on_caught_up(vote(3));
         assert!(acks.may_lease(vote(3)));
         assert_eq!(quorum(&acks, 2), None);
     }

@@ -1,4 +1,4 @@
-//! Reads that wait at the same time wait for one and the same round.
+//! Read index: concurrent reads share one confirmation of the leader by a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::raft::error::ProposeError;
 use crate::raft::types::Types;
 
 /// Timeout of a round. A longer round indicates a leader that no longer leads.
-const ROUND_WITHIN: Duration = Duration::from_secs(2);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 type ReadIndexResult = Result<(), ProposeError>;
 
@@ -32,7 +32,7 @@ pub(crate) struct ReadIndexBatch {
 struct ReadIndexQueue {
     /// Reads that have arrived since the last round began.
     next: Vec<oneshot::Sender<ReadIndexResult>>,
-    is_under_way: bool,
+    is_running: bool,
     rounds: u64,
 }
 
@@ -47,12 +47,12 @@ impl ReadIndexBatch {
     }
 
     /// Waits for a round that begins after this was called.
-    pub(crate) async fn pass(&self) -> ReadIndexResult {
+    pub(crate) async fn wait_for_round(&self) -> ReadIndexResult {
         let (respond, outcome) = oneshot::channel();
         let begins = {
             let mut waiting = self.waiting.lock();
             waiting.next.push(respond);
-            !std::mem::replace(&mut waiting.is_under_way, true)
+            !std::mem::replace(&mut waiting.is_running, true)
         };
         if begins {
             // A separate task ensures that a cancelled caller does not abandon the others.
@@ -68,7 +68,7 @@ impl ReadIndexBatch {
             let waiting = {
                 let mut waiting = self.waiting.lock();
                 if waiting.next.is_empty() {
-                    waiting.is_under_way = false;
+                    waiting.is_running = false;
                     return;
                 }
                 waiting.rounds += 1;
@@ -84,12 +84,12 @@ impl ReadIndexBatch {
 
     async fn round(&self) -> ReadIndexResult {
         let vote = self.raft.server_metrics().borrow().vote;
-        let round = tokio::time::timeout(ROUND_WITHIN, self.raft.ensure_linearizable());
+        let round = tokio::time::timeout(ROUND_TIMEOUT, self.raft.ensure_linearizable());
         match round.await {
             Ok(Ok(_)) => {
-                // Only if it was one and the same leadership all the time.
+                // The round counts only if the vote has not changed meanwhile.
                 if self.raft.server_metrics().borrow().vote == vote {
-                    self.acks.lock().caught_up(vote);
+                    self.acks.lock().on_caught_up(vote);
                 }
                 Ok(())
             }

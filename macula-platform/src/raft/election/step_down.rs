@@ -12,7 +12,7 @@ use crate::raft::network::RaftPeerClientFactory;
 use crate::raft::types::{LogId, MemberId, StoredMembership, Types, Vote};
 
 /// Number of leases for which a leader waits for a quorum, or for its own disk.
-const PATIENCE_LEASES: u32 = 3;
+const TIMEOUT_LEASES: u32 = 3;
 
 /// Number of checks in each lease.
 const CHECKS_PER_LEASE: u32 = 4;
@@ -30,8 +30,11 @@ pub(crate) async fn run(raft: Raft<Types>, network: RaftPeerClientFactory) {
             if (now.state, now.vote) != (ServerState::Leader, vote) {
                 break;
             }
-            if let Some(why) = reason(&network, vote, began, &now.membership_config) {
-                tracing::warn!(why, "this voter stops leading, so that another one is elected");
+            if let Some(reason) = step_down_reason(&network, vote, began, &now.membership_config) {
+                tracing::warn!(
+                    why = reason,
+                    "this voter stops leading, so that another one is elected"
+                );
                 network.acks.lock().step_down(vote);
                 // openraft 0.9 has no such command. The default id belongs to no member, and is below all others.
                 let (term, no_member) = (vote.leader_id().term + 1, MemberId::default());
@@ -49,25 +52,25 @@ pub(crate) async fn run(raft: Raft<Types>, network: RaftPeerClientFactory) {
 }
 
 /// Returns why the leader with this vote should step down, if it should.
-fn reason(
+fn step_down_reason(
     network: &RaftPeerClientFactory,
     vote: Vote,
     began: Instant,
     membership: &StoredMembership,
 ) -> Option<&'static str> {
-    let (now, patience) = (network.timer.now(), network.lease * PATIENCE_LEASES);
+    let (now, timeout) = (network.timer.now(), network.lease * TIMEOUT_LEASES);
     let groups = membership.membership().get_joint_config();
     let round_trips = network.round_trips(membership.membership().voter_ids());
     let flushed_before = network.log.flushed_before();
     let acks = network.acks.lock();
     let contact_at = acks.quorum_contact_at(vote, network.own, groups, now).unwrap_or(began);
-    if now >= contact_at + patience + round_trips {
+    if now >= contact_at + timeout + round_trips {
         return Some("no majority of the voters responds");
     }
     // If all disks are slow, another leader would be no faster.
     let behind_since = acks.quorum_ahead_of_disk_at(vote, groups, flushed_before);
     drop(acks);
     behind_since
-        .is_some_and(|at| now >= at + patience)
+        .is_some_and(|at| now >= at + timeout)
         .then_some("its disk hangs, and those of a majority work")
 }

@@ -15,31 +15,31 @@ use crate::raft::wire::{RaftRequestBody, RaftResponse};
 
 /// Timeout of a member's response that it starts an election, and delay before the request is
 /// repeated.
-const STAND_WITHIN: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Maximum number of entries that the next leader may lack when this one stops proposing. A busy
 /// leader has as many in transit to each follower.
 const BEHIND_MAX: u64 = 2 * APPEND_ENTRIES;
 
 /// Interval of checks whether the next leader is up to date and leads.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Minimum time that a candidate has to win, before it is requested to start another election in a
 /// new term.
-const ELECTED_WITHIN: Duration = Duration::from_millis(300);
+const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 
 /// Minimum time that the next leader has to take over, once this one begins the transfer.
-const LEADS_WITHIN: Duration = Duration::from_secs(1);
+const TAKEOVER_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Time in which the last request of this leader reaches the voters.
-const LAST_REQUEST_WITHIN: Duration = Duration::from_millis(10);
+const LAST_REQUEST_DELAY: Duration = Duration::from_millis(10);
 
 /// Guard that resumes the heartbeats of a leader.
 struct PausedHeartbeats<'a, R: ReplicatedState>(&'a ConsensusNode<R>);
 
 impl<R: ReplicatedState> Drop for PausedHeartbeats<'_, R> {
     fn drop(&mut self) {
-        self.0.driver.tell(election_timer::Input::Quiet(false));
+        self.0.driver.handle(election_timer::Input::Quiet(false));
         *self.0.transfer_to.lock() = None;
     }
 }
@@ -56,12 +56,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     ///
     /// [`ProposeError::NotLeader`] if this member does not lead, or another one leads at the end.
     /// [`ProposeError::Membership`] if the other member does not vote, or does not become leader in
-    /// time. Also if it does not respond, or is far behind, for as long as `within`.
+    /// time. Also if it does not respond, or is far behind, for as long as `timeout`.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the other voter may still become leader.
-    pub async fn transfer(&self, to: MemberId, within: Duration) -> Result<(), ProposeError> {
+    pub async fn transfer(&self, to: MemberId, timeout: Duration) -> Result<(), ProposeError> {
         let (vote, leader) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow();
@@ -76,41 +76,45 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         if !self.members().voters.contains(&to) {
             return Err(ProposeError::Membership(format!("{to} is not a voter")));
         }
-        self.wait_for_successor(to, vote, within).await?;
+        self.wait_for_successor(to, vote, timeout).await?;
         self.network.acks.lock().revoke(vote);
         *self.transfer_to.lock() = Some(to);
-        let _quiet = PausedHeartbeats(self);
+        let _paused = PausedHeartbeats(self);
         self.hand_over(to, vote).await
     }
 
-    /// Waits until a voter has answered from now on, and is not far behind.
+    /// Waits until a voter has responded to a new request, and is not far behind.
     async fn wait_for_successor(
         &self,
         to: MemberId,
         vote: Vote,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), ProposeError> {
         let ended = |_| ProposeError::Failed("Raft has stopped".to_owned());
-        let (began, until) = (self.now(), timer::now() + within);
+        let (began, until) = (self.now(), timer::now() + timeout);
         loop {
             if self.vote() != vote {
                 return Err(ProposeError::NotLeader { leader: self.leader() });
             }
-            let answers =
-                self.network.acks.lock().asked_of(vote, to).is_some_and(|asked| asked >= began);
-            let behind = self.lacks(to);
-            if answers && behind <= BEHIND_MAX {
+            let responds = self
+                .network
+                .acks
+                .lock()
+                .last_acked_at(vote, to)
+                .is_some_and(|sent_at| sent_at >= began);
+            let behind = self.lag_of(to);
+            if responds && behind <= BEHIND_MAX {
                 return Ok(());
             }
             if timer::now() >= until {
-                let why = match answers {
+                let reason = match responds {
                     true => format!("{to} is {behind} entries behind"),
                     false => format!("{to} does not respond"),
                 };
-                return Err(ProposeError::Membership(why));
+                return Err(ProposeError::Membership(reason));
             }
             self.raft.trigger().heartbeat().await.map_err(ended)?;
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -118,12 +122,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// start an election. The others should vote for it before their own election timeouts end.
     async fn hand_over(&self, to: MemberId, vote: Vote) -> Result<(), ProposeError> {
         let round_trips = self.network.round_trips(self.members().voters);
-        let within = LEADS_WITHIN.max(self.network.lease * 2) + round_trips * 2;
-        let (mut until, mut is_quiet) = (timer::now() + within, false);
+        let timeout = TAKEOVER_TIMEOUT_MIN.max(self.network.lease * 2) + round_trips * 2;
+        let (mut until, mut is_paused) = (timer::now() + timeout, false);
         let mut metrics = self.raft.server_metrics();
         let election_delay = self.election_delay();
-        let elected_within = ELECTED_WITHIN.max(election_delay) + round_trips;
-        let mut stands_at = until;
+        let election_timeout = ELECTION_TIMEOUT_MIN.max(election_delay) + round_trips;
+        let mut request_at = until;
         while timer::now() < until {
             let (vote_now, leader) = {
                 let metrics = metrics.borrow_and_update();
@@ -134,22 +138,25 @@ impl<R: ReplicatedState> ConsensusNode<R> {
                 Some(leader) if leader != self.id() || vote_now != vote => {
                     return Err(ProposeError::NotLeader { leader: Some(leader) });
                 }
-                Some(_) if !is_quiet && self.lacks(to) == 0 => {
-                    is_quiet = true;
-                    self.driver.tell(election_timer::Input::Quiet(true));
-                    (stands_at, until) = (timer::now() + election_delay, timer::now() + within);
+                Some(_) if !is_paused && self.lag_of(to) == 0 => {
+                    is_paused = true;
+                    self.driver.handle(election_timer::Input::Quiet(true));
+                    (request_at, until) = (timer::now() + election_delay, timer::now() + timeout);
                 }
                 // Repeat the request after a lost election: a message may have been lost.
-                _ if timer::now() >= stands_at => {
-                    let stands =
-                        self.network.to(to).ask(RaftRequestBody::Stand(vote), STAND_WITHIN).await;
-                    let is_candidate = matches!(stands, Ok(RaftResponse::Stands(true)));
-                    let next = if is_candidate { elected_within } else { STAND_WITHIN };
-                    stands_at = timer::now() + next;
+                _ if timer::now() >= request_at => {
+                    let response = self
+                        .network
+                        .client_for(to)
+                        .request(RaftRequestBody::TimeoutNow(vote), REQUEST_TIMEOUT)
+                        .await;
+                    let is_candidate = matches!(response, Ok(RaftResponse::TimeoutNow(true)));
+                    let next = if is_candidate { election_timeout } else { REQUEST_TIMEOUT };
+                    request_at = timer::now() + next;
                 }
                 _ => {}
             }
-            let next = stands_at.min(timer::now() + LOOK_EVERY);
+            let next = request_at.min(timer::now() + POLL_INTERVAL);
             if let Ok(Err(_ended)) = tokio::time::timeout_at(next.into(), metrics.changed()).await {
                 return Err(ProposeError::Failed("Raft has stopped".to_owned()));
             }
@@ -166,11 +173,11 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         } else {
             self.network.lease / 2
         };
-        openraft_lease + LAST_REQUEST_WITHIN
+        openraft_lease + LAST_REQUEST_DELAY
     }
 
     /// Returns the number of entries that a member lacks, compared with this leader.
-    fn lacks(&self, member: MemberId) -> u64 {
+    fn lag_of(&self, member: MemberId) -> u64 {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow();
         let theirs = metrics.replication.as_ref().and_then(|all| all.get(&member).copied());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 
-use super::record::{LogFacts, LogRecord};
+use super::record::{LogMetadata, LogRecord};
 use super::segment::{self, FILE, LogSegment, encode, io, space};
 use crate::raft::checksummed::Damage;
 use crate::raft::media::{FileStorage, SimulatedLatency, StoreError};
@@ -27,7 +27,7 @@ const END_LEN: usize = 16;
 /// Open files of a log.
 #[derive(Debug)]
 pub(super) struct LogFiles {
-    medium: Arc<dyn FileStorage>,
+    storage: Arc<dyn FileStorage>,
     lag: Option<Arc<dyn SimulatedLatency>>,
     /// Open files, until the log is closed.
     open: RwLock<Option<OpenLogFiles>>,
@@ -41,29 +41,34 @@ struct OpenLogFiles {
     files: BTreeMap<u64, LogSegment>,
     /// Number of the newest file, and the end of its last batch.
     end: LogPosition,
-    facts: LogFacts,
+    metadata: LogMetadata,
     /// Batches with entries that the log has, by the index of their first one.
-    places: BTreeMap<u64, LogPosition>,
+    positions: BTreeMap<u64, LogPosition>,
 }
 
 impl OpenLogFiles {
     /// Adds a batch that is on disk.
-    fn note<'a>(&mut self, records: impl Iterator<Item = &'a LogRecord>, place: LogPosition) {
+    fn index_batch<'a>(
+        &mut self,
+        records: impl Iterator<Item = &'a LogRecord>,
+        position: LogPosition,
+    ) {
         for record in records {
-            self.facts.apply(record);
+            self.metadata.apply(record);
             match record {
                 LogRecord::Append(entries) => {
-                    let is_known = self.places.last_key_value().is_some_and(|(_, at)| *at == place);
+                    let is_known =
+                        self.positions.last_key_value().is_some_and(|(_, at)| *at == position);
                     if let Some(first) = entries.first().filter(|_| !is_known) {
-                        self.places.insert(first.log_id.index, place);
+                        self.positions.insert(first.log_id.index, position);
                     }
                 }
-                LogRecord::Truncate(from, _) => drop(self.places.split_off(from)),
+                LogRecord::Truncate(from, _) => drop(self.positions.split_off(from)),
                 // The batch with the first entry that is left may begin before it.
                 LogRecord::Purge(to) => {
-                    let first = self.places.range(..=to.index + 1).next_back();
+                    let first = self.positions.range(..=to.index + 1).next_back();
                     if let Some(first) = first.map(|(first, _)| *first) {
-                        self.places = self.places.split_off(&first);
+                        self.positions = self.positions.split_off(&first);
                     }
                 }
                 _ => {}
@@ -73,20 +78,23 @@ impl OpenLogFiles {
 
     /// Returns the number of the oldest file with entries that the log has.
     fn oldest(&self) -> u64 {
-        self.places.first_key_value().map_or(self.end.0, |(_, (number, _))| *number)
+        self.positions.first_key_value().map_or(self.end.0, |(_, (number, _))| *number)
     }
 }
 
 impl LogFiles {
     /// Creates the first file of a log.
-    pub(super) fn create(medium: &dyn FileStorage, facts: LogFacts) -> Result<Self, StoreError> {
-        let (file, end) = create_file(medium, 1, LEN_FIRST, &facts, &[])?;
+    pub(super) fn create(
+        storage: &dyn FileStorage,
+        metadata: LogMetadata,
+    ) -> Result<Self, StoreError> {
+        let (file, end) = create_file(storage, 1, LEN_FIRST, &metadata, &[])?;
         let (files, end) = (BTreeMap::from([(1, file)]), (1, end));
-        Ok(Self::new(medium, OpenLogFiles { files, end, facts, places: BTreeMap::new() }))
+        Ok(Self::new(storage, OpenLogFiles { files, end, metadata, positions: BTreeMap::new() }))
     }
 
-    fn new(medium: &dyn FileStorage, open: OpenLogFiles) -> Self {
-        Self { medium: medium.again(), lag: medium.lag(), open: RwLock::new(Some(open)) }
+    fn new(storage: &dyn FileStorage, open: OpenLogFiles) -> Self {
+        Self { storage: storage.again(), lag: storage.lag(), open: RwLock::new(Some(open)) }
     }
 
     /// Opens the files with these numbers, and passes all records to `replay`.
@@ -95,13 +103,13 @@ impl LogFiles {
     ///
     /// [`StoreError`] if one of them is damaged or missing.
     pub(super) fn open(
-        medium: &dyn FileStorage,
+        storage: &dyn FileStorage,
         numbers: &[u64],
         mut replay: impl FnMut(&LogRecord),
     ) -> Result<Self, StoreError> {
         let newest = numbers.last().copied().unwrap_or_default();
-        let (files, facts, places) = Default::default();
-        let mut open = OpenLogFiles { files, end: (newest, 0), facts, places };
+        let (files, metadata, positions) = Default::default();
+        let mut open = OpenLogFiles { files, end: (newest, 0), metadata, positions };
         // Files without their last record, with their ends. None is changed before all are checked.
         let (mut unfinished, mut is_continued) = (Vec::new(), true);
         for (number, expected) in numbers.iter().zip(numbers.first().copied().unwrap_or_default()..)
@@ -109,25 +117,28 @@ impl LogFiles {
             if *number != expected {
                 return Err(if is_continued { missing(expected) } else { discontinuous(*number) });
             }
-            let file = LogSegment::open(medium, *number)?;
+            let file = LogSegment::open(storage, *number)?;
             let (mut at, mut last, mut has_next) = (0, None, false);
             while !has_next && let Some(batch) = file.read(at)? {
                 let records = batch.records()?;
                 if let Some(LogRecord::Begin(_, len)) = records.first()
                     && *len != file.len()
                 {
-                    let why = format!("the file has {} bytes instead of {len}", file.len());
-                    return Err(damaged(Damage::Meaning { what: segment::name(*number), why }));
+                    let reason = format!("the file has {} bytes instead of {len}", file.len());
+                    return Err(damaged(Damage::Meaning {
+                        what: segment::name(*number),
+                        why: reason,
+                    }));
                 }
-                if let Some(LogRecord::Begin(facts, _)) = records.first()
+                if let Some(LogRecord::Begin(metadata, _)) = records.first()
                     && !open.files.is_empty()
-                    && (facts.last, facts.vote) != (open.facts.last, open.facts.vote)
+                    && (metadata.last, metadata.vote) != (open.metadata.last, open.metadata.vote)
                 {
                     return Err(discontinuous(*number));
                 }
                 records.iter().for_each(&mut replay);
                 has_next = records.iter().any(|record| matches!(record, LogRecord::End));
-                open.note(records.iter(), (*number, at));
+                open.index_batch(records.iter(), (*number, at));
                 let began = std::mem::replace(&mut at, batch.end);
                 last = Some((began, batch));
             }
@@ -153,7 +164,7 @@ impl LogFiles {
             is_continued = has_next;
             open.files.insert(*number, file);
         }
-        Ok(Self::new(medium, open))
+        Ok(Self::new(storage, open))
     }
 
     /// Closes the files. A pending write is on disk then, and later ones fail.
@@ -170,7 +181,7 @@ impl LogFiles {
 
     /// Checks whether the disk has free space for `len` bytes.
     pub(super) fn probe(&self, len: usize) -> Result<(), StoreError> {
-        self.medium.probe(len).map_err(io)
+        self.storage.probe(len).map_err(io)
     }
 
     /// Appends records: all of them are on disk, or none, when this returns.
@@ -194,17 +205,17 @@ impl LogFiles {
             let end = file.write(at, &body)?;
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {
-                open.note(records, (number, at));
+                open.index_batch(records, (number, at));
                 open.end = (number, end);
             }
         } else {
             let len = (2 * file.len()).min(LEN_MAX);
-            let (next, end) = create_file(&*self.medium, number + 1, len, &open.facts, &body)?;
+            let (next, end) = create_file(&*self.storage, number + 1, len, &open.metadata, &body)?;
             end_file(file, at)?;
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {
                 open.files.insert(number + 1, next);
-                open.note(records, (number + 1, 0));
+                open.index_batch(records, (number + 1, 0));
                 open.end = (number + 1, end);
             }
         }
@@ -222,8 +233,8 @@ impl LogFiles {
         // In order, and none is skipped: a log with a gap between its files is damaged.
         while let Some(file) = open.files.first_entry().filter(|file| *file.key() < oldest) {
             let name = segment::name(*file.key());
-            let removed = match self.medium.has(&name) {
-                Ok(true) => self.medium.rename(&name, None),
+            let removed = match self.storage.has(&name) {
+                Ok(true) => self.storage.rename(&name, None),
                 has => has.map(drop),
             };
             if let Err(error) = removed {
@@ -238,15 +249,17 @@ impl LogFiles {
     /// case.
     pub(super) fn entries(
         &self,
-        (from, to): (u64, u64),
+        from: u64,
+        to: u64,
         len_max: usize,
     ) -> Result<Vec<(RaftEntry, usize)>, StoreError> {
         let guard = self.open.read();
         let open = guard.as_ref().ok_or(StoreError::Failed { file: FILE })?;
         let (mut entries, mut len, mut next) = (Vec::new(), 0, from);
         while next < to {
-            let Some((_, (number, at))) = open.places.range(..=next).next_back() else { break };
-            let end = open.places.range(next + 1..).next().map_or(to, |(first, _)| to.min(*first));
+            let Some((_, (number, at))) = open.positions.range(..=next).next_back() else { break };
+            let end =
+                open.positions.range(next + 1..).next().map_or(to, |(first, _)| to.min(*first));
             let Some(file) = open.files.get(number) else { break };
             let batch = file.read(*at)?;
             let what = || format!("{} at byte {at}", segment::name(*number));
@@ -288,20 +301,20 @@ fn end_file(file: &LogSegment, at: u64) -> Result<(), StoreError> {
 
 /// Creates a file with the state of the log, followed by encoded records. Returns the position after them.
 fn create_file(
-    medium: &dyn FileStorage,
+    storage: &dyn FileStorage,
     number: u64,
     len: u64,
-    facts: &LogFacts,
+    metadata: &LogMetadata,
     records: &[u8],
 ) -> Result<(LogSegment, u64), StoreError> {
     let body = |len| {
-        let begin = encode(std::iter::once(&LogRecord::Begin(Box::new(facts.clone()), len)));
+        let begin = encode(std::iter::once(&LogRecord::Begin(Box::new(metadata.clone()), len)));
         begin.map(|begin| [begin.as_slice(), records].concat())
     };
     // The greatest length has the longest encoding.
     let len = len.max(space(body(u64::MAX)?.len()) + space(END_LEN));
     let body = body(len)?;
-    Ok((LogSegment::create(medium, number, len, &body)?, space(body.len())))
+    Ok((LogSegment::create(storage, number, len, &body)?, space(body.len())))
 }
 
 fn missing(number: u64) -> StoreError {
@@ -310,8 +323,8 @@ fn missing(number: u64) -> StoreError {
 
 /// Returns the error of a file that does not begin where the previous one ends.
 fn discontinuous(number: u64) -> StoreError {
-    let why = "the file does not continue the previous one. If a backup was copied over this folder, remove the folder, and restore the backup again";
-    damaged(Damage::Meaning { what: segment::name(number), why: why.to_owned() })
+    let reason = "the file does not continue the previous one. If a backup was copied over this folder, remove the folder, and restore the backup again";
+    damaged(Damage::Meaning { what: segment::name(number), why: reason.to_owned() })
 }
 
 pub(super) fn damaged(damage: Damage) -> StoreError {

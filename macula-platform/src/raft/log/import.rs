@@ -10,7 +10,7 @@ use macula_core::wire::decode;
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition};
 
 use super::files::{LogFiles, damaged};
-use super::record::{LogFacts, LogRecord};
+use super::record::{LogMetadata, LogRecord};
 use super::segment::io;
 use crate::raft::checksummed::{self, Damage};
 use crate::raft::media::{DatabaseFile, Facts, FileStorage, StoreError};
@@ -43,35 +43,35 @@ pub(in crate::raft) const COMMITTED: &str = "committed";
 /// Size of the entries that are copied together, in bytes, unless the first alone is longer.
 const PART_LEN: usize = 1 << 20;
 
-/// Copies the log to files of the current format, and removes the file of the earlier one. `beside` are the
+/// Copies the log to files of the current format, and removes the file of the earlier one. `existing` are the
 /// files of the current format that exist already.
 ///
 /// # Errors
 ///
 /// [`StoreError`] if anything is damaged or missing, or if both logs were in use. The files are unchanged then.
-pub(super) fn run(medium: &dyn FileStorage, beside: &[String]) -> Result<(), StoreError> {
-    if medium.has(MARK).map_err(io)? {
-        for name in beside {
-            medium.rename(name, None).map_err(io)?;
+pub(super) fn run(storage: &dyn FileStorage, existing: &[String]) -> Result<(), StoreError> {
+    if storage.has(MARK).map_err(io)? {
+        for name in existing {
+            storage.rename(name, None).map_err(io)?;
         }
-    } else if beside.is_empty() {
-        drop(medium.file(MARK).map_err(io)?);
+    } else if existing.is_empty() {
+        drop(storage.file(MARK).map_err(io)?);
         // The mark is on disk when the names have been read.
-        drop(medium.names().map_err(io)?);
+        drop(storage.names().map_err(io)?);
     } else {
-        let why = format!(
+        let reason = format!(
             "{} is a newer log beside it. Either release 0.1.0 was started in this folder after the upgrade, or \
              an earlier copy of the folder was restored over it. Move the log away that is not to be used",
-            beside.join(", ")
+            existing.join(", ")
         );
-        return Err(damaged(Damage::Meaning { what: FILE.to_owned(), why }));
+        return Err(damaged(Damage::Meaning { what: FILE.to_owned(), why: reason }));
     }
-    let store = DatabaseFile::open(medium, FILE)?;
+    let store = DatabaseFile::open(storage, FILE)?;
     // A file without any row was never used.
-    if let Some(facts) = store.read(facts)? {
+    if let Some(metadata) = store.read(metadata)? {
         tracing::info!("converting the Raft log of an earlier release");
-        let mut next = store.read(|read| first(read, &facts))?;
-        let log = LogFiles::create(medium, facts)?;
+        let mut next = store.read(|read| first(read, &metadata))?;
+        let log = LogFiles::create(storage, metadata)?;
         loop {
             let part = store.read(|read| entries(read, next))?;
             let Some(last) = part.last() else { break };
@@ -80,55 +80,55 @@ pub(super) fn run(medium: &dyn FileStorage, beside: &[String]) -> Result<(), Sto
         }
     }
     store.close();
-    medium.rename(FILE, None).map_err(io)
+    storage.rename(FILE, None).map_err(io)
 }
 
 /// Writes the stub after an import that is complete, and removes the mark.
-pub(super) fn end(medium: &dyn FileStorage) -> std::io::Result<()> {
-    if !medium.has(MARK)? {
+pub(super) fn end(storage: &dyn FileStorage) -> std::io::Result<()> {
+    if !storage.has(MARK)? {
         return Ok(());
     }
     // An interrupted rename may leave both names.
-    if medium.has(FILE)? {
-        return medium.rename(MARK, None);
+    if storage.has(FILE)? {
+        return storage.rename(MARK, None);
     }
     // The mark becomes the stub, so an incomplete stub is never taken for a log.
-    let (mark, mut stub) = (medium.file(MARK)?, vec![b'\n'; STUB_LEN - STUB.len()]);
+    let (mark, mut stub) = (storage.file(MARK)?, vec![b'\n'; STUB_LEN - STUB.len()]);
     stub.extend_from_slice(STUB);
     mark.set_len(STUB_LEN as u64)?;
     mark.write(0, &stub)?;
     mark.sync_data()?;
     drop(mark);
-    medium.rename(MARK, Some(FILE))
+    storage.rename(MARK, Some(FILE))
 }
 
 /// Returns true if the existing file with the name of an earlier log is the stub.
-pub(super) fn is_stub(medium: &dyn FileStorage) -> bool {
+pub(super) fn is_stub(storage: &dyn FileStorage) -> bool {
     let (at, mut end) = ((STUB_LEN - STUB.len()) as u64, [0; STUB.len()]);
-    medium.file(FILE).is_ok_and(|file| {
+    storage.file(FILE).is_ok_and(|file| {
         let has_len = file.len().is_ok_and(|len| len == STUB_LEN as u64);
         has_len && file.read(at, &mut end).is_ok() && end == STUB
     })
 }
 
-fn facts(read: &ReadTransaction) -> Result<Option<LogFacts>, StoreError> {
-    let Some(facts) = Facts::open(read)? else { return Ok(None) };
+fn metadata(read: &ReadTransaction) -> Result<Option<LogMetadata>, StoreError> {
+    let Some(metadata) = Facts::open(read)? else { return Ok(None) };
     let missing = || Damage::Missing { what: "the member id".to_owned() };
-    Ok(Some(LogFacts {
-        member: facts.get(MEMBER)?.ok_or_else(missing)?,
-        group: facts.get(GROUP)?,
-        vote: facts.get(VOTE)?,
-        committed: facts.get::<Option<_>>(COMMITTED)?.flatten(),
-        purged: facts.get(PURGED)?,
+    Ok(Some(LogMetadata {
+        member: metadata.get(MEMBER)?.ok_or_else(missing)?,
+        group: metadata.get(GROUP)?,
+        vote: metadata.get(VOTE)?,
+        committed: metadata.get::<Option<_>>(COMMITTED)?.flatten(),
+        purged: metadata.get(PURGED)?,
         last: None,
     }))
 }
 
 /// Returns the index of the first entry. openraft numbers entries from 0, and its own tests from 1.
-fn first(read: &ReadTransaction, facts: &LogFacts) -> Result<u64, StoreError> {
+fn first(read: &ReadTransaction, metadata: &LogMetadata) -> Result<u64, StoreError> {
     let entries = read.open_table(ENTRIES)?;
     let begins = entries.first()?.map_or(0, |(index, _)| index.value());
-    Ok(facts.purged.map_or_else(|| begins.min(1), |purged| purged.index + 1))
+    Ok(metadata.purged.map_or_else(|| begins.min(1), |purged| purged.index + 1))
 }
 
 /// Reads consecutive entries from an index on, as many as are copied together.
@@ -141,7 +141,7 @@ fn entries(read: &ReadTransaction, from: u64) -> Result<Vec<RaftEntry>, StoreErr
         }
         let (what, key) = (format!("entry {next}"), next.to_be_bytes());
         let body = checksummed::open_bytes(&what, &key, row.value())?;
-        let invalid = |why: String| Damage::Meaning { what: what.clone(), why };
+        let invalid = |reason: String| Damage::Meaning { what: what.clone(), why: reason };
         let entry: RaftEntry = decode(body).map_err(|error| invalid(error.to_string()))?;
         if entry.log_id.index != next {
             return Err(invalid(format!("the row contains entry {}", entry.log_id.index)).into());

@@ -4,7 +4,7 @@ use macula_core::identity::NodeId;
 
 use super::files::{LogFiles, damaged};
 use super::import;
-use super::record::{LogFacts, LogRecord};
+use super::record::{LogMetadata, LogRecord};
 use super::segment::{self, io};
 use super::tail::Tail;
 use crate::raft::checksummed::Damage;
@@ -17,10 +17,10 @@ use crate::raft::types::{MemberId, Vote};
 /// # Errors
 ///
 /// If the storage cannot be read.
-pub(in crate::raft) fn names(medium: &dyn FileStorage) -> std::io::Result<Vec<String>> {
-    let mut names = medium.names()?;
+pub(in crate::raft) fn names(storage: &dyn FileStorage) -> std::io::Result<Vec<String>> {
+    let mut names = storage.names()?;
     names.retain(|name| {
-        segment::number(name).is_some() || (name == import::FILE && !import::is_stub(medium))
+        segment::number(name).is_some() || (name == import::FILE && !import::is_stub(storage))
     });
     Ok(names)
 }
@@ -28,28 +28,29 @@ pub(in crate::raft) fn names(medium: &dyn FileStorage) -> std::io::Result<Vec<St
 /// Records of a log, as they were written.
 #[derive(Debug, Default)]
 struct LogReplay {
-    facts: Option<LogFacts>,
+    metadata: Option<LogMetadata>,
     tail: Tail,
     /// Index of an entry from which on there is no gap.
-    whole_from: u64,
+    contiguous_from: u64,
 }
 
 impl LogReplay {
     fn add(&mut self, record: &LogRecord) {
         match record {
             // Later files repeat what earlier ones have.
-            LogRecord::Begin(facts, _) if self.facts.is_none() => {
-                self.facts = Some(LogFacts::clone(facts));
-                self.tail = Tail::from_facts(facts);
+            LogRecord::Begin(metadata, _) if self.metadata.is_none() => {
+                self.metadata = Some(LogMetadata::clone(metadata));
+                self.tail = Tail::from_metadata(metadata);
                 // The entries so far were in earlier files, so later records have to purge them.
-                self.whole_from = self.tail.last.map_or(0, |last| last.index + 1);
+                self.contiguous_from = self.tail.last.map_or(0, |last| last.index + 1);
             }
             LogRecord::Append(entries) => {
                 let first = entries.first().map(|entry| entry.log_id.index);
                 let follows = |first| self.tail.last.is_some_and(|last| last.index + 1 == first);
-                self.whole_from = first.filter(|first| !follows(*first)).unwrap_or(self.whole_from);
+                self.contiguous_from =
+                    first.filter(|first| !follows(*first)).unwrap_or(self.contiguous_from);
             }
-            LogRecord::Truncate(from, _) => self.whole_from = self.whole_from.min(*from),
+            LogRecord::Truncate(from, _) => self.contiguous_from = self.contiguous_from.min(*from),
             _ => {}
         }
         self.tail.replay(record);
@@ -57,12 +58,12 @@ impl LogReplay {
 
     /// Returns the member and the state of the log.
     fn end(self) -> Result<(MemberId, Tail), Damage> {
-        let Self { facts, mut tail, whole_from } = self;
+        let Self { metadata, mut tail, contiguous_from } = self;
         let missing = |what: String| Damage::Missing { what };
-        let member = facts.ok_or_else(|| missing("the member id".to_owned()))?.member;
+        let member = metadata.ok_or_else(|| missing("the member id".to_owned()))?.member;
         // openraft numbers entries from 0, and its own tests from 1.
         let first = tail.purged.map_or(1, |purged| purged.index + 1);
-        if tail.last > tail.purged && whole_from > first {
+        if tail.last > tail.purged && contiguous_from > first {
             return Err(missing(format!("entry {first}")));
         }
         tail.vote = tail.vote.map(|vote| demote_vote(vote, member));
@@ -70,41 +71,41 @@ impl LogReplay {
     }
 }
 
-/// Opens the log of a node. A new log belongs to a new member, with the incarnation `new_life`.
+/// Opens the log of a node. A new log belongs to a new member, with the incarnation `new_incarnation`.
 ///
 /// # Errors
 ///
 /// [`StoreError`] if anything is damaged or missing, or if it is another node's.
 pub(super) fn open(
-    medium: &dyn FileStorage,
+    storage: &dyn FileStorage,
     node: NodeId,
     new_incarnation: u64,
 ) -> Result<(LogFiles, MemberId, Tail), StoreError> {
-    let mut found = names(medium).map_err(io)?;
+    let mut found = names(storage).map_err(io)?;
     if let Some(earlier) = found.iter().position(|name| name == import::FILE) {
         drop(found.swap_remove(earlier));
-        import::run(medium, &found)?;
-        found = names(medium).map_err(io)?;
+        import::run(storage, &found)?;
+        found = names(storage).map_err(io)?;
     }
-    import::end(medium).map_err(io)?;
+    import::end(storage).map_err(io)?;
     let mut numbers: Vec<u64> = found.iter().filter_map(|name| segment::number(name)).collect();
     numbers.sort_unstable();
     if numbers.is_empty() {
         let member = MemberId::new(node, new_incarnation);
-        let files = LogFiles::create(medium, LogFacts { member, ..LogFacts::default() })?;
+        let files = LogFiles::create(storage, LogMetadata { member, ..LogMetadata::default() })?;
         return Ok((files, member, Tail::default()));
     }
     let mut replay = LogReplay::default();
-    let files = LogFiles::open(medium, &numbers, |record| replay.add(record))?;
+    let files = LogFiles::open(storage, &numbers, |record| replay.add(record))?;
     let (member, tail) = replay.end().map_err(damaged)?;
     if member != MemberId::new(node, member.incarnation()) {
-        let (what, why) = (
+        let (what, reason) = (
             "the member id".to_owned(),
             format!(
                 "the log belongs to {member}, which is another node. To move data between nodes or realms, use `macula backup save` and `macula backup restore`"
             ),
         );
-        return Err(damaged(Damage::Meaning { what, why }));
+        return Err(damaged(Damage::Meaning { what, why: reason }));
     }
     Ok((files, member, tail))
 }

@@ -11,7 +11,7 @@ use crate::raft::types::{LogId, MemberId, RaftEntry, Vote};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum LogRecord {
     /// First record of each file: the state of the log, and the length of the file in bytes.
-    Begin(Box<LogFacts>, u64),
+    Begin(Box<LogMetadata>, u64),
     Append(Vec<RaftEntry>),
     /// Removal of all entries from an index on, and the entry before it.
     Truncate(u64, Option<LogId>),
@@ -26,7 +26,7 @@ pub(super) enum LogRecord {
 
 /// State of a log without its entries. Each file begins with it, so that earlier files can be removed.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct LogFacts {
+pub(super) struct LogMetadata {
     /// Member that the log belongs to.
     pub(super) member: MemberId,
     /// Cluster of the log, named by the member that founded it.
@@ -52,11 +52,11 @@ impl LogRecord {
     }
 }
 
-impl LogFacts {
+impl LogMetadata {
     /// Applies a record.
     pub(super) fn apply(&mut self, record: &LogRecord) {
         match record {
-            LogRecord::Begin(facts, _) => *self = Self::clone(facts),
+            LogRecord::Begin(metadata, _) => *self = Self::clone(metadata),
             LogRecord::Purge(to) => self.purged = Some(*to),
             LogRecord::Vote(vote) => self.vote = Some(*vote),
             LogRecord::Group(group) => self.group = Some(*group),

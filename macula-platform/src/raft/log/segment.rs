@@ -66,9 +66,9 @@ pub(super) fn encode<'a>(
     Ok(body)
 }
 
-fn invalid(what: &str, why: &impl Display) -> StoreError {
-    let (what, why) = (what.to_owned(), why.to_string());
-    StoreError::Damaged { file: FILE, damage: Damage::Meaning { what, why } }
+fn invalid(what: &str, reason: &impl Display) -> StoreError {
+    let (what, reason) = (what.to_owned(), reason.to_string());
+    StoreError::Damaged { file: FILE, damage: Damage::Meaning { what, why: reason } }
 }
 
 pub(super) fn io(error: std::io::Error) -> StoreError {
@@ -93,7 +93,7 @@ pub(super) struct LogBatch {
 impl LogSegment {
     /// Creates a file with a first batch. Another attempt to create it may have been interrupted.
     pub(super) fn create(
-        medium: &dyn FileStorage,
+        storage: &dyn FileStorage,
         number: u64,
         len: u64,
         first: &[u8],
@@ -101,21 +101,21 @@ impl LogSegment {
         let name = name(number);
         // An incomplete file cannot be distinguished from a damaged one, so it has another name until it is
         // complete.
-        let beside = format!("{name}.new");
-        if medium.has(&beside).map_err(io)? {
-            medium.rename(&beside, None).map_err(io)?;
+        let temporary = format!("{name}.new");
+        if storage.has(&temporary).map_err(io)? {
+            storage.rename(&temporary, None).map_err(io)?;
         }
-        let file = medium.file(&beside).map_err(io)?;
+        let file = storage.file(&temporary).map_err(io)?;
         file.set_len(len).map_err(io)?;
         Self { number, file, len }.write(0, first)?;
-        medium.rename(&beside, Some(&name)).map_err(io)?;
-        Self::open(medium, number)
+        storage.rename(&temporary, Some(&name)).map_err(io)?;
+        Self::open(storage, number)
     }
 
     /// Opens a file, which no other process may have open.
-    pub(super) fn open(medium: &dyn FileStorage, number: u64) -> Result<Self, StoreError> {
-        let file = medium.file(&name(number)).map_err(io)?;
-        let why = match file.try_lock_range(Bound::Unbounded, Bound::Unbounded) {
+    pub(super) fn open(storage: &dyn FileStorage, number: u64) -> Result<Self, StoreError> {
+        let file = storage.file(&name(number)).map_err(io)?;
+        let reason = match file.try_lock_range(Bound::Unbounded, Bound::Unbounded) {
             // Files in memory cannot be locked.
             Ok(true) | Err(BackendError::Unsupported) => {
                 let len = file.len().map_err(io)?;
@@ -124,7 +124,7 @@ impl LogSegment {
             Ok(false) => "another process has the file open: stop that process first".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(StoreError::Io { file: FILE, why })
+        Err(StoreError::Io { file: FILE, why: reason })
     }
 
     pub(super) const fn len(&self) -> u64 {
@@ -262,7 +262,7 @@ fn is_empty(sector: &[u8]) -> bool {
     sector.iter().all(|byte| *byte == 0)
 }
 
-/// Returns the length of a part that is read at once. Longer than the memory cannot occur.
+/// Converts the length of a part that is read at once, which always fits into memory.
 fn len_of(len: u64) -> usize {
     usize::try_from(len).unwrap_or(usize::MAX)
 }

@@ -95,7 +95,7 @@ impl SharedLog {
         self.tail.lock().appended_len
     }
 
-    /// Returns the index of the last entry that the cache has no room for, or 0.
+    /// Returns the index of the last entry that was evicted from the cache, or 0.
     pub(crate) fn last_uncached(&self) -> u64 {
         let tail = self.tail.lock();
         tail.cached_from().filter(|first| *first > tail.range().0).map_or(0, |first| first - 1)
@@ -106,8 +106,8 @@ impl SharedLog {
         self.files.close();
     }
 
-    /// Records what is on disk now.
-    pub(super) fn note_written<'a>(&self, writes: impl Iterator<Item = &'a LogRecord>) {
+    /// Records that these writes are on disk.
+    pub(super) fn on_written<'a>(&self, writes: impl Iterator<Item = &'a LogRecord>) {
         let mut tail = self.tail.lock();
         let (mut count, mut len) = (0, 0);
         for write in writes {
@@ -132,7 +132,7 @@ impl SharedLog {
     }
 
     /// Records that a write has failed, so that nothing more comes to disk.
-    pub(super) fn note_failed(&self) {
+    pub(super) fn on_failed(&self) {
         self.flushed.send_modify(|flushed| flushed.has_failed = true);
     }
 
@@ -143,7 +143,7 @@ impl SharedLog {
     /// [`StoreError::Failed`] if it will not be.
     pub(crate) async fn flushed(&self) -> Result<(), StoreError> {
         let sent = self.tail.lock().sent;
-        self.until(|flushed| flushed.writes >= sent).await
+        self.wait_until(|flushed| flushed.writes >= sent).await
     }
 
     /// Waits until entries that this member is about to acknowledge are on disk: those up to an
@@ -169,7 +169,7 @@ impl SharedLog {
     ///
     /// [`StoreError::Failed`] if they will not be.
     pub(crate) async fn flushed_to(&self, index: u64) -> Result<(), StoreError> {
-        self.until(|flushed| flushed.before > index).await
+        self.wait_until(|flushed| flushed.before > index).await
     }
 
     /// Waits until few enough entries wait for the disk to append another one.
@@ -182,10 +182,10 @@ impl SharedLog {
             return Err(StoreError::Failed { file: FILE });
         }
         let appended = self.tail.lock().appended_len;
-        self.until(|flushed| appended - flushed.len < WAITING_LEN_MAX).await
+        self.wait_until(|flushed| appended - flushed.len < WAITING_LEN_MAX).await
     }
 
-    async fn until(&self, is_reached: impl Fn(&Flushed) -> bool) -> Result<(), StoreError> {
+    async fn wait_until(&self, is_reached: impl Fn(&Flushed) -> bool) -> Result<(), StoreError> {
         let mut flushed = self.flushed.subscribe();
         let now = flushed.wait_for(|now| now.has_failed || is_reached(now)).await;
         match now.map(|now| *now) {
@@ -194,9 +194,9 @@ impl SharedLog {
         }
     }
 
-    /// Waits until a write has failed, or until the disk has made no progress for `patience` though
+    /// Waits until a write has failed, or until the disk has made no progress for `timeout` though
     /// writes wait and it is not full. The latter is detected within twice that time.
-    pub(crate) async fn failed(&self, patience: Duration) -> StoreError {
+    pub(crate) async fn failed(&self, timeout: Duration) -> StoreError {
         let mut flushed = self.flushed.subscribe();
         loop {
             let now = *flushed.borrow_and_update();
@@ -204,10 +204,10 @@ impl SharedLog {
                 return StoreError::Failed { file: FILE };
             }
             let has_waiting = self.tail.lock().sent > now.writes;
-            let changed = tokio::time::timeout(patience, flushed.changed()).await;
+            let changed = tokio::time::timeout(timeout, flushed.changed()).await;
             if changed.is_err() && has_waiting && self.disk_full().is_none() {
-                let why = format!("the disk has made no progress for {patience:?}");
-                return StoreError::Io { file: FILE, why };
+                let reason = format!("the disk has made no progress for {timeout:?}");
+                return StoreError::Io { file: FILE, why: reason };
             }
         }
     }
@@ -227,8 +227,8 @@ impl SharedLog {
         let mut full = self.disk_full.subscribe();
         loop {
             let found = full.borrow_and_update().clone();
-            if let Some(why) = found {
-                return why;
+            if let Some(reason) = found {
+                return reason;
             }
             // The sender is a field of this state, so this never fails.
             drop(full.changed().await);
@@ -236,11 +236,11 @@ impl SharedLog {
     }
 
     /// Records that the disk is full, or has free space again. Returns true if that is a change.
-    pub(super) fn set_disk_full(&self, why: Option<&StoreError>) -> bool {
+    pub(super) fn set_disk_full(&self, reason: Option<&StoreError>) -> bool {
         self.disk_full.send_if_modified(|full| {
-            let is_change = full.is_some() != why.is_some();
+            let is_change = full.is_some() != reason.is_some();
             if is_change {
-                *full = why.map(|why| why.to_string().into());
+                *full = reason.map(|reason| reason.to_string().into());
             }
             is_change
         })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
-use super::record::{LogFacts, LogRecord};
+use super::record::{LogMetadata, LogRecord};
 use crate::raft::pace::entries_len;
 use crate::raft::types::{LogId, MemberId, RaftEntry, Vote};
 
@@ -35,8 +35,8 @@ pub(super) struct Tail {
 
 impl Tail {
     /// Creates the state of a log at the beginning of a file.
-    pub(super) fn from_facts(facts: &LogFacts) -> Self {
-        let LogFacts { group, vote, committed, purged, last, .. } = *facts;
+    pub(super) fn from_metadata(metadata: &LogMetadata) -> Self {
+        let LogMetadata { group, vote, committed, purged, last, .. } = *metadata;
         let last = last.filter(|last| purged.is_none_or(|purged| purged.index < last.index));
         let last = last.or(purged);
         let flushed = last.map_or(0, |last| last.index + 1);

@@ -22,19 +22,19 @@ const COMMIT_LEN: usize = 4 << 20;
 /// A write, with the channel for its result if its caller waits.
 pub(super) type PendingLogWrite = (LogRecord, Option<oneshot::Sender<Result<(), StoreError>>>);
 
-/// Writes until the log is dropped, or a write fails: then what the file has is not known, and
-/// nothing is written any more. A full disk is waited for.
+/// Writes until the log is dropped. Waits while the disk is full. After any other failure, the content of the file
+/// is unknown, and nothing more is written.
 pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingLogWrite>) {
     let (mut received, mut hint, mut has_failed) = (Vec::new(), None, false);
     while !received.is_empty() || writes.recv_many(&mut received, WRITES_MAX).await > 0 {
         let mut len = 0;
-        let together = received.iter().take_while(|(write, _)| {
-            let has_room = len < COMMIT_LEN;
+        let count = received.iter().take_while(|(write, _)| {
+            let has_capacity = len < COMMIT_LEN;
             len += write.len();
-            has_room
+            has_capacity
         });
-        let together = together.count();
-        let mut batch: Vec<PendingLogWrite> = received.drain(..together).collect();
+        let count = count.count();
+        let mut batch: Vec<PendingLogWrite> = received.drain(..count).collect();
         // No caller waits for a hint, and it needs no commit of its own: the next batch includes
         // it.
         if batch.iter().all(|(write, _)| write.is_hint()) {
@@ -46,16 +46,16 @@ pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingL
         }
         if !has_failed {
             let began = timer::now();
-            ::metrics::histogram!(metrics::TOGETHER).record(metrics::real(batch.len() as u64));
+            ::metrics::histogram!(metrics::COMMIT_WRITES).record(metrics::real(batch.len() as u64));
             let committed;
             (batch, committed) = commit(&log, batch, &writes).await;
             ::metrics::histogram!(metrics::COMMIT).record(timer::now() - began);
             match committed {
-                Ok(()) => log.note_written(batch.iter().map(|(write, _)| write)),
+                Ok(()) => log.on_written(batch.iter().map(|(write, _)| write)),
                 Err(error) => {
                     tracing::error!(%error, "failed to write the Raft log");
                     has_failed = true;
-                    log.note_failed();
+                    log.on_failed();
                 }
             }
         }

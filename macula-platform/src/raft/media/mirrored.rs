@@ -34,7 +34,7 @@ pub(super) const LEN_MIN: u64 = PAGE_LEN + HEADER_LEN as u64;
 
 type RedbHeader = [u8; HEADER_LEN];
 
-/// The file behind its first page.
+/// Backend of redb that keeps a copy of the header in a page before the data.
 #[derive(Debug)]
 pub(super) struct Mirrored {
     file: Box<dyn StorageBackend>,
@@ -53,13 +53,13 @@ impl Mirrored {
     fn header(&self) -> Result<MappedMutexGuard<'_, RedbHeader>> {
         let mut header = self.header.lock();
         if header.is_none() {
-            *header = Some(self.repaired()?);
+            *header = Some(self.repair()?);
         }
         Ok(MutexGuard::map(header, |header| header.get_or_insert([0; HEADER_LEN])))
     }
 
     /// Repairs the header if it differs from its copy.
-    fn repaired(&self) -> Result<RedbHeader> {
+    fn repair(&self) -> Result<RedbHeader> {
         let (file, name) = (&self.file, &self.name);
         let mut header = [0; HEADER_LEN];
         if file.len()? < LEN_MIN {
@@ -76,9 +76,9 @@ impl Mirrored {
                 file.write(PAGE_LEN, &header)?;
                 file.sync_data()?;
             }
-            // A later version has its own.
+            // A later release has written the copy.
             Err(Damage::Version { .. }) => {}
-            // The power went while it was written, or a bit of it is another one.
+            // A power failure has interrupted the write of the copy, or a bit has flipped.
             Err(error) => {
                 tracing::warn!(file = name, %error, "replaced the damaged copy of a file header");
                 file.write(0, &checksummed::seal_bytes(KEY, &header))?;
@@ -113,11 +113,12 @@ impl StorageBackend for Mirrored {
         drop(self.header()?);
         self.file.write(offset + PAGE_LEN, data)?;
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
-        let Some(room) = HEADER_LEN.checked_sub(from).filter(|room| *room > 0) else {
+        let Some(header_left) = HEADER_LEN.checked_sub(from).filter(|header_left| *header_left > 0)
+        else {
             return Ok(());
         };
         let mut header = self.header()?;
-        let len = data.len().min(room);
+        let len = data.len().min(header_left);
         if let (Some(to), Some(data)) = (header.get_mut(from..from + len), data.get(..len)) {
             to.copy_from_slice(data);
         }

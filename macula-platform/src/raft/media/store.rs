@@ -57,7 +57,7 @@ pub enum StoreError {
         /// Message of the operating system.
         why: String,
     },
-    /// A write has failed before, and what the file has since is not known.
+    /// An earlier write has failed, so the content of the file is unknown.
     #[error(
         "{file}: an earlier write failed, and nothing is written until the file is opened again"
     )]
@@ -97,16 +97,18 @@ impl<E: Into<redb::Error>> From<E> for StoreError {
     fn from(error: E) -> Self {
         let file = "";
         match error.into() {
-            redb::Error::Corrupted(why) => Self::Corrupted { file, why },
+            redb::Error::Corrupted(reason) => Self::Corrupted { file, why: reason },
             redb::Error::Io(error) => {
-                let why = error.to_string();
+                let reason = error.to_string();
                 match error.kind() {
-                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Self::Full { file, why },
+                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                        Self::Full { file, why: reason }
+                    }
                     // The file is shorter than its own header states, or has no header.
                     ErrorKind::UnexpectedEof | ErrorKind::InvalidData => {
-                        Self::Corrupted { file, why }
+                        Self::Corrupted { file, why: reason }
                     }
-                    _ => Self::Io { file, why },
+                    _ => Self::Io { file, why: reason },
                 }
             }
             // An earlier failure, which was reported to another caller.
@@ -132,7 +134,7 @@ pub(crate) struct DatabaseFile {
     pub(crate) name: &'static str,
     opened: RwLock<OpenDatabase>,
     /// Storage from which the file is opened again after a failed write.
-    medium: Arc<dyn FileStorage>,
+    storage: Arc<dyn FileStorage>,
     lag: Option<Arc<dyn SimulatedLatency>>,
 }
 
@@ -142,7 +144,7 @@ struct OpenDatabase {
     database: Option<Database>,
     is_closed: bool,
     /// Number of times that the file was opened again.
-    times: u64,
+    generation: u64,
 }
 
 impl DatabaseFile {
@@ -151,15 +153,15 @@ impl DatabaseFile {
     /// # Errors
     ///
     /// [`StoreError`] if it is damaged anywhere, or cannot be read.
-    pub(crate) fn open(medium: &dyn FileStorage, name: &'static str) -> Result<Self, StoreError> {
-        let opened = create(medium, name).and_then(|()| database(medium, name, name));
+    pub(crate) fn open(storage: &dyn FileStorage, name: &'static str) -> Result<Self, StoreError> {
+        let opened = create(storage, name).and_then(|()| database(storage, name, name));
         let opened = opened.map_err(|error| error.in_file(name))?;
-        Ok(Self::new(medium, name, opened))
+        Ok(Self::new(storage, name, opened))
     }
 
-    fn new(medium: &dyn FileStorage, name: &'static str, database: Database) -> Self {
-        let opened = OpenDatabase { database: Some(database), is_closed: false, times: 0 };
-        Self { name, opened: RwLock::new(opened), medium: medium.again(), lag: medium.lag() }
+    fn new(storage: &dyn FileStorage, name: &'static str, database: Database) -> Self {
+        let opened = OpenDatabase { database: Some(database), is_closed: false, generation: 0 };
+        Self { name, opened: RwLock::new(opened), storage: storage.again(), lag: storage.lag() }
     }
 
     /// Closes the file so that it can be opened again, though this value still exists. Nothing is
@@ -184,25 +186,25 @@ impl DatabaseFile {
     ///
     /// [`StoreError::Full`] if it has none.
     pub(crate) fn probe(&self, len: usize) -> Result<(), StoreError> {
-        self.medium.probe(len).map_err(|error| self.failed(error))
+        self.storage.probe(len).map_err(|error| self.failed(error))
     }
 
     /// Opens the file again, as another process would: redb refuses all operations after a failed
     /// read or write. If several callers detect that together, one opens the file.
-    fn reopen(&self, times: u64) -> Result<(), StoreError> {
+    fn reopen(&self, generation: u64) -> Result<(), StoreError> {
         let failed = StoreError::Failed { file: self.name };
         let mut opened = self.opened.write();
         if opened.is_closed {
             return Err(failed);
         }
-        if opened.times != times {
+        if opened.generation != generation {
             return Ok(());
         }
         // Release the lock of the file first.
         drop(opened.database.take());
-        let database = database(&*self.medium, self.name, self.name);
+        let database = database(&*self.storage, self.name, self.name);
         opened.database = Some(database.map_err(|error| error.in_file(self.name))?);
-        opened.times += 1;
+        opened.generation += 1;
         Ok(())
     }
 
@@ -212,23 +214,23 @@ impl DatabaseFile {
         &self,
         operation: impl FnOnce(&Database) -> Result<T, StoreError>,
     ) -> (u64, Result<T, StoreError>) {
-        let (is_lost, times) = {
+        let (is_lost, generation) = {
             let opened = self.opened.read();
-            (opened.database.is_none() && !opened.is_closed, opened.times)
+            (opened.database.is_none() && !opened.is_closed, opened.generation)
         };
         // The file could not be opened again before.
-        if is_lost && let Err(error) = self.reopen(times) {
-            return (times, Err(error));
+        if is_lost && let Err(error) = self.reopen(generation) {
+            return (generation, Err(error));
         }
         let opened = self.opened.read();
         let done = match &opened.database {
             Some(database) => operation(database).map_err(|error| error.in_file(self.name)),
             None => Err(StoreError::Failed { file: self.name }),
         };
-        (opened.times, done)
+        (opened.generation, done)
     }
 
-    /// Writes something: all of it is on disk, or nothing, when this returns.
+    /// Runs a write transaction, and waits until it is on disk.
     ///
     /// # Errors
     ///
@@ -237,7 +239,7 @@ impl DatabaseFile {
         &self,
         operation: impl FnOnce(&WriteTransaction) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let (times, done) = self.with(|database| {
+        let (generation, done) = self.with(|database| {
             let mut write = database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
             write.set_two_phase_commit(true);
@@ -246,7 +248,7 @@ impl DatabaseFile {
             Ok(done)
         });
         if done.as_ref().is_err_and(StoreError::is_full)
-            && let Err(error) = self.reopen(times)
+            && let Err(error) = self.reopen(generation)
         {
             tracing::warn!(%error, "failed to reopen a file on a full disk, retrying");
         }
@@ -260,15 +262,15 @@ impl DatabaseFile {
     /// [`StoreError`]. No data is lost.
     pub(crate) fn shrink(&self) -> Result<(), StoreError> {
         let mut opened = self.opened.write();
-        let times = opened.times;
+        let generation = opened.generation;
         let done = opened.database.as_mut().map_or(Ok(false), Database::compact);
         drop(opened);
         done.map(drop)
             .map_err(|error| self.failed(error))
-            .or_else(|error| self.reopen(times).and(Err(error)))
+            .or_else(|error| self.reopen(generation).and(Err(error)))
     }
 
-    /// Reads something, as it is at one moment.
+    /// Runs a read transaction.
     ///
     /// # Errors
     ///
@@ -280,8 +282,8 @@ impl DatabaseFile {
         let read = || self.with(|database| operation(&database.begin_read()?));
         match read() {
             // A write has failed meanwhile.
-            (times, Err(StoreError::Failed { .. })) => {
-                self.reopen(times)?;
+            (generation, Err(StoreError::Failed { .. })) => {
+                self.reopen(generation)?;
                 read().1
             }
             (_, done) => done,
@@ -298,34 +300,34 @@ impl DatabaseFile {
 }
 
 /// Creates the file, unless it exists.
-fn create(medium: &dyn FileStorage, name: &'static str) -> Result<(), StoreError> {
-    if medium.has(name)? {
+fn create(storage: &dyn FileStorage, name: &'static str) -> Result<(), StoreError> {
+    if storage.has(name)? {
         return Ok(());
     }
     // An incomplete file cannot be distinguished from a damaged one, so it has another name until it is
     // complete.
-    let beside = format!("{name}.new");
-    if medium.has(&beside)? {
-        medium.rename(&beside, None)?;
+    let temporary = format!("{name}.new");
+    if storage.has(&temporary)? {
+        storage.rename(&temporary, None)?;
     }
-    let new = DatabaseFile::new(medium, name, database(medium, name, &beside)?);
+    let new = DatabaseFile::new(storage, name, database(storage, name, &temporary)?);
     new.write(|_| Ok(()))?;
     drop(new);
-    Ok(medium.rename(&beside, Some(name))?)
+    Ok(storage.rename(&temporary, Some(name))?)
 }
 
 /// Opens the file named `at`. Only a new file may be empty.
 fn database(
-    medium: &dyn FileStorage,
+    storage: &dyn FileStorage,
     name: &'static str,
     at: &str,
 ) -> Result<Database, StoreError> {
-    let file = medium.file(at)?;
+    let file = storage.file(at)?;
     let len = file.len()?;
     if at == name && len < mirrored::LEN_MIN {
-        let why =
+        let reason =
             format!("the file has {len} bytes, but a complete header has {}", mirrored::LEN_MIN);
-        return Err(StoreError::Corrupted { file: name, why });
+        return Err(StoreError::Corrupted { file: name, why: reason });
     }
     let mut builder = Database::builder();
     builder.set_cache_size(PAGE_CACHE);

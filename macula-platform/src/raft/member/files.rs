@@ -22,24 +22,24 @@ pub(super) struct MemberFiles<R> {
 
 /// Opens the files of a member.
 pub(super) fn open<R: ReplicatedState>(
-    medium: &dyn FileStorage,
+    storage: &dyn FileStorage,
     node: NodeId,
     new_incarnation: u64,
 ) -> Result<MemberFiles<R>, StoreError> {
-    let logs = log::names(medium).map_err(|error| StoreError::from(error).in_file(log::FILE))?;
-    let snapshots = Snapshots::open(medium)?;
+    let logs = log::names(storage).map_err(|error| StoreError::from(error).in_file(log::FILE))?;
+    let snapshots = Snapshots::open(storage)?;
     if logs.is_empty() && snapshots.current().is_some() {
         // The member has voted, and its promises are lost.
         let damage =
             Damage::Missing { what: "the log, to which the existing snapshots belong,".to_owned() };
         return Err(StoreError::Damaged { file: log::FILE, damage });
     }
-    let log = log::open(medium, node, new_incarnation)?;
+    let log = log::open(storage, node, new_incarnation)?;
     log.attach_snapshots(&snapshots)?;
     let machine = StateMachineStore::open(snapshots, Some(log.clone()))?;
-    let generations = Generations::open(medium, log.member());
+    let generations = Generations::open(storage, log.member());
     let applied = *machine.applied().borrow();
-    let is_copy = RestoredVoter::is_copy(&log, medium.copies().as_deref(), &generations, applied);
+    let is_copy = RestoredVoter::is_copy(&log, storage.copies().as_deref(), &generations, applied);
     Ok(MemberFiles { log, machine, generations, is_copy })
 }
 
@@ -52,7 +52,8 @@ impl<R: ReplicatedState> MemberFiles<R> {
             drop(generations.set_restored().await);
         }
         if let Some(counters) = counters {
-            match machine.skip_if_alone(log, move |last| counters.resuming(last, is_copy)).await {
+            match machine.skip_if_alone(log, move |last| counters.resume_point(last, is_copy)).await
+            {
                 // A full disk must not keep the rest of the node from starting.
                 Err(error) if error.is_full() && !is_copy => tracing::warn!(
                     %error, "this single voter continues with its last revision: if its folder was restored, free space and restart the node before any write"

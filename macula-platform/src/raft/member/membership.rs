@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::identity::NodeId;
 use openraft::{ChangeMembers, EmptyNode, RaftMetrics};
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +14,7 @@ use crate::raft::machine::ReplicatedState;
 use crate::raft::types::{MemberId, StoredMembership};
 
 /// Time in which a new member that is nearly up to date has to learn who votes.
-const LEARN_WITHIN: Duration = Duration::from_secs(10);
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of leases after which a leader reports a voter that does not respond.
 const LOST_LEASES: u32 = 6;
@@ -34,6 +35,11 @@ impl ClusterMembers {
     #[must_use]
     pub fn contains(&self, member: &MemberId) -> bool {
         self.voters.contains(member) || self.learners.contains(member)
+    }
+
+    /// Returns the nodes of the voters.
+    pub(crate) fn voter_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().filter_map(|voter| voter.node().ok())
     }
 }
 
@@ -101,7 +107,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             let theirs = now.replication.as_ref().and_then(|all| all.get(&member).copied());
             now.current_leader != Some(self.id()) || theirs.flatten() >= Some(added.log_id)
         };
-        let wait = self.raft.wait(Some(LEARN_WITHIN));
+        let wait = self.raft.wait(Some(LEARNER_TIMEOUT));
         match wait.metrics(settled, "the new member knows the voters").await {
             Ok(now) if now.current_leader == Some(self.id()) => Ok(()),
             Ok(now) => Err(ProposeError::NotLeader { leader: now.current_leader }),

@@ -60,12 +60,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     /// Checks whether a proposal is possible now. This member must lead without a pending transfer,
-    /// and a majority must have acknowledged it within this span.
+    /// and a majority must have acknowledged it within `max_age`.
     ///
     /// # Errors
     ///
     /// [`ProposeError::NotLeader`]; [`ProposeError::Failed`] if its disk is full.
-    pub fn may_propose(&self, within: Duration) -> Result<(), ProposeError> {
+    pub fn may_propose(&self, max_age: Duration) -> Result<(), ProposeError> {
         self.check_disk()?;
         self.check_leadership()?;
         let leader = self.leader();
@@ -73,7 +73,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             return Err(ProposeError::NotLeader { leader });
         }
         // A new leader has no acknowledgement yet.
-        if !self.is_acknowledged(within) && self.network.acks.lock().has_any(self.vote()) {
+        if !self.is_acknowledged(max_age) && self.network.acks.lock().has_acks(self.vote()) {
             return Err(ProposeError::NotLeader { leader: None });
         }
         Ok(())

@@ -8,7 +8,7 @@ use openraft::{CommittedLeaderId, Membership, Snapshot};
 use super::ConsensusNode;
 use crate::raft::bootstrap::Beginning;
 use crate::raft::error::ProposeError;
-use crate::raft::machine::{ReplicatedState, written};
+use crate::raft::machine::{ReplicatedState, write_state};
 use crate::raft::types::{LogId, MemberId, SnapshotMeta, StoredMembership, Vote};
 
 impl<R: ReplicatedState> ConsensusNode<R> {
@@ -42,7 +42,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     #[must_use]
     pub fn heard_ago(&self) -> Option<Duration> {
         let heard_at = self.driver.elector().heard_at();
-        let heard_at = heard_at.max(self.quorum_asked(self.now()))?;
+        let heard_at = heard_at.max(self.quorum_contact_at(self.now()))?;
         Some(self.now().saturating_duration_since(heard_at))
     }
 
@@ -55,7 +55,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     pub async fn recover(&self, at: Beginning, group: MemberId) -> Result<(), ProposeError> {
         self.check_disk()?;
         self.set_cluster_id(group).await?;
-        let state = self.machine.state_of_all(&self.network.log).await;
+        let state = self.machine.state_with_uncommitted(&self.network.log).await;
         self.begin(state.map_err(ProposeError::failed)?, self.term() + 1, at).await?;
         self.restored.complete();
         Ok(())
@@ -65,7 +65,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     async fn begin(&self, mut state: R, term: u64, at: Beginning) -> Result<(), ProposeError> {
         state.begin(at);
         let snapshots = self.machine.snapshots().clone();
-        let reader = tokio::task::spawn_blocking(move || written(&state, &snapshots)).await;
+        let reader = tokio::task::spawn_blocking(move || write_state(&state, &snapshots)).await;
         let reader = reader.map_err(ProposeError::failed)?.map_err(ProposeError::failed)?;
         // The default id belongs to no member, so no leader has this vote.
         let no_member = MemberId::default();

@@ -16,13 +16,13 @@ use crate::raft::types::{LogId, MemberId, Types, Vote};
 use crate::raft::wire::{RaftRequestBody, RaftResponse};
 
 /// Interval at which the generation is raised while the log changes, and timeout of a request.
-const RAISE_EVERY: Duration = Duration::from_secs(1);
+const RAISE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time after its start in which a voter waits until all others know of the start.
-const START_WITHIN: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval of requests during that time.
-const START_EVERY: Duration = Duration::from_millis(50);
+const START_INTERVAL: Duration = Duration::from_millis(50);
 
 /// State of the exchange with one other voter, since the start of this one.
 #[derive(Debug, Default)]
@@ -64,14 +64,14 @@ pub(in crate::raft) async fn run(
         let unconfirmed = peers.iter_mut().filter(|(peer, state)| !is_confirmed(**peer, state));
         let reports = unconfirmed.map(|(peer, state)| report(&voter, &network, *peer, state));
         join_all(reports).await;
-        let is_starting = timer::now() < voter.started_at + START_WITHIN
+        let is_starting = timer::now() < voter.started_at + START_TIMEOUT
             && peers
                 .iter()
                 .any(|(peer, state)| state.raised_at.is_none() || !is_confirmed(*peer, state));
         if !is_starting {
             voter.is_start_reported.store(true, Ordering::Relaxed);
         }
-        tokio::time::sleep(if is_starting { START_EVERY } else { RAISE_EVERY }).await;
+        tokio::time::sleep(if is_starting { START_INTERVAL } else { RAISE_INTERVAL }).await;
     }
 }
 
@@ -90,7 +90,8 @@ async fn report(
     peer: MemberId,
     state: &mut PeerExchange,
 ) {
-    let response = network.to(peer).ask(RaftRequestBody::Generation, RAISE_EVERY).await;
+    let response =
+        network.client_for(peer).request(RaftRequestBody::Generation, RAISE_INTERVAL).await;
     if let Ok(RaftResponse::Generation(seen)) = response {
         voter.compare(peer, seen).await;
         state.confirmed = Some(seen);

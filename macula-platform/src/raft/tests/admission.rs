@@ -23,8 +23,14 @@ fn all_asks(named: MemberId) -> Vec<RaftRequestBody> {
     let meta = SnapshotMeta::default();
     vec![
         RaftRequestBody::Append(append),
-        RaftRequestBody::Chunk(SnapshotChunk { vote, meta, at: 0, of: 1, bytes: Bytes::new() }),
-        RaftRequestBody::Stand(vote),
+        RaftRequestBody::Chunk(SnapshotChunk {
+            vote,
+            meta,
+            index: 0,
+            count: 1,
+            bytes: Bytes::new(),
+        }),
+        RaftRequestBody::TimeoutNow(vote),
         RaftRequestBody::Vote(VoteRequest::new(Vote::new(1_000, named), last), None),
     ]
 }
@@ -33,12 +39,12 @@ fn all_asks(named: MemberId) -> Vec<RaftRequestBody> {
 async fn answered(
     group: &Group<Sum>,
     from: MemberId,
-    ask: impl Fn() -> RaftRequestBody,
+    body: impl Fn() -> RaftRequestBody,
 ) -> Vec<Bytes> {
     let mut answered = Vec::new();
     for member in group.members.values().filter(|member| member.id() != from) {
         let question =
-            RaftRequest { from, to: member.id(), group: None, generations: None, ask: ask() };
+            RaftRequest { from, to: member.id(), group: None, generations: None, body: body() };
         let question = wire::write(&question).unwrap();
         answered.extend(member.serve().serve(from.node().unwrap(), question).await);
     }
@@ -53,13 +59,13 @@ async fn voter_rejects_requests_of_non_members() {
     let stranger = MemberId::new(node(9), 1);
     let term = group.members[&1].term();
     for number in 0..6 {
-        let ask = || match number {
-            4 => RaftRequestBody::WouldVote(None),
+        let body = || match number {
+            4 => RaftRequestBody::PreVote(None),
             5 => RaftRequestBody::HasMember(leader),
             _ => all_asks(stranger).swap_remove(number),
         };
-        let answers = answered(&group, stranger, ask).await;
-        assert!(answers.is_empty(), "a stranger was answered {:?}", ask());
+        let answers = answered(&group, stranger, body).await;
+        assert!(answers.is_empty(), "a stranger was answered {:?}", body());
     }
     assert!(group.members.values().all(|member| member.term() == term));
     assert!(group.members.values().all(|member| member.leader() == Some(leader)));
@@ -121,7 +127,7 @@ struct Older(Arc<ConsensusNode<Sum>>);
 
 impl RequestHandler for Older {
     fn serve(&self, from: NodeId, question: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        match wire::read::<RaftRequest>(&question).unwrap().ask {
+        match wire::read::<RaftRequest>(&question).unwrap().body {
             RaftRequestBody::HasMember(_) => Box::pin(async { Err("unknown variant".to_owned()) }),
             RaftRequestBody::Append(request) if request.vote < self.0.vote() => {
                 let higher = AppendEntriesResponse::HigherVote(self.0.vote());

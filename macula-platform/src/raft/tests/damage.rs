@@ -9,7 +9,7 @@ use openraft::{RaftLogReader as _, RaftSnapshotBuilder as _};
 use super::faulty::Faulty;
 use super::harness::{Group, assert_fails, node};
 use super::{LOG, Sum, entry, log_id, open, vote};
-use crate::raft::machine::{StateMachineStore, written};
+use crate::raft::machine::{StateMachineStore, write_state};
 use crate::raft::media::{FileStorage as _, Memory};
 use crate::raft::snapshots::Snapshots;
 use crate::raft::types::{Command, RaftEntry, SnapshotMeta};
@@ -75,7 +75,7 @@ fn state_is_read_from_newest_snapshot_and_never_from_unreadable_one() {
     let snapshots = Snapshots::open(&Memory::default()).unwrap();
     let open = || StateMachineStore::<Sum>::open(snapshots.clone(), None);
     for index in [2, 1] {
-        written(&Sum(7, index), &snapshots).unwrap().install(&meta(index)).unwrap();
+        write_state(&Sum(7, index), &snapshots).unwrap().install(&meta(index)).unwrap();
     }
     assert_eq!(*open().unwrap().state(), Sum(7, 2));
     let mut writer = snapshots.begin();

@@ -38,7 +38,7 @@ async fn deposed() -> (Group<Sum>, u8, u8, Vote) {
 #[tokio::test(start_paused = true)]
 async fn deposed_leader_sends_no_entries() {
     let (group, old, other, vote) = deposed().await;
-    let mut way = group.members[&old].network.to(group.members[&other].id());
+    let mut way = group.members[&old].network.client_for(group.members[&other].id());
     let append = |vote| AppendEntriesRequest::<Types> {
         vote,
         prev_log_id: None,
@@ -61,7 +61,7 @@ async fn deposed_leader_sends_no_snapshot() {
     let member = &group.members[&old];
     member.snapshot(SETTLED).await.unwrap();
     let snapshot: Snapshot<Types> = member.raft.get_snapshot().await.unwrap().unwrap();
-    let mut way = member.network.to(group.members[&other].id());
+    let mut way = member.network.client_for(group.members[&other].id());
     let sent = way.full_snapshot(vote, snapshot, pending(), RPCOption::new(SETTLED)).await;
     let sent = sent.unwrap_err().to_string();
     assert!(sent.contains("was deposed"), "{sent}");
@@ -88,23 +88,24 @@ async fn follower_rejects_entries_and_snapshots_newer_than_leader_vote() {
         })
     };
     let meta = SnapshotMeta { last_log_id: Some(log_id), ..SnapshotMeta::default() };
-    let chunk = SnapshotChunk { vote, meta, at: 0, of: 2, bytes: Bytes::from_static(b"part") };
+    let chunk =
+        SnapshotChunk { vote, meta, index: 0, count: 2, bytes: Bytes::from_static(b"part") };
     let refused = [
         append(Some(last), vec![RaftEntry { log_id, payload }]),
         append(Some(log_id), Vec::new()),
         RaftRequestBody::Chunk(chunk),
     ];
-    for ask in refused {
+    for body in refused {
         let question =
-            wire::write(&RaftRequest { from, to, group: None, generations: None, ask }).unwrap();
+            wire::write(&RaftRequest { from, to, group: None, generations: None, body }).unwrap();
         let answer = follower.serve().serve(node(leader), question).await.unwrap_err();
         assert!(answer.contains("later leader"), "{answer}");
     }
     assert_eq!(follower.last_log(), Some(last));
     // The check is what refuses them.
     follower.plant(RaftDefect::SendsUnderOldVote);
-    let ask = append(Some(log_id), Vec::new());
+    let body = append(Some(log_id), Vec::new());
     let question =
-        wire::write(&RaftRequest { from, to, group: None, generations: None, ask }).unwrap();
+        wire::write(&RaftRequest { from, to, group: None, generations: None, body }).unwrap();
     assert!(follower.serve().serve(node(leader), question).await.is_ok());
 }

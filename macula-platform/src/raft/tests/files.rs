@@ -12,7 +12,7 @@ use redb::{
 use super::faulty::Faulty;
 use super::harness::{Files, assert_fails};
 use crate::raft::checksummed::Damage;
-use crate::raft::media::{DatabaseFile, FileStorage, Folder, Memory, StoreError, set_aside};
+use crate::raft::media::{DatabaseFile, FileStorage, Folder, Memory, StoreError, archive};
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("table");
 const NAME: &str = "some.redb";
@@ -303,7 +303,7 @@ fn store_errors_name_their_file_and_tell_damage_from_failure() {
 #[test]
 fn file_is_kept_when_all_names_to_set_it_aside_are_taken() {
     let medium = Memory::default();
-    let create_and_set_aside = || medium.file(NAME).and_then(|_| set_aside(&medium, [NAME], "old"));
+    let create_and_set_aside = || medium.file(NAME).and_then(|_| archive(&medium, [NAME], "old"));
     (0..100).for_each(|_| create_and_set_aside().unwrap());
     assert_fails(create_and_set_aside(), "was set aside 100 times");
     assert_eq!(medium.names().unwrap().len(), 101);

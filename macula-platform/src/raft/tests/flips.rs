@@ -7,7 +7,7 @@ use super::faulty::Faulty;
 use super::{LOG, Sum, all, entry, log_id, open, vote};
 use crate::raft::checksummed;
 use crate::raft::machine::StateMachineStore;
-use crate::raft::media::{FileStorage as _, set_aside};
+use crate::raft::media::{FileStorage as _, archive};
 use crate::raft::snapshots::Snapshots;
 use crate::raft::types::{RaftEntry, Vote};
 
@@ -166,7 +166,7 @@ fn damaged_files_that_were_set_aside_are_never_overwritten() {
     let disk = Faulty::new(1);
     for content in ["first", "second", "third"] {
         disk.put("log.redb", content.as_bytes());
-        set_aside(&disk, ["log.redb", "never.redb"], "damaged-7").unwrap();
+        archive(&disk, ["log.redb", "never.redb"], "damaged-7").unwrap();
     }
     let names = ["log.redb.damaged-7", "log.redb.damaged-7-2", "log.redb.damaged-7-3"];
     let kept = names.map(|name| disk.bytes(name));

@@ -160,7 +160,7 @@ async fn voter_denies_votes_during_lease_unless_leader_transfers_leadership() {
             from,
             to,
             group: None,
-            ask: RaftRequestBody::Vote(request, offered),
+            body: RaftRequestBody::Vote(request, offered),
         });
         let served = voter.serve().serve(node(others[0]), question.unwrap());
         async move {
@@ -182,8 +182,8 @@ async fn voter_refuses_late_transfer_while_it_stores_the_vote_of_the_next_leader
     let group = Group::<Sum>::of(3, Config::default()).await;
     assert_eq!(group.leader().await, 1);
     let [old, next, voter] = [1, 2, 3].map(|number| &group.members[&number]);
-    let send = async |from: MemberId, ask| {
-        let request = RaftRequest { generations: None, from, to: voter.id(), group: None, ask };
+    let send = async |from: MemberId, body| {
+        let request = RaftRequest { generations: None, from, to: voter.id(), group: None, body };
         let response = voter.serve().serve(from.node().unwrap(), wire::write(&request).unwrap());
         wire::read::<RaftResponse>(&response.await.unwrap()).unwrap()
     };
@@ -196,9 +196,9 @@ async fn voter_refuses_late_transfer_while_it_stores_the_vote_of_the_next_leader
     let (_, response) = tokio::join!(
         biased;
         send(next.id(), RaftRequestBody::Append(heartbeat)),
-        send(old.id(), RaftRequestBody::Stand(old.vote())),
+        send(old.id(), RaftRequestBody::TimeoutNow(old.vote())),
     );
-    assert!(matches!(response, RaftResponse::Stands(false)), "{response:?}");
+    assert!(matches!(response, RaftResponse::TimeoutNow(false)), "{response:?}");
 }
 
 #[tokio::test(start_paused = true)]

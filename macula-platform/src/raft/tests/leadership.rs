@@ -42,9 +42,9 @@ fn lease_records_acknowledgement_and_step_down_for_one_vote() {
     let mut lease = LeaderLease::default();
     lease.step_down(vote(2));
     assert_eq!([1, 2, 3].map(|term| lease.has_stepped_down(vote(term))), [false, true, false]);
-    assert!(!lease.has_any(vote(2)));
-    lease.acked(vote(3), 2.into(), timer::now());
-    assert_eq!([2, 3, 4].map(|term| lease.has_any(vote(term))), [false, true, false]);
+    assert!(!lease.has_acks(vote(2)));
+    lease.on_ack(vote(3), 2.into(), timer::now());
+    assert_eq!([2, 3, 4].map(|term| lease.has_acks(vote(term))), [false, true, false]);
     assert!(!lease.has_stepped_down(vote(3)));
 }
 
@@ -52,7 +52,7 @@ fn lease_records_acknowledgement_and_step_down_for_one_vote() {
 fn quorum_contact_needs_more_than_half_of_even_group() {
     let (mut lease, now) = (LeaderLease::default(), timer::now());
     for (member, expected) in [(2, None), (3, Some(now))] {
-        lease.acked(vote(1), MemberId::from(member), now);
+        lease.on_ack(vote(1), MemberId::from(member), now);
         assert_eq!(lease.quorum_contact_at(vote(1), 1.into(), &[voters(4)], now), expected);
     }
 }
@@ -72,10 +72,11 @@ fn disk_is_behind_since_majority_first_stored_entries_that_it_still_lacks() {
         (2, 3, 9, 70, 6, None),
         (2, 4, 7, 80, 6, Some(80)),
     ] {
-        lease.stored(
+        lease.on_stored(
             vote(term),
             MemberId::from(member),
-            (index, began + ms(at_ms)),
+            index,
+            began + ms(at_ms),
             flushed_before,
         );
         let since = lease.quorum_ahead_of_disk_at(vote(2), &groups, flushed_before);
@@ -110,7 +111,7 @@ async fn leader_steps_down_after_three_leases_and_two_round_trips_without_quorum
     let (leader, follower) = (&group.members[&1], group.members[&2].id());
     group.wires.slow_pair(1, 2, ms(50), u64::MAX);
     group.wires.isolated.lock().insert(node(2));
-    let contact = leader.network.acks.lock().asked_of(leader.vote(), follower).unwrap();
+    let contact = leader.network.acks.lock().last_acked_at(leader.vote(), follower).unwrap();
     assert_steps_down(&group, contact + ms(1_700)).await;
 }
 
@@ -120,7 +121,7 @@ async fn leader_steps_down_after_three_leases_behind_disks_of_quorum() {
     let (leader, now) = (&group.members[&1], timer::now());
     // A stalled disk would stop virtual time, so the followers report an entry that the leader never flushes.
     for follower in [2, 3].map(|number| group.members[&number].id()) {
-        leader.network.acks.lock().stored(leader.vote(), follower, (1_000, now), 1_000);
+        leader.network.acks.lock().on_stored(leader.vote(), follower, 1_000, now, 1_000);
     }
     assert_steps_down(&group, now + ms(1_500)).await;
 }

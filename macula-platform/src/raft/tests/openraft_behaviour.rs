@@ -122,7 +122,7 @@ impl Direct {
 }
 
 fn not_there() -> RPCError<MemberId, EmptyNode, RaftError<MemberId>> {
-    RPCError::Unreachable(Unreachable::new(&RaftPeerError::NotThere))
+    RPCError::Unreachable(Unreachable::new(&RaftPeerError::WrongMember))
 }
 
 impl RaftNetworkFactory<Types> for Direct {

@@ -14,7 +14,7 @@ use super::Sum;
 use super::harness::{Group, Lane, SETTLED, assert_fails, node};
 use crate::raft::actor::RaftSlot;
 use crate::raft::generations::GenerationPair;
-use crate::raft::machine::written;
+use crate::raft::machine::write_state;
 use crate::raft::media::Memory;
 use crate::raft::snapshots::{SnapshotReader, Snapshots};
 use crate::raft::types::{Command, MemberId, RaftRuntime, SnapshotMeta};
@@ -27,7 +27,7 @@ struct MistakenPeer;
 
 impl RequestHandler for MistakenPeer {
     fn serve(&self, _from: NodeId, _request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        Box::pin(async { wire::write(&RaftResponse::WouldVote(true)) })
+        Box::pin(async { wire::write(&RaftResponse::PreVote(true)) })
     }
 }
 
@@ -60,9 +60,9 @@ async fn voter_refuses_candidate_from_other_node_or_with_restored_files() {
     let (voter, from) = (&group.members[&1], group.members[&2].id());
     voter.network.generations.record(from, 100).await.unwrap();
     let pre_vote = |sender, own| {
-        let (generations, ask) =
-            (Some(GenerationPair { own, seen: 0 }), RaftRequestBody::WouldVote(None));
-        let request = RaftRequest { from, to: voter.id(), group: None, generations, ask };
+        let (generations, body) =
+            (Some(GenerationPair { own, seen: 0 }), RaftRequestBody::PreVote(None));
+        let request = RaftRequest { from, to: voter.id(), group: None, generations, body };
         voter.serve().serve(node(sender), wire::write(&request).unwrap())
     };
     assert_fails(pre_vote(9, 100).await, "is not a member id of the sending node");
@@ -74,10 +74,11 @@ async fn voter_refuses_candidate_from_other_node_or_with_restored_files() {
 async fn peer_requests_fail_for_wrong_responses_silence_and_unreadable_snapshots() {
     let group = Group::<Sum>::of(1, Config::default()).await;
     let (member, option) = (&group.members[&1], || RPCOption::new(SETTLED));
-    let to_itself = member.network.to(member.id()).ask(RaftRequestBody::Promises, SETTLED).await;
+    let to_itself =
+        member.network.client_for(member.id()).request(RaftRequestBody::Promises, SETTLED).await;
     assert_fails(to_itself, "no requests to itself");
     group.wires.serve(node(9), Lane::Raft, Arc::new(MistakenPeer));
-    let (mut peer, vote) = (member.network.to(MemberId::new(node(9), 1)), member.vote());
+    let (mut peer, vote) = (member.network.client_for(MemberId::new(node(9), 1)), member.vote());
     let append =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     assert_fails(peer.append_entries(append, option()).await, "unexpected response");
@@ -91,7 +92,7 @@ async fn peer_requests_fail_for_wrong_responses_silence_and_unreadable_snapshots
             .map_err(|error| error.to_string())
     };
     assert_fails(send(snapshots.begin().end().unwrap()).await, "unexpected response");
-    let reader = written(&Sum(1, 1), &snapshots).unwrap();
+    let reader = write_state(&Sum(1, 1), &snapshots).unwrap();
     let began = timer::now();
     group.wires.one_way_cuts.lock().insert((node(9), node(1)));
     assert_fails(send(reader.clone()).await, "no response");

@@ -34,11 +34,14 @@ impl PassiveSuccessor {
 
 impl RequestHandler for PassiveSuccessor {
     fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        if !matches!(wire::read::<RaftRequest>(&request).unwrap().ask, RaftRequestBody::Stand(_)) {
+        if !matches!(
+            wire::read::<RaftRequest>(&request).unwrap().body,
+            RaftRequestBody::TimeoutNow(_)
+        ) {
             return self.member.serve(from, request);
         }
         self.requests.lock().push(timer::now());
-        Box::pin(std::future::ready(wire::write(&RaftResponse::Stands(true))))
+        Box::pin(std::future::ready(wire::write(&RaftResponse::TimeoutNow(true))))
     }
 }
 
@@ -70,8 +73,8 @@ async fn transfer_names_other_voter_that_wins() {
     PassiveSuccessor::install(&group);
     let elect_other = async {
         sleep(ms(100)).await;
-        let stand = RaftRequestBody::Stand(leader.vote());
-        assert!(leader.network.to(winner).ask(stand, SETTLED).await.is_ok());
+        let stand = RaftRequestBody::TimeoutNow(leader.vote());
+        assert!(leader.network.client_for(winner).request(stand, SETTLED).await.is_ok());
     };
     let (result, ()) = tokio::join!(leader.transfer(group.members[&2].id(), SETTLED), elect_other);
     assert!(

@@ -99,10 +99,10 @@ impl Backup {
     ///
     /// [`InvalidBackup`].
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Result<Self, InvalidBackup> {
-        Self::verified(bytes.into())
+        Self::verify(bytes.into())
     }
 
-    fn verified(bytes: Bytes) -> Result<Self, InvalidBackup> {
+    fn verify(bytes: Bytes) -> Result<Self, InvalidBackup> {
         if !bytes.starts_with(MAGIC) {
             return Err(InvalidBackup::NoBackup);
         }
@@ -127,7 +127,7 @@ impl Backup {
             ttl_ms.map_or(Ok(()), validate::ttl).map_err(InvalidBackup::content)?;
             for (key, value) in &items {
                 validate::key(key).map_err(InvalidBackup::content)?;
-                validate::within("value", value.len(), VALUE_LEN_MAX)
+                validate::check_len("value", value.len(), VALUE_LEN_MAX)
                     .map_err(InvalidBackup::content)?;
                 if !is_data(key) {
                     return Err(InvalidBackup::content(format!("the key {key:?} is reserved")));
@@ -161,7 +161,7 @@ impl Backup {
         }
         let checksum = blake3::hash(&bytes);
         bytes.extend_from_slice(checksum.as_bytes());
-        Self::verified(bytes.into()).map_err(|error| Error::Encode(error.to_string()))
+        Self::verify(bytes.into()).map_err(|error| Error::Encode(error.to_string()))
     }
 
     /// Returns the groups of keys, in the order of the file.
@@ -217,8 +217,8 @@ impl Debug for Backup {
 }
 
 impl InvalidBackup {
-    fn content(why: impl std::fmt::Display) -> Self {
-        Self::Content(why.to_string())
+    fn content(reason: impl std::fmt::Display) -> Self {
+        Self::Content(reason.to_string())
     }
 }
 

@@ -21,7 +21,7 @@ use crate::kv::wire::report::report_of;
 const LEASES_IN_FLIGHT_MAX: usize = 16;
 
 /// Time limit for the leader's report of its quota.
-const REPORT_WITHIN: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Restore of a backup, which runs when it is awaited.
 ///
@@ -56,7 +56,7 @@ impl Kv {
     ///
     /// [`Error::NotEmpty`] and [`Error::Restoring`], unless the restore is [forced](Restore::force). [`Error::Refused`] if the
     /// backup exceeds the quota. After an error
-    /// that [may be done](Error::may_have_run), the store may have a part of the backup: force the restore again.
+    /// that [may have run](Error::may_have_run), the store may have a part of the backup: force the restore again.
     pub fn restore(&self, backup: &Backup) -> Restore {
         Restore { kv: self.clone(), backup: backup.clone(), is_forced: false }
     }
@@ -89,7 +89,7 @@ impl Restore {
         let call = &*self.kv.inner.router.voters.parts.call;
         let leader = self.kv.operator().status(None).await?.member.node();
         let Ok(leader) = leader else { return Ok(()) };
-        let report = report_of(call, leader, REPORT_WITHIN).await;
+        let report = report_of(call, leader, REPORT_TIMEOUT).await;
         let Some(max) = report.ok().and_then(|report| report.quota) else { return Ok(()) };
         let items = self.backup.groups().flatten().flat_map(|group| group.items);
         let len = items.map(|(key, value)| size(key.len() + value.len())).sum();
@@ -187,8 +187,8 @@ impl Restore {
         let mark = TxnCondition { key: RESTORING.into(), holds: Compare::ModifiedAt(began) };
         let done = self.kv.txn(Txn { conditions: vec![mark], then, otherwise: Vec::new() }).await?;
         if !done.held {
-            let why = format!("another restore has begun, or the key {RESTORING} was changed");
-            return Err(Error::Unknown(why));
+            let reason = format!("another restore has begun, or the key {RESTORING} was changed");
+            return Err(Error::Unknown(reason));
         }
         Ok(done.revision)
     }

@@ -22,7 +22,7 @@ use crate::kv::wire::{Consistency, LeaseQuery};
 use crate::raft::timer;
 
 /// Delay before a voter is asked again that is behind the last page.
-const BEHIND: Duration = Duration::from_millis(10);
+const CATCH_UP_DELAY: Duration = Duration::from_millis(10);
 
 type KeysAtRevision = BTreeMap<Bytes, KeyValue>;
 
@@ -51,7 +51,7 @@ fn save(kv: &Kv) -> BoxFuture<'_, Result<Backup, Error>> {
         keys.retain(|key, _| is_data(key));
         let ttls = lease_ttls(kv, &keys).await?;
         let saved_at = TokioClock.since_epoch();
-        let encode = move || Backup::encode(revision, saved_at, grouped(keys, &ttls));
+        let encode = move || Backup::encode(revision, saved_at, group_by_lease(keys, &ttls));
         tokio::task::spawn_blocking(encode)
             .await
             .map_err(|error| Error::Encode(error.to_string()))?
@@ -78,7 +78,7 @@ async fn catch_up(
     let mut until = kv.until();
     while watch.revision() < revision {
         let before = watch.revision();
-        for Event { key, item, .. } in watch.request(false).await.map_err(unread)? {
+        for Event { key, item, .. } in watch.request(false).await.map_err(read_error)? {
             match item {
                 Some(item) => drop(keys.insert(key, item)),
                 None => drop(keys.remove(&key)),
@@ -87,7 +87,7 @@ async fn catch_up(
         if watch.revision() > before {
             until = kv.until();
         } else if timer::now() < until {
-            tokio::time::sleep(BEHIND).await;
+            tokio::time::sleep(CATCH_UP_DELAY).await;
         } else {
             return Err(Error::NotDone(format!("the voters have not reached revision {revision}")));
         }
@@ -95,9 +95,9 @@ async fn catch_up(
     Ok(())
 }
 
-fn unread(error: WatchError) -> Error {
+fn read_error(error: WatchError) -> Error {
     match error {
-        WatchError::NoAnswer(why) => Error::NotDone(why),
+        WatchError::NoAnswer(reason) => Error::NotDone(reason),
         WatchError::Refused(rejection) => Error::Refused(rejection),
         WatchError::ClusterReplaced { used, found, .. } => {
             Error::ClusterReplaced { used, found, may_be_done: false }
@@ -122,7 +122,7 @@ async fn lease_ttls(kv: &Kv, keys: &KeysAtRevision) -> Result<BTreeMap<LeaseId, 
 }
 
 /// Groups keys by their leases. These groups come last, so that their TTLs begin as late as possible in a restore.
-fn grouped(keys: KeysAtRevision, ttls: &BTreeMap<LeaseId, u64>) -> Vec<KeyGroup> {
+fn group_by_lease(keys: KeysAtRevision, ttls: &BTreeMap<LeaseId, u64>) -> Vec<KeyGroup> {
     let (mut groups, mut leased) = (Vec::new(), BTreeMap::<LeaseId, KeyGroup>::new());
     let (mut group, mut len) = (KeyGroup::default(), 0);
     for (key, KeyValue { value, lease, .. }) in keys {

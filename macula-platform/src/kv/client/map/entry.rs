@@ -1,4 +1,4 @@
-//! Entries of a map, which know how to save themselves.
+//! Entries of a map, with conditional saves and removals.
 
 use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};

@@ -19,7 +19,7 @@ use crate::raft::timer;
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 
 /// Delay before a voter is asked again that is behind the last page.
-const BEHIND: Duration = Duration::from_millis(10);
+const CATCH_UP_DELAY: Duration = Duration::from_millis(10);
 
 /// Maximum number of reads in a row that are outdated before they are complete.
 const READS_MAX: usize = 10;
@@ -33,17 +33,17 @@ pub(super) struct MapFollower<T> {
 impl<T> Drop for MapFollower<T> {
     fn drop(&mut self) {
         // Only a panic of the decoder, or the end of the runtime, ends the task while the map has users.
-        let why = "the task that updates the live map has ended";
-        self.end(Error::NotDone(why.to_owned()));
+        let reason = "the task that updates the live map has ended";
+        self.end(Error::NotDone(reason.to_owned()));
     }
 }
 
 impl<T> MapFollower<T> {
     /// Notifies the users of the map that it is not updated any more.
-    fn end(&self, why: Error) {
+    fn end(&self, reason: Error) {
         self.view.send_if_modified(|view| {
             let is_first = view.ended.is_none();
-            view.ended.get_or_insert(why);
+            view.ended.get_or_insert(reason);
             is_first
         });
     }
@@ -104,14 +104,14 @@ pub(super) async fn read_all<T: Serialize + DeserializeOwned>(
             for (key, item) in &page.items {
                 view.apply(read(client, key, item.modified, Some(item)));
             }
-            view.reached(page.revision);
+            view.advance_to(page.revision);
         }
         let Some(first) = first else { continue };
         // Later pages may have changes that earlier ones do not have yet.
         let mut watch = client.kv.watch_from(client.prefix_key(), first);
         match catch_up(&mut watch, client, &mut view).await {
             Ok(()) => return Ok((view, watch)),
-            Err(WatchError::NoAnswer(why)) => return Err(Error::NotDone(why)),
+            Err(WatchError::NoAnswer(reason)) => return Err(Error::NotDone(reason)),
             Err(WatchError::Refused(refusal)) => return Err(Error::Refused(refusal)),
             // Events that are needed were deleted meanwhile, so all is read again.
             Err(_) => {}
@@ -134,13 +134,13 @@ async fn catch_up<T: Serialize + DeserializeOwned>(
         }
         if watch.revision() == before {
             if timer::now() >= until {
-                let why = format!("the voters have not reached revision {}", view.revision);
-                return Err(WatchError::NoAnswer(why));
+                let reason = format!("the voters have not reached revision {}", view.revision);
+                return Err(WatchError::NoAnswer(reason));
             }
-            tokio::time::sleep(BEHIND).await;
+            tokio::time::sleep(CATCH_UP_DELAY).await;
         }
     }
-    view.reached(watch.revision());
+    view.advance_to(watch.revision());
     Ok(())
 }
 
@@ -170,7 +170,7 @@ impl<T: Serialize + DeserializeOwned> MapFollower<T> {
                 Err(error) if is_final(&error) => return self.end(error),
                 Err(error) => {
                     if failures == 0 {
-                        self.lost_contact(&error);
+                        self.on_lost_contact(&error);
                     }
                     failures += 1;
                     tokio::time::sleep(exponential_delay(RETRY.0, RETRY.1, failures)).await;
@@ -192,8 +192,8 @@ impl<T: Serialize + DeserializeOwned> MapFollower<T> {
         };
         match events.request(waits).await {
             Ok(found) => self.apply(&found, events.revision()),
-            Err(WatchError::NoAnswer(why)) => {
-                return Err(events.denial().map_or(Error::NotDone(why), Error::Forbidden));
+            Err(WatchError::NoAnswer(reason)) => {
+                return Err(events.denial().map_or(Error::NotDone(reason), Error::Forbidden));
             }
             Err(WatchError::Refused(refusal)) => return Err(Error::Refused(refusal)),
             Err(gap) => {
@@ -214,13 +214,13 @@ impl<T: Serialize + DeserializeOwned> MapFollower<T> {
             for change in changes {
                 is_change |= view.apply(change);
             }
-            view.reached(upto);
+            view.advance_to(upto);
             view.is_current = true;
             is_change
         });
     }
 
-    fn lost_contact(&self, error: &Error) {
+    fn on_lost_contact(&self, error: &Error) {
         tracing::warn!(
             prefix = %self.client.prefix, %error,
             "a live map may be outdated until the key-value store responds again"

@@ -71,8 +71,8 @@ impl<T: Send + Sync + 'static> HandlingOptions<T> {
             let Some(entry) = entry else { return job };
             job.revision = entry.revision();
             for function in functions {
-                let begun = catch_panic(|| function(entry.clone(), reason.clone()));
-                if let Err(error) = outcome(begun).await {
+                let started = catch_panic(|| function(entry.clone(), reason.clone()));
+                if let Err(error) = outcome(started).await {
                     tracing::error!(key = %job.key, %error, "function for the last failure of an entry failed");
                 }
             }
@@ -138,13 +138,13 @@ impl HandlerQueue {
     }
 
     /// Records that an entry was handled.
-    fn handled(&mut self, key: &Arc<str>) {
+    fn on_handled(&mut self, key: &Arc<str>) {
         self.entries.remove(key);
         self.failures.remove(key);
     }
 
     /// Records that an entry was not handled. Returns its failures in a row.
-    fn failed(&mut self, key: &Arc<str>, reason: &ExitReason) -> EntryFailures {
+    fn on_failed(&mut self, key: &Arc<str>, reason: &ExitReason) -> EntryFailures {
         let failures = self.failures.entry(Arc::clone(key)).or_default();
         failures.attempts = failures.attempts.saturating_add(1);
         let is_panic = matches!(reason, ExitReason::Panic { .. });
@@ -153,7 +153,7 @@ impl HandlerQueue {
     }
 
     /// Records that the delay after a failure is over.
-    fn delay_ended(&mut self, key: &Arc<str>) {
+    fn on_delay_ended(&mut self, key: &Arc<str>) {
         self.entries.remove(key);
     }
 }
@@ -197,7 +197,7 @@ impl<T, Matches: Fn(&T) -> bool> MatchingEntries<T, Matches> {
 
     /// Ends a job. Its entry is handled again if it has changed meanwhile.
     fn finish(&mut self, job: &EntryJob) {
-        self.queue.handled(&job.key);
+        self.queue.on_handled(&job.key);
         if self.known.get(&job.key).is_some_and(|now| now.revision != job.revision) {
             self.offer(&job.key);
         }
@@ -242,7 +242,7 @@ where
             is_paused = drain.is_draining();
             let Some(key) = (!is_paused).then(|| entries.queue.take()).flatten() else { break };
             let Some(entry) = entries.entry(&key) else {
-                entries.queue.handled(&key);
+                entries.queue.on_handled(&key);
                 continue;
             };
             let name = format!("{prefix}{key}").into();
@@ -259,7 +259,7 @@ where
                 match result {
                     Ok(()) => entries.finish(&job),
                     Err(error) => {
-                        let failures = entries.queue.failed(&job.key, &error);
+                        let failures = entries.queue.on_failed(&job.key, &error);
                         let (key, attempts) = (Arc::clone(&job.key), failures.attempts);
                         if let Some(delay) = options.retry_delay(failures, job.revision) {
                             tracing::warn!(prefix, %key, %error, retry_in = ?delay, "failed to handle an entry");
@@ -273,7 +273,7 @@ where
             }
             Some(job) = giving_up.next() => entries.finish(&job),
             Some(key) = delays.next() => {
-                entries.queue.delay_ended(&key);
+                entries.queue.on_delay_ended(&key);
                 entries.offer(&key);
             }
         }
@@ -282,9 +282,9 @@ where
 
 /// Runs the future of a handler, and converts its error or panic.
 async fn outcome(
-    begun: Result<impl Future<Output = Result<(), HandlerError>>, ExitReason>,
+    started: Result<impl Future<Output = Result<(), HandlerError>>, ExitReason>,
 ) -> Result<(), ExitReason> {
-    watched(begun?).await?.map_err(|error| ExitReason::from_error(&*error))
+    watched(started?).await?.map_err(|error| ExitReason::from_error(&*error))
 }
 
 #[cfg(test)]
@@ -306,7 +306,7 @@ mod tests {
         queue.offer(&b, Some(6));
         assert_eq!(queue.take(), Some(Arc::clone(&a)));
         assert_eq!(queue.take(), None);
-        queue.handled(&b);
+        queue.on_handled(&b);
         queue.offer(&b, Some(6));
         assert_eq!(queue.take(), Some(b));
     }
@@ -319,18 +319,18 @@ mod tests {
         let mut fail = || {
             queue.offer(&key, Some(1));
             assert_eq!(queue.take(), Some(Arc::clone(&key)));
-            let delay = delay(queue.failed(&key, &ExitReason::Killed));
+            let delay = delay(queue.on_failed(&key, &ExitReason::Killed));
             queue.offer(&key, Some(2));
             assert_eq!(queue.take(), None, "the entry was handled before its delay was over");
-            queue.delay_ended(&key);
+            queue.on_delay_ended(&key);
             delay
         };
         assert_eq!([fail(), fail()], [BACKOFF.initial, BACKOFF.initial * 2]);
         queue.offer(&key, Some(3));
         queue.take();
-        queue.handled(&key);
+        queue.on_handled(&key);
         queue.offer(&key, Some(4));
         queue.take();
-        assert_eq!(delay(queue.failed(&key, &ExitReason::Killed)), BACKOFF.initial);
+        assert_eq!(delay(queue.on_failed(&key, &ExitReason::Killed)), BACKOFF.initial);
     }
 }

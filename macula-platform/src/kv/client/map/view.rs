@@ -68,12 +68,12 @@ impl<T: Serialize + DeserializeOwned> ReadEntry<T> {
                 });
             }
             let value = item.decode().map_err(|error| match error {
-                Error::Decode { revision, why } => {
+                Error::Decode { revision, why: reason } => {
                     let key = format!("{prefix}{text}");
-                    let why = format!(
-                        "{why} (key {key:?}; `macula kv put --typed` writes values for typed maps)"
+                    let reason = format!(
+                        "{reason} (key {key:?}; `macula kv put --typed` writes values for typed maps)"
                     );
-                    Error::Decode { revision, why }
+                    Error::Decode { revision, why: reason }
                 }
                 error => error,
             });
@@ -135,7 +135,7 @@ impl<T> MapView<T> {
     }
 
     /// Records that all changes up to a revision are included.
-    pub(super) fn reached(&mut self, revision: Revision) {
+    pub(super) fn advance_to(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
         self.deleted.retain(|_, deleted| *deleted > revision);
     }
@@ -193,16 +193,16 @@ mod tests {
     fn map_view_keeps_own_changes_until_store_has_reported_them() {
         let mut view = MapView::default();
         assert!(view.apply(put(3, 3)));
-        view.reached(3);
+        view.advance_to(3);
         assert!(view.apply_own(0, put(6, 6)));
         // An earlier change of another node is reported later.
         assert!(!view.apply(put(5, 5)) && !view.apply(put(6, 6)));
-        view.reached(6);
+        view.advance_to(6);
         assert!(view.apply_own(0, deletion(9)));
         assert!(!view.apply(put(8, 8)));
         assert_eq!(value(&view), None);
         assert!(!view.apply(deletion(9)) && view.apply(put(10, 10)));
-        view.reached(10);
+        view.advance_to(10);
         // Own changes that were reported already, or that were made before all was read again.
         assert!(!view.apply_own(0, put(9, 9)) && !view.apply_own(7, put(12, 12)));
         assert_eq!(value(&view), Some(10));
@@ -211,9 +211,13 @@ mod tests {
     #[test]
     fn map_view_lists_keys_of_values_that_cannot_be_decoded() {
         let mut view = MapView::default();
-        let why = || Error::Decode { revision: 4, why: "a text".to_owned() };
+        let reason = || Error::Decode { revision: 4, why: "a text".to_owned() };
         view.apply(put(3, 3));
-        assert!(view.apply(ReadEntry { key: "a".into(), revision: 4, record: Some(Err(why())) }));
+        assert!(view.apply(ReadEntry {
+            key: "a".into(),
+            revision: 4,
+            record: Some(Err(reason()))
+        }));
         assert_eq!((value(&view), view.invalid.len()), (None, 1));
         assert!(view.apply(deletion(5)) && view.invalid.is_empty());
     }

@@ -23,11 +23,11 @@ const RENEWALS: u32 = 3;
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Maximum time of a drain or an orderly stop for the cluster to delete the key.
-pub(super) const LEAVE_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Client that keeps a key on a lease.
 #[derive(Debug)]
-pub(super) struct PresenceKeeper {
+pub(super) struct PresenceRenewer {
     kv: Kv,
     key: Bytes,
     ttl: Duration,
@@ -35,7 +35,7 @@ pub(super) struct PresenceKeeper {
     lease: Mutex<Option<LeaseId>>,
 }
 
-impl PresenceKeeper {
+impl PresenceRenewer {
     pub(super) fn new(kv: &Kv, key: String, ttl: Duration) -> Self {
         Self { kv: kv.for_new_user(), key: key.into(), ttl, lease: Mutex::default() }
     }
@@ -58,7 +58,7 @@ impl PresenceKeeper {
             tokio::select! {
                 biased;
                 () = drain.begun() => {}
-                () = self.stay() => {}
+                () = self.keep_present() => {}
             }
             self.leave().await;
             drop(hold);
@@ -70,12 +70,12 @@ impl PresenceKeeper {
         let lease = *self.lease.lock();
         if let Some(lease) = lease {
             // A lease that is not revoked expires by itself.
-            drop(self.kv.timeout(LEAVE_WITHIN).revoke(lease).await);
+            drop(self.kv.timeout(LEAVE_TIMEOUT).revoke(lease).await);
             *self.lease.lock() = None;
         }
     }
 
-    async fn stay(&self) {
+    async fn keep_present(&self) {
         let (interval, mut failures) = (self.ttl / RENEWALS, 0);
         loop {
             let pause = match self.renew().await {
@@ -115,7 +115,7 @@ impl PresenceKeeper {
         let known = *self.lease.lock();
         let lease = if let Some(lease) = known {
             self.kv.keep_alive(lease).await?;
-            if self.is_shown(lease).await? {
+            if self.has_key(lease).await? {
                 return Ok(());
             }
             lease
@@ -130,7 +130,7 @@ impl PresenceKeeper {
     }
 
     /// Returns whether the key is there, on this lease. An operator may have deleted it.
-    async fn is_shown(&self, lease: LeaseId) -> Result<bool, Error> {
+    async fn has_key(&self, lease: LeaseId) -> Result<bool, Error> {
         let item = self.kv.get_at(self.key.clone(), Consistency::Stale).await?;
         Ok(item.is_some_and(|item| item.lease == Some(lease)))
     }

@@ -220,8 +220,9 @@ impl Singleton {
         let child = child.with_policy(ChildPolicy { significant, ..policy });
         // A child may crash after the deadline, before it is stopped. Then it must not restart.
         let leads = holder.clone();
-        let may = move || leads.check().map(drop).map_err(|over| ExitReason::from_error(&over));
-        let child = child.start_if(may);
+        let may_start =
+            move || leads.check().map(drop).map_err(|deposed| ExitReason::from_error(&deposed));
+        let child = child.start_if(may_start);
         Ok(Supervisor::new(controller::INSTANCE)?
             .strategy(Strategy::OneForOne)
             .intensity(intensity, period)

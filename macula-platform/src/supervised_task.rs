@@ -1,4 +1,4 @@
-//! A supervised actor that runs a task beside it, and fails when the task ends.
+//! Supervised actor that runs a task, and fails when the task ends.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Creates a worker with this id. Each of its incarnations runs a task that `make` returns, and
-/// drops the task at its end. `why` is the worker's error when the task ends by itself.
+/// drops the task at its end. `reason` is the worker's error when the task ends by itself.
 ///
 /// # Errors
 ///
 /// [`InvalidId`] if the id is not valid.
 pub(crate) fn worker<F: Future<Output = ()> + Send + 'static>(
     id: &str,
-    why: &'static str,
+    reason: &'static str,
     make: impl Fn() -> F + Send + Sync + 'static,
 ) -> Result<Worker<SupervisedTask>, InvalidId> {
-    stoppable(id, why, Duration::ZERO, move |_stop| Ok(make()))
+    stoppable(id, reason, Duration::ZERO, move |_stop| Ok(make()))
 }
 
-/// Creates a [`worker`] whose task has `within` to end after an orderly stop of the actor. The task
+/// Creates a [`worker`] whose task has `timeout` to end after an orderly stop of the actor. The task
 /// receives a channel that holds `true` from then on. An error of `make` is a failed start.
 ///
 /// # Errors
@@ -30,14 +30,14 @@ pub(crate) fn worker<F: Future<Output = ()> + Send + 'static>(
 /// [`InvalidId`] if the id is not valid.
 pub(crate) fn stoppable<F: Future<Output = ()> + Send + 'static>(
     id: &str,
-    why: &'static str,
-    within: Duration,
+    reason: &'static str,
+    timeout: Duration,
     make: impl Fn(watch::Receiver<bool>) -> Result<F, ExitReason> + Send + Sync + 'static,
 ) -> Result<Worker<SupervisedTask>, InvalidId> {
     Worker::with(id, move |_: &_| {
         let (mut tasks, stop) = (JoinSet::new(), watch::Sender::new(false));
         tasks.spawn(make(stop.subscribe())?);
-        Ok(Start::Run(SupervisedTask(why), RunningTask { tasks, stop, within }))
+        Ok(Start::Run(SupervisedTask(reason), RunningTask { tasks, stop, timeout }))
     })
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn stopped(stop: &mut watch::Receiver<bool>) {
     }
 }
 
-/// Actor that runs a task beside it.
+/// Actor that runs a task.
 #[derive(Debug)]
 pub struct SupervisedTask(&'static str);
 
@@ -67,7 +67,7 @@ pub struct TaskEnded;
 pub struct RunningTask {
     tasks: JoinSet<()>,
     stop: watch::Sender<bool>,
-    within: Duration,
+    timeout: Duration,
 }
 
 impl Actor for SupervisedTask {
@@ -102,12 +102,12 @@ impl Actor for SupervisedTask {
     async fn post_stop(
         &self,
         _myself: ActorRef<TaskEnded>,
-        RunningTask { tasks, stop, within }: &mut RunningTask,
+        RunningTask { tasks, stop, timeout }: &mut RunningTask,
     ) -> Result<(), ActorProcessingErr> {
-        if !within.is_zero() {
+        if !timeout.is_zero() {
             stop.send_replace(true);
             // A task that takes longer is dropped with this state.
-            drop(tokio::time::timeout(*within, tasks.join_next()).await);
+            drop(tokio::time::timeout(*timeout, tasks.join_next()).await);
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! platform          one_for_one
-//! ├─ consensus      rest_for_one    later parts stand on earlier ones: raft, kv
+//! ├─ consensus      rest_for_one    later children depend on earlier ones: raft, kv
 //! └─ replicator     one_for_one
 //!    ├─ registers
 //!    └─ crdt
@@ -25,7 +25,7 @@ const INTENSITY: u32 = 10;
 /// The period of [`INTENSITY`].
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Handles to what runs in the tier. They are good before the start and across restarts.
+/// Handles of the actors in the tier. They are valid before the start and across restarts.
 #[derive(Debug, Clone)]
 pub struct Platform {
     /// The node's registers.
@@ -41,7 +41,7 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// Reports to the audit of the node who changes voters, leaders and members of buckets.
+    /// Reports changes of voters, leaders and members of buckets to the audit of the node.
     pub fn report_changes_to(&self, audit: &Arc<dyn ChangeRecorder>) {
         self.consensus.report_changes_to(Arc::clone(audit));
         self.types.report_changes_to(self.consensus.node, Arc::clone(audit));
@@ -63,11 +63,11 @@ pub enum Error {
     Id(#[from] InvalidId),
 }
 
-/// The child `platform` for a root's list, and the handles to what it will hold.
+/// Creates the supervisor `platform`, and the handles of its actors.
 ///
 /// # Errors
 ///
-/// [`Error`] if one of the configurations makes no sense.
+/// [`Error`] if one of the configurations is invalid.
 pub fn spec(
     config: &consensus::Config,
     parts: consensus::RaftKvParts,
@@ -227,11 +227,13 @@ mod tests {
             for _ in 0..20 {
                 tokio::task::yield_now().await;
             }
-            let life = registers.handle().incarnation();
+            let incarnation = registers.handle().incarnation();
             if let Some(actor) = registers.handle().actor_ref() {
                 actor.kill();
             }
-            while registers.handle().incarnation() == life || registers.stats().await.is_err() {
+            while registers.handle().incarnation() == incarnation
+                || registers.stats().await.is_err()
+            {
                 tokio::task::yield_now().await;
             }
         }

@@ -1,4 +1,4 @@
-//! The supervised actor that looks after a node's candidacies.
+//! Supervised actor that drives the candidacies of a node.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::supervised_task::{self, SupervisedTask};
 
 /// Time limit of an orderly stop for the release of all leaderships, and for the cluster's
 /// confirmation.
-const RESIGN_WITHIN: Duration = Duration::from_secs(1);
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the worker with the id `election`. When an incarnation of it ends, all candidates of
 /// this node are deposed, and the next incarnation campaigns again. An orderly stop resigns all
@@ -20,9 +20,9 @@ const RESIGN_WITHIN: Duration = Duration::from_secs(1);
 ///
 /// Never: the id is valid.
 pub fn worker(elections: Elections) -> Result<Worker<SupervisedTask>, InvalidId> {
-    let why = "the task of the candidacies has ended";
-    supervised_task::stoppable("election", why, RESIGN_WITHIN, move |stop| {
+    let reason = "the task of the candidacies has ended";
+    supervised_task::stoppable("election", reason, RESIGN_TIMEOUT, move |stop| {
         let elections = elections.clone();
-        Ok(async move { elections.look_after(stop).await })
+        Ok(async move { elections.run_candidacies(stop).await })
     })
 }

@@ -1,12 +1,12 @@
-//! Bugs that tests plant in elections: a harness counts once it has found them.
+//! Bugs that tests plant in elections, to show that the harness finds them.
 
 /// Bug that tests inject and have to find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ElectionDefect {
-    /// The time until which it leads is counted from when a keep-alive was answered.
-    CountsFromTheAnswer,
+    /// The deadline of a leadership counts from the response to a keep-alive, not from the request.
+    CountsFromResponse,
     /// An election is reported without a check whether it is still valid.
-    TellsTheLate,
+    ReportsExpiredElection,
     /// The lease is revoked while clones of the leadership remain.
-    LetsGoTooEarly,
+    RevokesTooEarly,
 }

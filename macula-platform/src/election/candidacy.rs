@@ -19,7 +19,7 @@ pub enum Event {
     Elected(Leadership),
     /// The candidate no longer leads.
     Deposed {
-        /// Under this token.
+        /// Token of the leadership that has ended.
         token: FencingToken,
         /// Reason of the loss.
         why: LossReason,
@@ -75,9 +75,9 @@ impl Candidacy {
     /// If the future is dropped, no event is lost.
     pub async fn next(&mut self) -> Option<Event> {
         if let Some(term) = self.reported.clone() {
-            let why = term.ended().await;
+            let reason = term.ended().await;
             self.reported = None;
-            return Some(Event::Deposed { token: term.token, why });
+            return Some(Event::Deposed { token: term.token, why: reason });
         }
         loop {
             {
@@ -85,7 +85,10 @@ impl Candidacy {
                 if let Some(current) = &status.current
                     && self.newest.is_none_or(|newest| newest < current.token())
                     && (current.is_valid()
-                        || planted!(self.config.bug, super::bug::ElectionDefect::TellsTheLate))
+                        || planted!(
+                            self.config.bug,
+                            super::bug::ElectionDefect::ReportsExpiredElection
+                        ))
                 {
                     self.reported = Some(Arc::clone(current.term()));
                     self.newest = Some(current.token());
@@ -125,7 +128,7 @@ impl Candidacy {
     /// Nothing happens if the candidate does not lead. Others can be elected once all clones of the [`Leadership`]
     /// were dropped.
     pub fn step_down(&self) {
-        // Seen as one, so that no later leadership is meant.
+        // The token keeps the request from ending a later leadership.
         let token = self.status.borrow().current.as_ref().map(Leadership::token);
         if let Some(token) = token {
             self.state.step_down(token);
@@ -166,9 +169,9 @@ pub(super) struct CandidacyState {
 /// Status of the candidacy, set by the driver.
 #[derive(Debug, Default)]
 pub(super) struct CandidacyStatus {
-    /// The leadership, while it leads.
+    /// Current leadership, if the candidate leads.
     pub(super) current: Option<Leadership>,
-    /// Nothing more comes.
+    /// True once no further event follows.
     pub(super) is_closed: bool,
 }
 
@@ -176,7 +179,7 @@ pub(super) struct CandidacyStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct CandidacyIntent {
     pub(super) leaves: bool,
-    /// Lead no more under this token.
+    /// Token of a leadership that is to end.
     pub(super) steps_down: Option<FencingToken>,
 }
 
@@ -215,12 +218,12 @@ impl CandidacyState {
     }
 
     /// Ends the current leadership. If its beginning was not reported yet, neither is its end.
-    pub(super) fn depose(&self, why: LossReason) {
+    pub(super) fn depose(&self, reason: LossReason) {
         self.status.send_if_modified(|status| {
             let current = status.current.take();
             if let Some(current) = &current {
-                current.term().end(why);
-                ::metrics::counter!(metrics::CHANGES, "change" => why.word()).increment(1);
+                current.term().end(reason);
+                ::metrics::counter!(metrics::CHANGES, "change" => reason.word()).increment(1);
                 ::metrics::gauge!(metrics::LEADS).decrement(1.0);
             }
             current.is_some()

@@ -170,7 +170,7 @@ impl Elections {
 
     /// Drives all candidacies until a driver fails, or until `stop` holds `true` and this node has
     /// resigned. Dropping the future deposes all candidates.
-    pub(super) async fn look_after(&self, stop: watch::Receiver<bool>) {
+    pub(super) async fn run_candidacies(&self, stop: watch::Receiver<bool>) {
         let mut newest = self.0.newest.subscribe();
         newest.mark_changed();
         let (mut driven, mut drivers, mut stopping) = (0, JoinSet::new(), stop.clone());
@@ -213,16 +213,16 @@ impl Elections {
     /// Wraps a task of this node, so that tests can suspend all of them.
     #[cfg(not(test))]
     #[expect(clippy::unused_self, reason = "its twin for tests needs it")]
-    pub(crate) fn part<F: Future>(&self, part: F) -> F {
-        part
+    pub(crate) fn suspendable<F: Future>(&self, task: F) -> F {
+        task
     }
 
     #[cfg(test)]
-    pub(crate) fn part<F: Future + Send>(
+    pub(crate) fn suspendable<F: Future + Send>(
         &self,
-        part: F,
+        task: F,
     ) -> impl Future<Output = F::Output> + Send + use<F> {
-        self.0.gate.part(part)
+        self.0.gate.part(task)
     }
 
     /// Drives one candidacy. Returns its number, and whether it has left.
@@ -232,8 +232,9 @@ impl Elections {
         state: Arc<CandidacyState>,
         stop: watch::Receiver<bool>,
     ) -> impl Future<Output = (u64, bool)> + Send + use<> {
-        let config = (self.0.config(state.options), self.0.random.lock().split());
-        let driven = self.part(drive(state, self.0.context.clone(), config, stop));
+        let config = self.0.config(state.options);
+        let random = self.0.random.lock().split();
+        let driven = self.suspendable(drive(state, self.0.context.clone(), config, random, stop));
         async move { (id, driven.await) }
     }
 }

@@ -36,7 +36,8 @@ pub(super) struct CandidacyContext {
 pub(super) async fn drive(
     candidacy: Arc<CandidacyState>,
     context: CandidacyContext,
-    (config, random): (Config, SeededRng),
+    config: Config,
+    random: SeededRng,
     stop: watch::Receiver<bool>,
 ) -> bool {
     // Each candidacy has its own notification that the cluster was replaced.
@@ -78,7 +79,7 @@ struct CandidacyTask {
     candidacy: Arc<CandidacyState>,
     context: CandidacyContext,
     machine: ElectionCandidate,
-    /// The last time of leadership.
+    /// State of the latest leadership.
     term: Option<Arc<ElectedLeaderState>>,
     /// Signal that all clones of the leadership under this token were dropped.
     released: Option<(FencingToken, oneshot::Receiver<()>)>,
@@ -96,7 +97,7 @@ struct CandidacyTask {
 impl CandidacyTask {
     async fn run(&mut self) {
         loop {
-            self.carry_out();
+            self.run_outputs();
             let leaves = self.is_stopping || self.intent.borrow().leaves;
             // A read of the key is always in flight.
             if leaves && self.machine.is_idle() && self.requests.len() <= 1 {
@@ -127,7 +128,7 @@ impl CandidacyTask {
                 self.is_stopping = true;
                 return Some(Input::Resign);
             }
-            token = released(&mut self.released) => return Some(Input::Vacated(token)),
+            token = released(&mut self.released) => return Some(Input::Released(token)),
             Some(response) = self.requests.next() => response,
         };
         match response {
@@ -154,18 +155,18 @@ impl CandidacyTask {
     /// Waits for the next change of the key.
     fn watch_key(&self, watcher: KeyWatcher) {
         let (retry, candidacy) = (self.retry, Arc::clone(&self.candidacy));
-        let unread = move |error: &Error| candidacy.block("read the election", error);
+        let on_unread = move |error: &Error| candidacy.block("read the election", error);
         self.request(async move {
-            ElectionResponse::Seen(Box::new(watcher.insist(retry, unread).await))
+            ElectionResponse::Seen(Box::new(watcher.next_with_retries(retry, on_unread).await))
         });
     }
 
-    fn carry_out(&mut self) {
+    fn run_outputs(&mut self) {
         while let Some(output) = self.machine.poll_output() {
             match output {
                 Output::Grant { serial } => self.grant(serial),
                 Output::Claim { serial, lease } => self.claim(serial, lease),
-                Output::KeepAlive { lease, asked } => self.keep_alive(lease, asked),
+                Output::KeepAlive { lease, sent_at } => self.keep_alive(lease, sent_at),
                 Output::Release(lease) => {
                     let kv = self.context.kv.clone();
                     self.request(async move {
@@ -174,7 +175,7 @@ impl CandidacyTask {
                         ElectionResponse::Nothing
                     });
                 }
-                Output::Elected { token, until } => self.elected(token, until),
+                Output::Elected { token, until } => self.on_elected(token, until),
                 Output::Extended { token, until } => {
                     if let Some(term) = self.term.as_ref().filter(|term| term.token == token)
                         && !term.extend(until)
@@ -183,12 +184,12 @@ impl CandidacyTask {
                         self.machine.handle(now, Input::Lapsed(token));
                     }
                 }
-                Output::Deposed { why, .. } => self.candidacy.depose(why),
+                Output::Deposed { why: reason, .. } => self.candidacy.depose(reason),
             }
         }
     }
 
-    fn elected(&mut self, token: FencingToken, until: Instant) {
+    fn on_elected(&mut self, token: FencingToken, until: Instant) {
         let (name, timer) = (Arc::clone(&self.candidacy.name), Arc::clone(&self.context.timer));
         let term = Arc::new(ElectedLeaderState::new(name, token, until, timer));
         let (leadership, released) = Leadership::new(Arc::clone(&term));
@@ -196,7 +197,7 @@ impl CandidacyTask {
         self.candidacy.elect(leadership);
     }
 
-    /// The span of one request in an election.
+    /// Returns the tracing span of one request.
     fn span(&self, serial: u64) -> Span {
         tracing::debug_span!("election", name = &*self.candidacy.name, serial)
     }
@@ -229,7 +230,7 @@ impl CandidacyTask {
             let outcome = match done {
                 Ok(done) if done.held => ClaimOutcome::Won(FencingToken(done.revision)),
                 Ok(done) => match done.found.into_iter().next().flatten() {
-                    // An earlier try has done it.
+                    // An earlier attempt has created the key.
                     Some(item) if item.lease == Some(lease) => {
                         ClaimOutcome::Won(FencingToken(item.created))
                     }
@@ -245,23 +246,23 @@ impl CandidacyTask {
         self.request(claimed.instrument(self.span(serial)));
     }
 
-    fn keep_alive(&self, lease: LeaseId, asked: Instant) {
+    fn keep_alive(&self, lease: LeaseId, sent_at: Instant) {
         let (kv, timer) = (self.context.kv.clone(), Arc::clone(&self.context.timer));
         let ttl = self.candidacy.options.ttl();
         self.request(async move {
-            let kept = tokio::select! {
-                kept = kv.keep_alive(lease) => match kept {
-                    Ok(_) => LeaseKeepAliveOutcome::Yes,
+            let outcome = tokio::select! {
+                outcome = kv.keep_alive(lease) => match outcome {
+                    Ok(_) => LeaseKeepAliveOutcome::Alive,
                     Err(Error::Refused(KvRejection::NoLease(_))) => LeaseKeepAliveOutcome::Gone,
                     Err(error) => match Replaced::read(&error) {
                         Some(replaced) => return ElectionResponse::Input(Input::Replaced(replaced)),
                         None => LeaseKeepAliveOutcome::Unknown,
                     },
                 },
-                // An answer that is older than half of it is of little use.
-                () = timer.until(asked + ttl / 2) => LeaseKeepAliveOutcome::Unknown,
+                // A response after half of the TTL is of little use.
+                () = timer.until(sent_at + ttl / 2) => LeaseKeepAliveOutcome::Unknown,
             };
-            ElectionResponse::Input(Input::Kept { lease, asked, kept })
+            ElectionResponse::Input(Input::Renewed { lease, sent_at, outcome })
         });
     }
 }

@@ -23,7 +23,7 @@ pub use super::error::{GuardError, Stale};
 ///
 /// let fence = Fence::default();
 /// assert!(fence.check(FencingToken(7)).is_ok());
-/// // Another one leads since, and has been here.
+/// // A later leader uses the resource.
 /// assert!(fence.check(FencingToken(9)).is_ok());
 /// assert!(fence.check(FencingToken(7)).is_err());
 /// ```

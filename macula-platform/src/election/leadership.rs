@@ -47,9 +47,9 @@ pub enum LossReason {
 /// Replacement of one cluster by another. Each is identified by the member that founded it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
-    /// The one that was used.
+    /// Cluster that was used.
     pub used: MemberId,
-    /// The one that is used now.
+    /// Cluster that is used now.
     pub found: MemberId,
 }
 
@@ -79,7 +79,7 @@ impl LossReason {
         }
     }
 
-    const fn sentence(self) -> &'static str {
+    const fn description(self) -> &'static str {
         match self {
             Self::Resigned => "the leader has resigned",
             Self::Asked => "an operator has requested its resignation",
@@ -93,7 +93,7 @@ impl LossReason {
 
 /// Error of a leadership that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the leadership with token {token} has ended: {}", .why.sentence())]
+#[error("the leadership with token {token} has ended: {}", .why.description())]
 pub struct LeaderDeposed {
     /// Token of the leadership.
     pub token: FencingToken,
@@ -161,7 +161,10 @@ impl Leadership {
     /// [`LeaderDeposed`], and then at each later call.
     pub fn check(&self) -> Result<FencingToken, LeaderDeposed> {
         let token = self.token();
-        self.0.term.over().map_or(Ok(token), |why| Err(LeaderDeposed { token, why }))
+        self.0
+            .term
+            .loss_reason()
+            .map_or(Ok(token), |reason| Err(LeaderDeposed { token, why: reason }))
     }
 
     /// Returns whether the leadership is valid now.
@@ -176,7 +179,7 @@ impl Leadership {
     pub fn valid_for(&self) -> Duration {
         let term = &self.0.term;
         let until = *term.until.borrow();
-        match until.over {
+        match until.loss {
             Some(_) => Duration::ZERO,
             None => until.at.saturating_duration_since(term.timer.now()),
         }
@@ -211,13 +214,13 @@ pub(super) struct ElectedLeaderState {
     pub(super) name: Arc<str>,
     pub(super) token: FencingToken,
     timer: Arc<dyn Timer>,
-    until: watch::Sender<Until>,
+    until: watch::Sender<LeadershipDeadline>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Until {
+struct LeadershipDeadline {
     at: Instant,
-    over: Option<LossReason>,
+    loss: Option<LossReason>,
 }
 
 impl ElectedLeaderState {
@@ -227,12 +230,17 @@ impl ElectedLeaderState {
         at: Instant,
         timer: Arc<dyn Timer>,
     ) -> Self {
-        Self { name, token, timer, until: watch::Sender::new(Until { at, over: None }) }
+        Self {
+            name,
+            token,
+            timer,
+            until: watch::Sender::new(LeadershipDeadline { at, loss: None }),
+        }
     }
 
     /// Returns the reason if the leadership has ended. The first caller after the deadline ends it
     /// for all.
-    pub(super) fn over(&self) -> Option<LossReason> {
+    pub(super) fn loss_reason(&self) -> Option<LossReason> {
         self.update(None)
     }
 
@@ -242,26 +250,26 @@ impl ElectedLeaderState {
     }
 
     fn update(&self, extended: Option<Instant>) -> Option<LossReason> {
-        let mut over = None;
+        let mut loss = None;
         self.until.send_if_modified(|until| {
             let before = *until;
-            if until.over.is_none() && self.timer.now() >= until.at {
-                until.over = Some(LossReason::Expired);
+            if until.loss.is_none() && self.timer.now() >= until.at {
+                until.loss = Some(LossReason::Expired);
             }
-            over = until.over;
-            if over.is_none() {
+            loss = until.loss;
+            if loss.is_none() {
                 until.at = until.at.max(extended.unwrap_or(until.at));
             }
             *until != before
         });
-        over
+        loss
     }
 
     /// Ends the leadership, unless it has ended already.
-    pub(super) fn end(&self, why: LossReason) {
+    pub(super) fn end(&self, reason: LossReason) {
         self.until.send_if_modified(|until| {
-            let ends = until.over.is_none();
-            until.over.get_or_insert(why);
+            let ends = until.loss.is_none();
+            until.loss.get_or_insert(reason);
             ends
         });
     }
@@ -269,8 +277,8 @@ impl ElectedLeaderState {
     pub(super) async fn ended(&self) -> LossReason {
         loop {
             self.ends_within(Duration::ZERO).await;
-            if let Some(why) = self.over() {
-                return why;
+            if let Some(reason) = self.loss_reason() {
+                return reason;
             }
         }
     }
@@ -280,12 +288,12 @@ impl ElectedLeaderState {
         loop {
             let until = *changes.borrow_and_update();
             let at = until.at.checked_sub(left);
-            let Some(at) = at.filter(|at| until.over.is_none() && self.timer.now() < *at) else {
+            let Some(at) = at.filter(|at| until.loss.is_none() && self.timer.now() < *at) else {
                 return;
             };
             tokio::select! {
                 () = self.timer.until(at) => {}
-                // The sender is this very term's.
+                // The sender is a field of `self`, so this never fails.
                 _ = changes.changed() => {}
             }
         }
@@ -337,10 +345,10 @@ mod tests {
         tokio::time::sleep(SPAN / 4).await;
         assert!(term.extend(began + SPAN * 2));
         assert!((SPAN * 3 / 2..SPAN * 2).contains(&near.await.unwrap()));
-        let over = tokio::spawn(async move { other.lost().await });
+        let loss = tokio::spawn(async move { other.lost().await });
         tokio::task::yield_now().await;
         term.end(LossReason::Lost);
-        assert_eq!(over.await.unwrap(), LossReason::Lost);
+        assert_eq!(loss.await.unwrap(), LossReason::Lost);
         assert!(gone.try_recv().is_err_and(|error| error.to_string().contains("empty")));
         drop(leadership);
         assert!(gone.await.is_err());

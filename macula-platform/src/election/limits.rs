@@ -2,7 +2,7 @@
 
 use crate::kv::limits::CLAIMS;
 
-/// The longest name of an election, in bytes.
+/// Maximum length of the name of an election, in bytes.
 pub const NAME_LEN_MAX: usize = 256;
 
 /// Prefix of the keys of all elections.

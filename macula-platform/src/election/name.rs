@@ -21,7 +21,7 @@ pub(super) fn check(name: &str) -> Result<(), Error> {
     Err(Error::Name(shown))
 }
 
-/// The key of an election.
+/// Returns the key of an election.
 pub(super) fn key(name: &str) -> Bytes {
     Bytes::from(format!("{PREFIX}{name}"))
 }
@@ -59,7 +59,7 @@ impl ElectionRecord {
         decode(value).ok()
     }
 
-    /// As bytes. Nothing in it can fail to be written.
+    /// Encodes the record, which cannot fail.
     pub(super) fn write(&self) -> Bytes {
         encode(self).unwrap_or_default()
     }

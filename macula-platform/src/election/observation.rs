@@ -153,7 +153,7 @@ impl KeyWatcher {
     async fn step(&mut self, wants_progress: bool) -> Result<KeyUpdate, crate::kv::Error> {
         loop {
             let Some(watch) = &mut self.watch else {
-                return self.look().await.map(KeyUpdate::Seen);
+                return self.read_key().await.map(KeyUpdate::Seen);
             };
             let update = match wants_progress {
                 true => watch.next_update().await,
@@ -166,9 +166,9 @@ impl KeyWatcher {
                 Ok(WatchUpdate::Event(Event { revision, item, .. })) => {
                     return Ok(KeyUpdate::Seen(KeySnapshot { revision, item, has_gap: false }));
                 }
-                Err(WatchError::NoAnswer(why)) => {
+                Err(WatchError::NoAnswer(reason)) => {
                     use crate::kv::Error::{Forbidden, NotDone};
-                    return Err(watch.denial().map_or(NotDone(why), Forbidden));
+                    return Err(watch.denial().map_or(NotDone(reason), Forbidden));
                 }
                 Err(WatchError::ClusterReplaced { used, found, .. }) => {
                     self.watch = None;
@@ -184,7 +184,7 @@ impl KeyWatcher {
     }
 
     /// Reads the key, and watches it from that revision.
-    async fn look(&mut self) -> Result<KeySnapshot, crate::kv::Error> {
+    async fn read_key(&mut self) -> Result<KeySnapshot, crate::kv::Error> {
         let to = Some(Bytes::from([self.key.as_ref(), &[0]].concat()));
         let page = self.kv.range(self.key.clone(), to, 1, Consistency::Linearizable).await?;
         self.watch = Some(self.kv.watch_from(self.key.clone(), page.revision));
@@ -193,16 +193,16 @@ impl KeyWatcher {
         Ok(KeySnapshot { revision: page.revision, item, has_gap })
     }
 
-    /// Calls [`next`](Self::next) until it succeeds, with a pause after each failure. `unread` gets the errors
+    /// Calls [`next`](Self::next) until it succeeds, with a pause after each failure. `on_unread` gets the errors
     /// while the state of the key is unknown.
     ///
     /// # Errors
     ///
     /// [`Replaced`].
-    pub(super) async fn insist(
+    pub(super) async fn next_with_retries(
         mut self,
         pause: Duration,
-        unread: impl Fn(&crate::kv::Error),
+        on_unread: impl Fn(&crate::kv::Error),
     ) -> (Self, Result<KeySnapshot, Replaced>) {
         loop {
             match self.next().await {
@@ -211,7 +211,7 @@ impl KeyWatcher {
                     Some(replaced) => return (self, Err(replaced)),
                     None => {
                         if self.watch.is_none() {
-                            unread(&error);
+                            on_unread(&error);
                         }
                         tokio::time::sleep(pause).await;
                     }

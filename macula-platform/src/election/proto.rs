@@ -30,10 +30,10 @@ const KEEP_ALIVES: u32 = 6;
 const KEEP_ALIVES_MAX: u32 = 3;
 
 /// Fraction of the TTL that limits the random delay before a free key is claimed.
-const JITTER: u32 = 32;
+const JITTER_DIVISOR: u32 = 32;
 
 /// Fraction of the TTL that passes before a retry.
-const AGAIN: u32 = 16;
+const RETRY_DIVISOR: u32 = 16;
 
 /// Configuration of the state machine.
 #[derive(Debug, Clone, Copy)]
@@ -71,7 +71,7 @@ pub enum ClaimOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseKeepAliveOutcome {
     /// The lease lasts at least for its TTL from the time of the request.
-    Yes,
+    Alive,
     /// The lease no longer exists.
     Gone,
     /// The request had no response.
@@ -106,20 +106,20 @@ pub enum Input {
         outcome: ClaimOutcome,
     },
     /// Result of [`Output::KeepAlive`].
-    Kept {
+    Renewed {
         /// Lease of the request.
         lease: LeaseId,
         /// Time of the request.
-        asked: Instant,
+        sent_at: Instant,
         /// Result of the keep-alive.
-        kept: LeaseKeepAliveOutcome,
+        outcome: LeaseKeepAliveOutcome,
     },
     /// Another cluster has replaced the previous one, and knows none of its leases.
     Replaced(Replaced),
     /// The deadline of the leadership under this token has passed, as one of its users noticed.
     Lapsed(FencingToken),
     /// Drop of the last clone of the leadership under this token.
-    Vacated(FencingToken),
+    Released(FencingToken),
 }
 
 /// Output of the state machine.
@@ -141,8 +141,8 @@ pub enum Output {
     KeepAlive {
         /// Lease to renew.
         lease: LeaseId,
-        /// Now.
-        asked: Instant,
+        /// Time of the request.
+        sent_at: Instant,
     },
     /// Revoke the lease.
     Release(LeaseId),
@@ -174,10 +174,10 @@ enum Timer {
     /// The key is free, and it is this candidate's turn to claim it.
     Turn,
     /// Retries the claim, or abandons it.
-    Again,
+    Retry,
     /// Ends the leadership; or, if clones of it remain, the wait for them, because the lease has
     /// expired.
-    Over,
+    Expiry,
     /// Renews the lease.
     KeepAlive,
 }
@@ -193,8 +193,8 @@ struct ActiveLease {
 enum State {
     Idle,
     Waiting,
-    Granting { asked: Instant },
-    Claiming { lease: LeaseId, asked: Instant },
+    Granting { sent_at: Instant },
+    Claiming { lease: LeaseId, sent_at: Instant },
     Leading(ActiveLease),
     Yielding(ActiveLease),
 }
@@ -209,9 +209,9 @@ pub struct ElectionCandidate {
     seen: Option<(Revision, Option<Holder>)>,
     /// Number of the last request.
     serial: u64,
-    keeping: u32,
+    keep_alives_in_flight: u32,
     /// Time until which other candidates have their turn.
-    rests_until: Option<Instant>,
+    defers_until: Option<Instant>,
     leaves: bool,
     /// Lease of a replaced cluster. The new cluster may have granted the same number to another
     /// holder.
@@ -230,8 +230,8 @@ impl ElectionCandidate {
             state: State::Idle,
             seen: None,
             serial: 0,
-            keeping: 0,
-            rests_until: None,
+            keep_alives_in_flight: 0,
+            defers_until: None,
             leaves: false,
             lost: None,
             deadlines: TimerQueue::new(),
@@ -254,12 +254,12 @@ impl ElectionCandidate {
         }
     }
 
-    /// Returns the deadline of a leadership whose acknowledged request was sent at `asked`.
-    fn until(&self, asked: Instant) -> Instant {
-        asked + (self.config.ttl - self.config.ttl / DRIFT)
+    /// Returns the deadline of a leadership whose acknowledged request was sent at `sent_at`.
+    fn until(&self, sent_at: Instant) -> Instant {
+        sent_at + (self.config.ttl - self.config.ttl / DRIFT)
     }
 
-    fn draw(&mut self, span: Duration) -> Duration {
+    fn random_delay(&mut self, span: Duration) -> Duration {
         let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         Duration::from_micros(self.random.gen_range(micros + 1))
     }
@@ -275,12 +275,13 @@ impl ElectionCandidate {
         if !matches!(self.seen, Some((_, None))) {
             return;
         }
-        let turn = now + at_least + self.draw(self.config.ttl / JITTER);
-        self.deadlines.set(Timer::Turn, self.rests_until.map_or(turn, |rests| turn.max(rests)));
+        let turn = now + at_least + self.random_delay(self.config.ttl / JITTER_DIVISOR);
+        self.deadlines
+            .set(Timer::Turn, self.defers_until.map_or(turn, |deferred| turn.max(deferred)));
     }
 
-    fn wait_again(&mut self, now: Instant) {
-        self.wait(now, self.config.ttl / AGAIN);
+    fn wait_for_retry(&mut self, now: Instant) {
+        self.wait(now, self.config.ttl / RETRY_DIVISOR);
     }
 
     fn release(&mut self, lease: LeaseId) {
@@ -291,15 +292,15 @@ impl ElectionCandidate {
 
     fn give_up(&mut self, now: Instant, lease: LeaseId) {
         self.release(lease);
-        self.wait_again(now);
+        self.wait_for_retry(now);
     }
 
-    fn ask(&mut self, output: impl FnOnce(u64) -> Output) {
+    fn request(&mut self, output: impl FnOnce(u64) -> Output) {
         self.serial += 1;
         self.out.push_back(output(self.serial));
     }
 
-    fn seen(&mut self, now: Instant, revision: Revision, holder: Option<Holder>) {
+    fn on_seen(&mut self, now: Instant, revision: Revision, holder: Option<Holder>) {
         if self.seen.is_some_and(|(seen, _)| revision <= seen) {
             return;
         }
@@ -321,28 +322,28 @@ impl ElectionCandidate {
         }
     }
 
-    fn granted(&mut self, now: Instant, serial: u64, lease: Option<LeaseId>) {
+    fn on_granted(&mut self, now: Instant, serial: u64, lease: Option<LeaseId>) {
         match (self.state, lease) {
-            (State::Granting { asked }, Some(lease)) if serial == self.serial => {
-                if now >= self.until(asked) {
+            (State::Granting { sent_at }, Some(lease)) if serial == self.serial => {
+                if now >= self.until(sent_at) {
                     return self.give_up(now, lease);
                 }
-                self.state = State::Claiming { lease, asked };
-                self.ask(|serial| Output::Claim { serial, lease });
+                self.state = State::Claiming { lease, sent_at };
+                self.request(|serial| Output::Claim { serial, lease });
             }
-            (State::Granting { .. }, None) if serial == self.serial => self.wait_again(now),
+            (State::Granting { .. }, None) if serial == self.serial => self.wait_for_retry(now),
             (_, Some(lease)) => self.out.push_back(Output::Release(lease)),
             (_, None) => {}
         }
     }
 
-    fn claimed(&mut self, now: Instant, serial: u64, lease: LeaseId, outcome: ClaimOutcome) {
-        let State::Claiming { lease: claimed, asked } = self.state else { return };
+    fn on_claimed(&mut self, now: Instant, serial: u64, lease: LeaseId, outcome: ClaimOutcome) {
+        let State::Claiming { lease: claimed, sent_at } = self.state else { return };
         // The lease of an abandoned claim is revoked already.
         if serial != self.serial || lease != claimed {
             return;
         }
-        let until = self.until(asked);
+        let until = self.until(sent_at);
         match outcome {
             ClaimOutcome::Won(token) if now < until => {
                 let lost = |holder: Option<Holder>| holder.is_none_or(|it| it.token != token);
@@ -356,11 +357,11 @@ impl ElectionCandidate {
                 if self.seen.is_none_or(|(seen, _)| seen < revision) {
                     self.seen = Some((revision, Some(holder)));
                 }
-                self.wait_again(now);
+                self.wait_for_retry(now);
             }
             ClaimOutcome::Unknown if now < until => {
-                let again = now + self.config.ttl / AGAIN;
-                self.deadlines.set(Timer::Again, again.min(until));
+                let retry_at = now + self.config.ttl / RETRY_DIVISOR;
+                self.deadlines.set(Timer::Retry, retry_at.min(until));
             }
             ClaimOutcome::Won(_) | ClaimOutcome::Refused | ClaimOutcome::Unknown => {
                 self.give_up(now, lease);
@@ -371,9 +372,9 @@ impl ElectionCandidate {
     fn lead(&mut self, now: Instant, tenure: ActiveLease) {
         let ActiveLease { token, until, .. } = tenure;
         self.state = State::Leading(tenure);
-        self.keeping = 0;
+        self.keep_alives_in_flight = 0;
         self.deadlines.clear_all();
-        self.deadlines.set(Timer::Over, until);
+        self.deadlines.set(Timer::Expiry, until);
         self.deadlines.set(Timer::KeepAlive, now);
         let holder = Holder { token, is_asked: false };
         if self.seen.is_none_or(|(seen, _)| seen < token.0) {
@@ -385,50 +386,56 @@ impl ElectionCandidate {
         }
     }
 
-    fn kept(&mut self, now: Instant, lease: LeaseId, asked: Instant, kept: LeaseKeepAliveOutcome) {
+    fn on_renewed(
+        &mut self,
+        now: Instant,
+        lease: LeaseId,
+        sent_at: Instant,
+        outcome: LeaseKeepAliveOutcome,
+    ) {
         let State::Leading(mut tenure) = self.state else { return };
         if tenure.lease != lease {
             return;
         }
-        self.keeping = self.keeping.saturating_sub(1);
-        let asked = if planted!(self.config.bug, super::bug::ElectionDefect::CountsFromTheAnswer) {
+        self.keep_alives_in_flight = self.keep_alives_in_flight.saturating_sub(1);
+        let sent_at = if planted!(self.config.bug, super::bug::ElectionDefect::CountsFromResponse) {
             now
         } else {
-            asked
+            sent_at
         };
-        match kept {
-            LeaseKeepAliveOutcome::Yes if self.until(asked) > tenure.until => {
-                tenure.until = self.until(asked);
+        match outcome {
+            LeaseKeepAliveOutcome::Alive if self.until(sent_at) > tenure.until => {
+                tenure.until = self.until(sent_at);
                 self.state = State::Leading(tenure);
-                self.deadlines.set(Timer::Over, tenure.until);
+                self.deadlines.set(Timer::Expiry, tenure.until);
                 let ActiveLease { token, until, .. } = tenure;
                 self.out.push_back(Output::Extended { token, until });
             }
             LeaseKeepAliveOutcome::Gone => self.depose(now, tenure, LossReason::Lost),
-            LeaseKeepAliveOutcome::Yes | LeaseKeepAliveOutcome::Unknown => {}
+            LeaseKeepAliveOutcome::Alive | LeaseKeepAliveOutcome::Unknown => {}
         }
     }
 
-    fn depose(&mut self, now: Instant, tenure: ActiveLease, why: LossReason) {
-        self.out.push_back(Output::Deposed { token: tenure.token, why });
+    fn depose(&mut self, now: Instant, tenure: ActiveLease, reason: LossReason) {
+        self.out.push_back(Output::Deposed { token: tenure.token, why: reason });
         self.state = State::Yielding(tenure);
         self.deadlines.clear_all();
         // At that time the lease has expired by any clock, and needs no revocation.
-        self.deadlines.set(Timer::Over, tenure.until.max(now) + self.config.ttl / 3);
-        if matches!(why, LossReason::Asked | LossReason::Resigned) {
-            self.rests_until = Some(now + self.config.ttl);
+        self.deadlines.set(Timer::Expiry, tenure.until.max(now) + self.config.ttl / 3);
+        if matches!(reason, LossReason::Asked | LossReason::Resigned) {
+            self.defers_until = Some(now + self.config.ttl);
         }
-        if planted!(self.config.bug, super::bug::ElectionDefect::LetsGoTooEarly) {
+        if planted!(self.config.bug, super::bug::ElectionDefect::RevokesTooEarly) {
             self.out.push_back(Output::Release(tenure.lease));
         }
     }
 
     /// Ends the leadership under this token.
-    fn end(&mut self, now: Instant, token: FencingToken, why: LossReason) {
+    fn end(&mut self, now: Instant, token: FencingToken, reason: LossReason) {
         if let State::Leading(tenure) = self.state
             && tenure.token == token
         {
-            self.depose(now, tenure, why);
+            self.depose(now, tenure, reason);
         }
     }
 
@@ -451,7 +458,7 @@ impl ElectionCandidate {
         }
     }
 
-    fn replaced(&mut self, now: Instant, by: Replaced) {
+    fn on_replaced(&mut self, now: Instant, by: Replaced) {
         self.seen = None;
         match self.state {
             State::Leading(tenure) => {
@@ -467,28 +474,28 @@ impl ElectionCandidate {
         }
     }
 
-    fn due(&mut self, now: Instant, timer: Timer) {
+    fn on_timer(&mut self, now: Instant, timer: Timer) {
         match (self.state, timer) {
             (State::Waiting, Timer::Turn) => {
-                self.state = State::Granting { asked: now };
-                self.ask(|serial| Output::Grant { serial });
+                self.state = State::Granting { sent_at: now };
+                self.request(|serial| Output::Grant { serial });
             }
-            (State::Claiming { lease, asked }, Timer::Again) => {
-                if now >= self.until(asked) {
+            (State::Claiming { lease, sent_at }, Timer::Retry) => {
+                if now >= self.until(sent_at) {
                     self.give_up(now, lease);
                 } else {
-                    self.ask(|serial| Output::Claim { serial, lease });
+                    self.request(|serial| Output::Claim { serial, lease });
                 }
             }
             (State::Leading(tenure), Timer::KeepAlive) => {
-                if self.keeping < KEEP_ALIVES_MAX {
-                    self.keeping += 1;
+                if self.keep_alives_in_flight < KEEP_ALIVES_MAX {
+                    self.keep_alives_in_flight += 1;
                     let lease = tenure.lease;
-                    self.out.push_back(Output::KeepAlive { lease, asked: now });
+                    self.out.push_back(Output::KeepAlive { lease, sent_at: now });
                 }
                 self.deadlines.set(Timer::KeepAlive, now + self.config.ttl / KEEP_ALIVES);
             }
-            (State::Yielding(_), Timer::Over) => self.wait(now, Duration::ZERO),
+            (State::Yielding(_), Timer::Expiry) => self.wait(now, Duration::ZERO),
             // The end of a leadership was handled by `expire`.
             _ => {}
         }
@@ -509,15 +516,17 @@ impl Machine for ElectionCandidate {
             }
             Input::Resign => self.resign(now),
             Input::StepDown(token) => self.end(now, token, LossReason::Resigned),
-            Input::Seen(revision, holder) => self.seen(now, revision, holder),
-            Input::Granted { serial, lease } => self.granted(now, serial, lease),
+            Input::Seen(revision, holder) => self.on_seen(now, revision, holder),
+            Input::Granted { serial, lease } => self.on_granted(now, serial, lease),
             Input::Claimed { serial, lease, outcome } => {
-                self.claimed(now, serial, lease, outcome);
+                self.on_claimed(now, serial, lease, outcome);
             }
-            Input::Kept { lease, asked, kept } => self.kept(now, lease, asked, kept),
-            Input::Replaced(by) => self.replaced(now, by),
+            Input::Renewed { lease, sent_at, outcome } => {
+                self.on_renewed(now, lease, sent_at, outcome);
+            }
+            Input::Replaced(by) => self.on_replaced(now, by),
             Input::Lapsed(token) => self.end(now, token, LossReason::Expired),
-            Input::Vacated(token) => {
+            Input::Released(token) => {
                 if let State::Yielding(tenure) = self.state
                     && tenure.token == token
                 {
@@ -531,7 +540,7 @@ impl Machine for ElectionCandidate {
     fn handle_timeout(&mut self, now: Instant) {
         self.expire(now);
         while let Some(timer) = self.deadlines.due(now) {
-            self.due(now, timer);
+            self.on_timer(now, timer);
         }
     }
 
@@ -542,8 +551,8 @@ impl Machine for ElectionCandidate {
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.deadlines.next().map(|(at, timer)| match timer {
             Timer::Turn => (at, "claim of the key"),
-            Timer::Again => (at, "retry of the claim"),
-            Timer::Over => (at, "end of leadership"),
+            Timer::Retry => (at, "retry of the claim"),
+            Timer::Expiry => (at, "end of leadership"),
             Timer::KeepAlive => (at, "lease renewal"),
         })
     }

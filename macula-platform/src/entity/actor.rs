@@ -104,7 +104,7 @@ impl EntityRuntime {
         let parts = &self.0.parts;
         match marker {
             Some(marker) => {
-                let store = parts.stores.marked(marker).await?;
+                let store = parts.stores.open_marked(marker).await?;
                 // Access rules may keep this node from the rows.
                 store.get(rows::states(HOST_ID)).await?;
                 Ok(Some(store))
@@ -115,13 +115,13 @@ impl EntityRuntime {
 
     fn set_store_problem(&self, problem: Option<String>) {
         let before = std::mem::replace(&mut *self.0.store_problem.lock(), problem.clone());
-        if let (None, Some(why)) = (before, problem) {
-            tracing::warn!(%why, "this node takes no shards of entities, because it cannot use their store");
+        if let (None, Some(reason)) = (before, problem) {
+            tracing::warn!(why = %reason, "this node takes no shards of entities, because it cannot use their store");
         }
     }
 }
 
-/// Returns the time, and what the wall clock showed just before.
+/// Returns the monotonic time, and the wall clock just before it.
 fn read_clocks() -> (Instant, Duration) {
     let since_epoch = TokioClock.since_epoch();
     (TokioClock.now(), since_epoch)
@@ -171,7 +171,7 @@ impl HostEffects {
                     Ok(table) => {
                         tables.push_unbounded(Input::Placement(placement::Input::Table(table)));
                     }
-                    Err(Error::Forbidden(why)) => own.set_store_problem(Some(why)),
+                    Err(Error::Forbidden(reason)) => own.set_store_problem(Some(reason)),
                     Err(_) => {}
                 }
             }
@@ -328,7 +328,9 @@ impl HostEffects {
             host::Output::Publish(topic, body) => {
                 self.runtime.0.parts.publisher.publish(&topic, body);
             }
-            host::Output::Problem(entity, why) => tracing::warn!(%entity, %why, "an entity fails"),
+            host::Output::Problem(entity, reason) => {
+                tracing::warn!(%entity, why = %reason, "an entity fails");
+            }
             host::Output::Report(report) => self.record(report),
         }
     }

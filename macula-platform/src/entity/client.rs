@@ -108,20 +108,20 @@ impl EntityRuntime {
                 (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
             let response = match owner {
                 Ok(claim) => self.attempt(&attempt, claim, &mut view, deadline, margin).await,
-                Err(Error::Unavailable(why)) => Response::Retry { why, may_have_run: false },
+                Err(Error::Unavailable(reason)) => Response::Retry { reason, may_have_run: false },
                 Err(error) => Response::Refused(error),
             };
-            let why = match response {
+            let reason = match response {
                 Response::Done(outcome) => return outcome,
                 Response::Refused(error) if attempt.is_retry => {
                     return Err(Error::Unknown(error.to_string()));
                 }
                 Response::Refused(error) => return Err(error),
-                Response::Retry { why, may_have_run } => {
+                Response::Retry { reason, may_have_run } => {
                     if may_have_run && !std::mem::replace(&mut attempt.is_retry, true) {
                         deadline = deadline.min(sent + RETRY_WINDOW);
                     }
-                    why
+                    reason
                 }
                 Response::NotOwner | Response::Waiters(_) | Response::Accepted => {
                     "its shard moves".to_owned()
@@ -134,15 +134,15 @@ impl EntityRuntime {
             let now = TokioClock.now();
             // Without time for its response, a further attempt could only have an unknown outcome.
             if now + margin >= deadline {
-                let why = format!(
-                    "no reply from {} within {}: {why}",
+                let reason = format!(
+                    "no reply from {} within {}: {reason}",
                     attempt.to,
                     format_duration(deadline.saturating_duration_since(began))
                 );
                 return Err(if attempt.is_retry {
-                    Error::Unknown(why)
+                    Error::Unknown(reason)
                 } else {
-                    Error::Unavailable(why)
+                    Error::Unavailable(reason)
                 });
             }
             if now >= began + REFRESH_DELAY {
@@ -177,14 +177,14 @@ impl EntityRuntime {
             tokio::time::sleep(MOVE_GRACE).await;
             is_moved
         };
-        let why = tokio::select! {
+        let reason = tokio::select! {
             biased;
             response = self.request(claim.node, request, left) => return response,
             true = moved => "has lost the shard",
             () = silence => "has not responded",
         };
         Response::Retry {
-            why: format!("its owner {} {why}", claim.node.short()),
+            reason: format!("its owner {} {reason}", claim.node.short()),
             may_have_run: true,
         }
     }

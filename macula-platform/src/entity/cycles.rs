@@ -33,7 +33,8 @@ impl EntityRuntime {
             searches = searches.saturating_add(1);
             sleep(exponential_delay(SEARCH_DELAYS.0, SEARCH_DELAYS.1, searches)).await;
             if let Some(cycle) = self.find_cycle(&caller, callee).await {
-                self.ask_owner(callee, Request::Withdraw { to: callee.clone(), id, cycle }).await;
+                self.request_owner(callee, Request::Withdraw { to: callee.clone(), id, cycle })
+                    .await;
             }
         }
     }
@@ -55,7 +56,7 @@ impl EntityRuntime {
             if visited.len() < VISITS_MAX
                 && visited.insert(entity.clone())
                 && let Some(Response::Waiters(waiters)) =
-                    self.ask_owner(&entity, Request::Waiters(entity.clone())).await
+                    self.request_owner(&entity, Request::Waiters(entity.clone())).await
             {
                 // The callee is looked at first.
                 let (found, others): (Vec<_>, Vec<_>) =
@@ -72,7 +73,7 @@ impl EntityRuntime {
         None
     }
 
-    async fn ask_owner(&self, entity: &EntityAddress, request: Request) -> Option<Response> {
+    async fn request_owner(&self, entity: &EntityAddress, request: Request) -> Option<Response> {
         let owner = owner_in(&self.0.directory.view(), entity).ok()?;
         Some(self.request(owner.node, request, SEARCH_DELAYS.1).await)
     }

@@ -141,7 +141,7 @@ async fn follow(kv: Kv, view: watch::Sender<TableView>, refresh: Arc<Notify>) {
                     () = requested => continue,
                 }
             }
-            // An earlier table is still of use: owners know whether they are owners.
+            // An earlier table is still of use, because a former owner refuses calls.
             Err(error) if view.borrow().is_err() => drop(view.send_replace(Err(error))),
             Err(error) => tracing::debug!(%error, "the placement of entities cannot be read"),
         }

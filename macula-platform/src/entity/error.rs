@@ -73,7 +73,7 @@ impl From<EntityStoreError> for Error {
 impl From<crate::kv::Error> for Error {
     fn from(error: crate::kv::Error) -> Self {
         match error {
-            crate::kv::Error::Forbidden(why) => Self::Forbidden(why),
+            crate::kv::Error::Forbidden(reason) => Self::Forbidden(reason),
             error => Self::Unavailable(error.to_string()),
         }
     }

@@ -127,7 +127,7 @@ impl EntityRuntime {
 
     async fn current_store(&self) -> Result<Option<Arc<dyn EntityStore>>, Error> {
         let Some((marker, _)) = self.read_table().await?.marker else { return Ok(None) };
-        self.0.parts.stores.marked(&marker).await.map(Some)
+        self.0.parts.stores.open_marked(&marker).await.map(Some)
     }
 
     /// Reads the placement of all kinds.

@@ -41,7 +41,7 @@ impl EntityNode {
         self
     }
 
-    /// Passes on what the machines have to tell each other.
+    /// Passes orders and closed shards between the two machines.
     fn exchange(&mut self, now: Instant) {
         loop {
             if let Some(order) = self.placement.poll_order() {

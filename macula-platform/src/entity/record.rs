@@ -72,8 +72,8 @@ impl EntityRecord {
         let stored = self.once.get(key).filter(|stored| stored.until_ms > now_ms)?;
         if stored.request != call.message.name {
             let request = &stored.request;
-            let why = format!("{} has used the key {key:?} for a request {request}", call.to);
-            return Some(Err(Error::Conflict(why)));
+            let reason = format!("{} has used the key {key:?} for a request {request}", call.to);
+            return Some(Err(Error::Conflict(reason)));
         }
         Some(Ok(stored.reply.clone()))
     }

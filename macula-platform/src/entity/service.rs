@@ -39,14 +39,18 @@ impl EntityRuntime {
             Ok(request) => request,
             Err(error) => return Response::Refused(Error::Invalid(error.to_string())),
         };
-        let retry = |why: &dyn std::fmt::Display, may_have_run| Response::Retry {
-            why: format!("its owner {}: {why}", node.short()),
+        let retry = |reason: &dyn std::fmt::Display, may_have_run| Response::Retry {
+            reason: format!("its owner {}: {reason}", node.short()),
             may_have_run,
         };
         match self.0.parts.port.call(node, request, timeout).await {
             Ok(response) => wire::decode(&response).unwrap_or_else(|error| retry(&error, true)),
-            Err(RequestClientError::Forbidden(why)) => Response::Refused(Error::Forbidden(why)),
-            Err(RequestClientError::Refused(why)) => Response::Refused(Error::Unsupported(why)),
+            Err(RequestClientError::Forbidden(reason)) => {
+                Response::Refused(Error::Forbidden(reason))
+            }
+            Err(RequestClientError::Refused(reason)) => {
+                Response::Refused(Error::Unsupported(reason))
+            }
             Err(
                 error @ (RequestClientError::Unreachable(_) | RequestClientError::NotServed(_)),
             ) => retry(&error, false),
@@ -64,14 +68,14 @@ impl EntityRuntime {
             Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
         };
         let ended =
-            |_| Response::Retry { why: "its host has ended".to_owned(), may_have_run: true };
+            |_| Response::Retry { reason: "its host has ended".to_owned(), may_have_run: true };
         let queued =
             self.0.host.read().as_ref().map(|inbox| inbox.try_push(Input::Host(input)).is_ok());
         match queued {
             None => Response::NotOwner,
             // A refusal would hit all tenants alike. The host refuses only those beyond their share.
             Some(false) => {
-                Response::Retry { why: "its host is overloaded".to_owned(), may_have_run: false }
+                Response::Retry { reason: "its host is overloaded".to_owned(), may_have_run: false }
             }
             Some(true) if has_response => response.await.unwrap_or_else(ended),
             Some(true) => Response::Accepted,

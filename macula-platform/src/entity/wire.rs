@@ -93,7 +93,8 @@ pub(super) enum Response {
     NotOwner,
     /// Another attempt may succeed.
     Retry {
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         may_have_run: bool,
     },
     Waiters(Vec<EntityAddress>),

@@ -144,7 +144,7 @@ impl EntityActor {
         let mut failures = 0;
         while stop.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
             let incarnation = self.kind.supervisor.incarnation();
-            // The actor of the entity's last stay may still be there.
+            // The actor of the entity's last activation may still be there.
             let error = match self.kind.supervisor.start_child(spec.clone()).await {
                 Ok(StartedChild::Running { key, .. }) => return Some((key, incarnation)),
                 Ok(StartedChild::Ignored) => AdminError::Unavailable,

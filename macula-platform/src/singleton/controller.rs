@@ -14,7 +14,7 @@ use super::{ElectedChildError, Singleton};
 use crate::election::{Candidacy, Event, Leadership};
 use crate::supervised_task::{self, stopped};
 
-/// The id of the supervisor of one time of leadership.
+/// Id of the supervisor for one leadership.
 pub(super) const INSTANCE: &str = "reign";
 
 /// Maximum number of restarts of the keeper within [`PERIOD`].
@@ -24,9 +24,9 @@ const INTENSITY: u32 = 10;
 const PERIOD: Duration = Duration::from_secs(60);
 
 /// Maximum time of a stop for the cluster to confirm the resignation.
-const GOODBYE_MAX: Duration = Duration::from_secs(1);
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A singleton, with the bound that its child has.
+/// Singleton, with the shutdown timeout of its child.
 #[derive(Debug, Clone)]
 pub(super) struct SingletonSpec {
     pub(super) singleton: Singleton,
@@ -38,23 +38,23 @@ pub(super) fn spec(spec: SingletonSpec) -> Result<ChildSpec, ElectedChildError> 
     let supervisor = Supervisor::new(spec.singleton.id.clone())?;
     let (instances, instances_handle) = Supervisor::dynamic("reigns", 1)?.split();
     let controller = SingletonController { spec: Arc::new(spec), instances: instances_handle };
-    let why = "the candidacy has ended";
-    let keeper = supervised_task::stoppable("keeper", why, GOODBYE_MAX, move |stop| {
+    let reason = "the candidacy has ended";
+    let worker = supervised_task::stoppable("keeper", reason, RESIGN_TIMEOUT, move |stop| {
         let Singleton { elections, election, options, .. } = &controller.spec.singleton;
         let candidacy = elections.campaign(election, *options);
         let candidacy = candidacy.map_err(|error| ExitReason::from_error(&error))?;
-        Ok(elections.part(controller.clone().run(candidacy, stop)))
+        Ok(elections.suspendable(controller.clone().run(candidacy, stop)))
     })?;
     // The child is stopped when the keeper ends.
     let supervisor = supervisor.strategy(Strategy::RestForOne).intensity(INTENSITY, PERIOD);
-    Ok(supervisor.child(keeper).child(instances).into())
+    Ok(supervisor.child(worker).child(instances).into())
 }
 
 /// Takes part in the election, and runs the child while this node leads.
 #[derive(Debug, Clone)]
 struct SingletonController {
     spec: Arc<SingletonSpec>,
-    /// Supervisor of the current time of leadership, if there is one.
+    /// Supervisor for the current leadership, if there is one.
     instances: SupervisorHandle,
 }
 
@@ -110,7 +110,7 @@ impl SingletonController {
         }
         self.stop().await;
         tracing::info!(election = %name, %token, "this node no longer leads the election");
-        // Whatever is left of the child holds a clone of its own.
+        // Any remaining part of the child holds a clone of its own.
         drop(leadership);
     }
 
@@ -142,7 +142,7 @@ struct StopChildOnDrop {
 
 impl Drop for StopChildOnDrop {
     fn drop(&mut self) {
-        // Usually it has ended by now.
+        // Usually the child has ended by now.
         self.instance.stop();
         if let (Some(cell), Ok(runtime)) = (self.instance.cell(), Handle::try_current()) {
             let shutdown = self.shutdown;

@@ -249,7 +249,12 @@ async fn next_candidate_leads_immediately_after_orderly_stop_of_leader() {
     // The candidacy goes on when something looks after it again, and waits for its turn.
     let again = one.clone();
     let (_stop, stopping) = tokio::sync::watch::channel(false);
-    nodes.nodes.get_mut(&11).unwrap().tasks.spawn(async move { again.look_after(stopping).await });
+    nodes
+        .nodes
+        .get_mut(&11)
+        .unwrap()
+        .tasks
+        .spawn(async move { again.run_candidacies(stopping).await });
     drop((second, next));
     assert!(leadership(&mut first).await.is_valid());
 }

@@ -69,12 +69,12 @@ impl One {
         assert_eq!(one.tell(Input::Campaign), []);
         assert_eq!(one.tell(Input::Seen(90, None)), []);
         assert_eq!(one.wait(), [Output::Grant { serial: 1 }]);
-        let asked = one.now();
+        let sent_at = one.now();
         one.at += Duration::from_secs(1);
         let claim = Output::Claim { serial: 2, lease: 95 };
         assert_eq!(one.tell(Input::Granted { serial: 1, lease: Some(95) }), [claim]);
         let won = Input::Claimed { serial: 2, lease: 95, outcome: ClaimOutcome::Won(ME) };
-        assert_eq!(one.tell(won), [Output::Elected { token: ME, until: asked + HOLDS }]);
+        assert_eq!(one.tell(won), [Output::Elected { token: ME, until: sent_at + HOLDS }]);
         one
     }
 }
@@ -82,33 +82,37 @@ impl One {
 #[test]
 fn candidate_claims_free_key_and_renews_lease() {
     let mut one = One::elected(None);
-    let mut asked = Vec::new();
+    let mut sent_at = Vec::new();
     for _ in 0..20 {
         let now = one.wait();
-        let Some(Output::KeepAlive { lease: 95, asked: at }) = now.first().copied() else {
+        let Some(Output::KeepAlive { lease: 95, sent_at: at }) = now.first().copied() else {
             panic!("{now:?}")
         };
-        asked.push(at);
+        sent_at.push(at);
         one.at += Duration::from_millis(300);
-        let told = one.tell(Input::Kept { lease: 95, asked: at, kept: LeaseKeepAliveOutcome::Yes });
+        let told = one.tell(Input::Renewed {
+            lease: 95,
+            sent_at: at,
+            outcome: LeaseKeepAliveOutcome::Alive,
+        });
         assert!(told.len() < 2, "{told:?}");
         let extended = Output::Extended { token: ME, until: at + HOLDS };
         assert!(told.iter().all(|output| *output == extended), "{told:?}");
     }
-    assert!(asked.is_sorted() && one.at > TTL * 2);
+    assert!(sent_at.is_sorted() && one.at > TTL * 2);
     assert_eq!(one.candidate.leads(), Some(ME));
 }
 
 #[test]
 fn leadership_extension_counts_from_keep_alive_request() {
-    for (bug, leads) in [(None, false), (Some(ElectionDefect::CountsFromTheAnswer), true)] {
+    for (bug, leads) in [(None, false), (Some(ElectionDefect::CountsFromResponse), true)] {
         let mut one = One::elected(bug);
-        let Some(Output::KeepAlive { lease, asked }) = one.wait().first().copied() else {
+        let Some(Output::KeepAlive { lease, sent_at }) = one.wait().first().copied() else {
             panic!()
         };
-        one.at = asked - one.began + Duration::from_secs(7);
-        one.tell(Input::Kept { lease, asked, kept: LeaseKeepAliveOutcome::Yes });
-        one.pass(asked + HOLDS - one.now());
+        one.at = sent_at - one.began + Duration::from_secs(7);
+        one.tell(Input::Renewed { lease, sent_at, outcome: LeaseKeepAliveOutcome::Alive });
+        one.pass(sent_at + HOLDS - one.now());
         assert_eq!(one.candidate.leads().is_some(), leads, "{bug:?}");
     }
 }
@@ -116,24 +120,24 @@ fn leadership_extension_counts_from_keep_alive_request() {
 #[test]
 fn late_keep_alive_response_does_not_revive_expired_leadership() {
     let mut one = One::elected(None);
-    let Some(Output::KeepAlive { lease, asked }) = one.wait().first().copied() else { panic!() };
+    let Some(Output::KeepAlive { lease, sent_at }) = one.wait().first().copied() else { panic!() };
     // The timeout was not handled in time.
     one.at += HOLDS;
-    let told = one.tell(Input::Kept { lease, asked, kept: LeaseKeepAliveOutcome::Yes });
+    let told = one.tell(Input::Renewed { lease, sent_at, outcome: LeaseKeepAliveOutcome::Alive });
     assert_eq!(told, [Output::Deposed { token: ME, why: LossReason::Expired }]);
     // The lease is revoked only after the last clone under its token is dropped.
-    assert_eq!(one.tell(Input::Vacated(FencingToken(3))), []);
-    assert_eq!(one.tell(Input::Vacated(ME)), [Output::Release(95)]);
+    assert_eq!(one.tell(Input::Released(FencingToken(3))), []);
+    assert_eq!(one.tell(Input::Released(ME)), [Output::Release(95)]);
 }
 
 #[test]
 fn leader_steps_down_on_request_and_skips_next_turn() {
     let mut one = One::elected(None);
-    let asked = Holder { token: ME, is_asked: true };
-    let told = one.tell(Input::Seen(110, Some(asked)));
+    let sent_at = Holder { token: ME, is_asked: true };
+    let told = one.tell(Input::Seen(110, Some(sent_at)));
     assert_eq!(told, [Output::Deposed { token: ME, why: LossReason::Asked }]);
     let since = one.at;
-    assert_eq!(one.tell(Input::Vacated(ME)), [Output::Release(95)]);
+    assert_eq!(one.tell(Input::Released(ME)), [Output::Release(95)]);
     assert_eq!(one.tell(Input::Seen(111, None)), []);
     assert!(matches!(one.wait()[..], [Output::Grant { .. }]));
     assert!(one.at - since >= TTL);
@@ -147,7 +151,7 @@ fn candidate_is_deposed_and_revokes_nothing_when_cluster_is_replaced() {
     let told = one.tell(Input::Replaced(by));
     assert_eq!(told, [Output::Deposed { token: ME, why: LossReason::ClusterReplaced(by) }]);
     // The new cluster may have granted the lease's number to another holder.
-    assert_eq!(one.tell(Input::Vacated(ME)), []);
+    assert_eq!(one.tell(Input::Released(ME)), []);
     // The candidate campaigns in the new cluster.
     assert_eq!(one.tell(Input::Seen(5, None)), []);
     assert!(matches!(one.wait()[..], [Output::Grant { .. }]));
@@ -163,8 +167,9 @@ fn leader_is_deposed_when_key_is_gone_or_held_by_another_node() {
         assert_eq!(told, [Output::Deposed { token: ME, why: LossReason::Lost }]);
     }
     let mut one = One::elected(None);
-    let asked = one.now();
-    let told = one.tell(Input::Kept { lease: 95, asked, kept: LeaseKeepAliveOutcome::Gone });
+    let sent_at = one.now();
+    let told =
+        one.tell(Input::Renewed { lease: 95, sent_at, outcome: LeaseKeepAliveOutcome::Gone });
     assert_eq!(told, [Output::Deposed { token: ME, why: LossReason::Lost }]);
 }
 
@@ -247,7 +252,7 @@ impl Judge {
     /// The last time that a holder can rely on.
     fn bound(&self, lease: LeaseId) -> Instant {
         let heard = self.heard.iter().filter(|(other, _)| *other == lease);
-        heard.map(|(_, asked)| *asked + HOLDS).max().unwrap()
+        heard.map(|(_, sent_at)| *sent_at + HOLDS).max().unwrap()
     }
 }
 
@@ -273,7 +278,7 @@ fn step(one: &mut One, judge: &mut Judge, revision: &mut u64, (what, which): (u8
             let acting = judge.acting.iter().map(|(token, _)| *token).next();
             let gone = acting.filter(|token| judge.leads.is_none_or(|(led, ..)| led != *token));
             judge.acting.retain(|(token, _)| Some(*token) != gone);
-            Input::Vacated(gone.unwrap_or_default())
+            Input::Released(gone.unwrap_or_default())
         }
         _ if judge.open.is_empty() => return,
         _ => match judge.open.swap_remove(of_open % judge.open.len()) {
@@ -297,16 +302,16 @@ fn step(one: &mut One, judge: &mut Judge, revision: &mut u64, (what, which): (u8
                 };
                 Input::Claimed { serial, lease, outcome }
             }
-            Output::KeepAlive { lease, asked } => {
-                let kept = match which % 6 {
+            Output::KeepAlive { lease, sent_at } => {
+                let outcome = match which % 6 {
                     0 => LeaseKeepAliveOutcome::Unknown,
                     1 if which.is_multiple_of(3) => LeaseKeepAliveOutcome::Gone,
-                    _ => LeaseKeepAliveOutcome::Yes,
+                    _ => LeaseKeepAliveOutcome::Alive,
                 };
-                if kept == LeaseKeepAliveOutcome::Yes {
-                    judge.heard.push((lease, asked));
+                if outcome == LeaseKeepAliveOutcome::Alive {
+                    judge.heard.push((lease, sent_at));
                 }
-                Input::Kept { lease, asked, kept }
+                Input::Renewed { lease, sent_at, outcome }
             }
             other => panic!("{other:?} has no answer"),
         },
@@ -350,7 +355,7 @@ proptest! {
         let told = one.tell(Input::Resign);
         judge.see(one.now(), told);
         let vacated = judge.last.unwrap_or_default();
-        let told = one.tell(Input::Vacated(vacated));
+        let told = one.tell(Input::Released(vacated));
         judge.see(one.now(), told);
         prop_assert!(one.candidate.is_idle());
         prop_assert_eq!(one.candidate.poll_timeout(), None);
@@ -480,11 +485,14 @@ fn leader_ignores_resignation_request_to_predecessor_and_second_campaign() {
 fn leader_has_at_most_three_keep_alives_in_flight() {
     let mut one = claiming();
     one.tell(WON);
-    let asked = one.now();
+    let sent_at = one.now();
     assert_eq!([(); 4].map(|()| one.wait().len()), [1, 1, 1, 0]);
     // The first keep-alive is as old as the grant, and extends nothing.
-    assert_eq!(one.tell(Input::Kept { lease: 95, asked, kept: LeaseKeepAliveOutcome::Yes }), []);
-    assert_eq!(one.wait(), [Output::KeepAlive { lease: 95, asked: one.now() }]);
+    assert_eq!(
+        one.tell(Input::Renewed { lease: 95, sent_at, outcome: LeaseKeepAliveOutcome::Alive }),
+        []
+    );
+    assert_eq!(one.wait(), [Output::KeepAlive { lease: 95, sent_at: one.now() }]);
 }
 
 #[test]

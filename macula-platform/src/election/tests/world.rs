@@ -235,7 +235,7 @@ impl Nodes {
         let mut tasks = JoinSet::new();
         let (looked_after, stop) = (elections.clone(), watch::Sender::new(false));
         let stopping = stop.subscribe();
-        tasks.spawn(async move { looked_after.look_after(stopping).await });
+        tasks.spawn(async move { looked_after.run_candidacies(stopping).await });
         self.nodes.insert(number, Node { elections: elections.clone(), tasks, stop });
         elections
     }
@@ -276,7 +276,7 @@ impl Nodes {
             elections: elections.clone(),
             writes: self.writes,
         };
-        let part = elections.part(consumer.run(candidacy));
+        let part = elections.suspendable(consumer.run(candidacy));
         self.nodes.get_mut(&number).unwrap().tasks.spawn(part);
     }
 
@@ -355,7 +355,7 @@ impl Consumer {
                     self.log.lock().elected(self.number, leadership.token());
                     if self.writes != Writes::Nothing {
                         let write = self.write(leadership.clone());
-                        writing.spawn(self.elections.part(write));
+                        writing.spawn(self.elections.suspendable(write));
                     }
                     while let Ok(token) = leadership.check() {
                         self.log.lock().acts(self.number, token);

@@ -181,12 +181,12 @@ fn finds(bug: ElectionDefect, first: u64) {
 
 #[test]
 fn storm_detects_lease_counted_from_response() {
-    finds(ElectionDefect::CountsFromTheAnswer, 3);
+    finds(ElectionDefect::CountsFromResponse, 3);
 }
 
 #[test]
 fn storm_detects_late_deposition_event() {
-    finds(ElectionDefect::TellsTheLate, 67);
+    finds(ElectionDefect::ReportsExpiredElection, 67);
 }
 
 #[test]

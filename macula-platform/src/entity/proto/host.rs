@@ -88,7 +88,7 @@ pub(in crate::entity) struct ShardHost {
     kinds: BTreeMap<Arc<str>, HostedKind>,
     shards: BTreeMap<ShardId, OwnedShard>,
     activations: BTreeMap<EntityAddress, Box<Activation>>,
-    /// Entities without work, by the number that they drew when their work ended.
+    /// Entities without work, in the order in which their work ended.
     idle: BTreeMap<u64, EntityAddress>,
     /// Calls without a response, by tenant.
     calls: FairShares<u64>,
@@ -98,7 +98,7 @@ pub(in crate::entity) struct ShardHost {
     wakes: WakeQueue,
     /// Entities that fail, each with its last failure and the time of that.
     problems: BTreeMap<EntityAddress, (String, Instant)>,
-    /// A time, and what the wall clock showed just before.
+    /// Monotonic time, and the wall clock just before it.
     clock: (Instant, Duration),
     /// Source of the numbers of activations and jobs.
     last_number: u64,
@@ -152,7 +152,7 @@ impl ShardHost {
         u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns when to look at the wall clock again for a time of it. The clock may be set in the meantime.
+    /// Converts a time of the wall clock into a deadline at most a minute ahead, because that clock may be set.
     fn instant_of(&self, now: Instant, wall_ms: u64) -> Instant {
         now + Duration::from_millis(wall_ms.saturating_sub(self.wall_ms(now)).min(60_000))
     }
@@ -199,9 +199,9 @@ impl ShardHost {
         }
     }
 
-    fn end_entities(&mut self, now: Instant, shard: &ShardId, why: &str) {
+    fn end_entities(&mut self, now: Instant, shard: &ShardId, reason: &str) {
         for address in self.entities_of(shard).cloned().collect::<Vec<_>>() {
-            self.end_activation(now, &address, why, None);
+            self.end_activation(now, &address, reason, None);
         }
     }
 
@@ -226,10 +226,10 @@ impl ShardHost {
         }
     }
 
-    fn abort(&mut self, now: Instant, shard: &ShardId, why: &str) {
+    fn abort(&mut self, now: Instant, shard: &ShardId, reason: &str) {
         if let Some(owned) = self.shards.get_mut(shard) {
             owned.is_closing = true;
-            self.end_entities(now, shard, why);
+            self.end_entities(now, shard, reason);
             self.finish_closing(shard);
         }
     }
@@ -246,11 +246,11 @@ impl ShardHost {
         }
     }
 
-    /// Forgets all that memory has of a shard, and asks for a new epoch.
-    fn reset(&mut self, now: Instant, shard: &ShardId, why: &str) {
+    /// Removes the entities of a shard from memory, and requests a new epoch.
+    fn reset(&mut self, now: Instant, shard: &ShardId, reason: &str) {
         if let Some(owned) = self.shards.get_mut(shard) {
             (owned.epoch, owned.is_scanning, self.needs_epochs) = (ShardEpoch::Needed, false, true);
-            self.end_entities(now, shard, why);
+            self.end_entities(now, shard, reason);
         }
     }
 
@@ -258,8 +258,9 @@ impl ShardHost {
         if !self.needs_epochs || self.is_acquiring {
             return;
         }
-        let needy = self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Needed);
-        let fences: Vec<_> = needy
+        let without_epoch =
+            self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Needed);
+        let fences: Vec<_> = without_epoch
             .take(COMMIT_ROWS_MAX)
             .map(|(shard, owned)| {
                 owned.epoch = ShardEpoch::Requested;
@@ -295,10 +296,10 @@ impl ShardHost {
         }
     }
 
-    fn set_problem(&mut self, now: Instant, address: &EntityAddress, why: String) {
+    fn set_problem(&mut self, now: Instant, address: &EntityAddress, reason: String) {
         if self.problems.len() < PROBLEMS_MAX || self.problems.contains_key(address) {
-            let is_new = self.problems.insert(address.clone(), (why.clone(), now)).is_none();
-            self.outputs.extend(is_new.then(|| Output::Problem(address.clone(), why)));
+            let is_new = self.problems.insert(address.clone(), (reason.clone(), now)).is_none();
+            self.outputs.extend(is_new.then(|| Output::Problem(address.clone(), reason)));
         }
     }
 
@@ -309,7 +310,9 @@ impl ShardHost {
             kind: Arc::clone(kind),
             active: self.kinds.get(kind).map_or(0, |kind| kind.active),
             shards: self.shards.keys().filter(|shard| shard.kind == *kind).count(),
-            problems: of_kind.map(|(address, (why, _))| (address.clone(), why.clone())).collect(),
+            problems: of_kind
+                .map(|(address, (reason, _))| (address.clone(), reason.clone()))
+                .collect(),
         }));
     }
 
@@ -338,8 +341,8 @@ impl Machine for ShardHost {
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
             Input::Acquired(result) => self.set_epochs(now, &result),
             Input::Loaded(id, result) => self.load(now, &id, result),
-            Input::Range(purpose, result) => self.take_range(now, purpose, result),
-            Input::Actor(id, event) => self.take_actor_event(now, &id, event),
+            Input::Range(purpose, result) => self.on_range(now, purpose, result),
+            Input::Actor(id, event) => self.on_actor_event(now, &id, event),
             Input::Committed(number, result) => self.finish_commit(now, number, result),
         }
         self.start_wakes(now);

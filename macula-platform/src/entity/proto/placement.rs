@@ -35,7 +35,7 @@ const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DEPLOY_WINDOW: Duration = Duration::from_secs(600);
 
 /// Time after which a host claims free shards that the plan gives to others.
-const CLAIM_PATIENCE: Duration = Duration::from_secs(1);
+const CLAIM_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of shards in a transaction.
 const CLAIMS_MAX: usize = 64;
@@ -208,8 +208,8 @@ impl ShardPlacement {
     fn set_lease(&mut self, now: Instant, lease: LeaseId, until: Instant) {
         self.lease = Some(lease);
         self.timers.set(Timer::Lapse, until);
-        let asked = until.checked_sub(self.config.lease_ttl).unwrap_or(now);
-        self.timers.set(Timer::Renew, asked + self.config.lease_ttl / RENEWALS);
+        let sent_at = until.checked_sub(self.config.lease_ttl).unwrap_or(now);
+        self.timers.set(Timer::Renew, sent_at + self.config.lease_ttl / RENEWALS);
     }
 
     fn abort_shards(&mut self) {
@@ -437,7 +437,7 @@ impl Machine for ShardPlacement {
                     let before = self.table.as_ref().and_then(|table| table.kinds.get(kind));
                     let after = table.kinds.get(kind);
                     if after.map(|kind| &kind.claims) != before.map(|kind| &kind.claims) {
-                        state.claim_at = Some(now + CLAIM_PATIENCE);
+                        state.claim_at = Some(now + CLAIM_DELAY);
                     }
                 }
                 self.set_table(table);

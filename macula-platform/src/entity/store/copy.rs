@@ -24,8 +24,11 @@ use crate::kv::limits::ENTITY_STORE;
 
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
-/// Time between two looks at the owners of shards, and the number of looks.
-const OWNER_POLLS: (Duration, u32) = (Duration::from_millis(100), 1_200);
+/// Interval at which a copy checks whether shards still have owners.
+const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maximum number of these checks.
+const OWNER_POLLS_MAX: u32 = 1_200;
 
 /// Fence in the target, which stops the writes of an earlier copy.
 const COPY_FENCE: &str = "copy";
@@ -57,7 +60,8 @@ pub(in crate::entity) async fn copy(
     if marker.name == to {
         return Err(Error::Conflict(format!("the entities are already in the store {to:?}")));
     }
-    let (source, (target, new_marker)) = (stores.marked(&marker).await?, stores.named(to).await?);
+    let (source, (target, new_marker)) =
+        (stores.open_marked(&marker).await?, stores.open_named(to).await?);
     let first = std::pin::pin!(pages(&*target)).try_next().await?;
     if let Some((key, _)) = first.iter().flatten().next().filter(|_| !is_forced) {
         return Err(Error::Conflict(format!(
@@ -120,12 +124,12 @@ async fn pause(kv: &Kv, lease: LeaseId, chosen: Revision) -> Result<Revision, Er
 }
 
 async fn wait_for_owners(kv: &Kv) -> Result<PlacementTable, Error> {
-    for _ in 0..OWNER_POLLS.1 {
+    for _ in 0..OWNER_POLLS_MAX {
         let (table, _) = directory::read(kv).await?;
         if table.kinds.values().all(|kind| kind.claims.is_empty()) {
             return Ok(table);
         }
-        sleep(OWNER_POLLS.0).await;
+        sleep(OWNER_POLL_INTERVAL).await;
     }
     Err(Error::Unavailable("the hosts of entities have not given up their shards".to_owned()))
 }

@@ -35,7 +35,7 @@ impl EntityStores {
     }
 
     /// Returns a store, and its marker.
-    pub(in crate::entity) async fn named(
+    pub(in crate::entity) async fn open_named(
         &self,
         name: &str,
     ) -> Result<(Arc<dyn EntityStore>, StoreMarker), Error> {
@@ -49,11 +49,11 @@ impl EntityStores {
     }
 
     /// Returns the store of a marker, after checking that it has the same data.
-    pub(in crate::entity) async fn marked(
+    pub(in crate::entity) async fn open_marked(
         &self,
         marker: &StoreMarker,
     ) -> Result<Arc<dyn EntityStore>, Error> {
-        let (store, found) = self.named(&marker.name).await?;
+        let (store, found) = self.open_named(&marker.name).await?;
         if found != *marker {
             return Err(Error::Conflict(format!(
                 "the entities of this cluster are in the {} database with the id {}, and this node reaches the one with the id {}: \
@@ -66,7 +66,7 @@ impl EntityStores {
 
     /// Chooses the store of a cluster, unless another node has done so.
     pub(in crate::entity) async fn choose(&self, kv: &Kv) -> Result<(), Error> {
-        let (_, marker) = self.named(self.0.last().map_or(EMBEDDED, |(name, _)| name)).await?;
+        let (_, marker) = self.open_named(self.0.last().map_or(EMBEDDED, |(name, _)| name)).await?;
         let absent = |key: &'static str| TxnCondition { key: key.into(), holds: Compare::Absent };
         let conditions = vec![absent(ENTITY_STORE), absent(RESTORING)];
         kv.txn(Txn { conditions, then: vec![put_marker(&marker)?], ..Txn::default() }).await?;

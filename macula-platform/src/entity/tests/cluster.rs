@@ -390,7 +390,7 @@ impl AccountCluster {
     pub(super) async fn drain(&self, number: u8) {
         let drain = &self.hosts[&number].drain;
         drain.set_draining(true);
-        crate::kv::tests::world::until(|| drain.holds().is_empty()).await;
+        until(|| drain.holds().is_empty()).await;
     }
 
     pub(super) fn mend(&self) {

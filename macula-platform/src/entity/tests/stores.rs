@@ -156,7 +156,7 @@ async fn copy_that_loses_its_lease_keeps_the_old_store() {
 async fn store_with_another_id_is_refused() {
     let cluster = AccountCluster::of(0).await;
     let marker = StoreMarker { name: "memory".to_owned(), id: "other".to_owned() };
-    let error = cluster.caller.0.parts.stores.marked(&marker).await.unwrap_err();
+    let error = cluster.caller.0.parts.stores.open_marked(&marker).await.unwrap_err();
     let expected = "the id other, and this node reaches the one with the id memory";
     assert!(matches!(&error, Error::Conflict(why) if why.contains(expected)), "{error}");
 }

@@ -41,7 +41,7 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>) -> Result<u64, String> {
         let what = stage.nodes.dice.gen_range(11);
         // The bug shows only at a node without contact to the cluster.
         let what =
-            if bug == Some(ElectionDefect::CountsFromTheAnswer) { what % 3 / 2 * 10 } else { what };
+            if bug == Some(ElectionDefect::CountsFromResponse) { what % 3 / 2 * 10 } else { what };
         match what {
             0 | 1 => stage.nodes.cut(victim),
             2 | 3 => stage.stop(victim),
@@ -149,10 +149,10 @@ fn finds(bug: ElectionDefect, first: u64) {
 
 #[test]
 fn storm_detects_lease_revoked_before_child_has_stopped() {
-    finds(ElectionDefect::LetsGoTooEarly, 0);
+    finds(ElectionDefect::RevokesTooEarly, 0);
 }
 
 #[test]
 fn storm_detects_lease_counted_from_response() {
-    finds(ElectionDefect::CountsFromTheAnswer, 6);
+    finds(ElectionDefect::CountsFromResponse, 6);
 }

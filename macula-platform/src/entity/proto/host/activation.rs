@@ -115,7 +115,7 @@ pub(super) struct Activation {
     pub(super) inbox: EntityInbox,
     pub(super) running: Option<(u64, JobSource)>,
     /// Calls and background work take turns.
-    pub(super) is_turn_of_calls: bool,
+    pub(super) prefers_calls: bool,
     /// Number of failures in a row, and the time of the next attempt.
     pub(super) failures: BTreeMap<Background, (u32, Instant)>,
     pub(super) pending: EntityChanges,
@@ -145,7 +145,7 @@ impl Activation {
             calls: VecDeque::new(),
             inbox: EntityInbox::default(),
             running: None,
-            is_turn_of_calls: false,
+            prefers_calls: false,
             failures: BTreeMap::new(),
             pending: EntityChanges::default(),
             is_queued_for_commit: false,
@@ -180,7 +180,7 @@ impl Activation {
         self.failures.get(work).map(|(_, at)| *at)
     }
 
-    pub(super) fn note_failure(&mut self, work: Background, now: Instant) {
+    pub(super) fn record_failure(&mut self, work: Background, now: Instant) {
         let (count, at) = self.failures.entry(work).or_insert((0, now));
         *count = count.saturating_add(1);
         *at = now + exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, *count);

@@ -172,7 +172,7 @@ impl ShardHost {
         }
     }
 
-    /// Sends what has waited for a commit.
+    /// Sends the replies, publications and notifications that have waited for a commit.
     fn release(&mut self, now: Instant, entities: &[ActivationId]) {
         let mut receivers = Vec::new();
         for ActivationId { address, .. } in entities {

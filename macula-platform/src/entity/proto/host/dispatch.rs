@@ -16,12 +16,12 @@ use crate::entity::store::rows;
 use crate::entity::wire::{EntityMessage, Response};
 
 impl ShardHost {
-    /// Does all that an entity can do now.
+    /// Runs the next steps of an entity.
     pub(super) fn advance(&mut self, now: Instant, address: &EntityAddress) {
         self.change(now, address, |_, _| {});
     }
 
-    /// Changes an entity, and then does all that it can do.
+    /// Changes an entity, and then runs its next steps.
     pub(super) fn change(
         &mut self,
         now: Instant,
@@ -35,8 +35,8 @@ impl ShardHost {
             self.commits.enqueue(address, &mut activation);
         }
         self.activations.insert(key, activation);
-        if let Some(why) = end {
-            self.end_activation(now, address, why, None);
+        if let Some(reason) = end {
+            self.end_activation(now, address, reason, None);
         }
     }
 
@@ -113,14 +113,14 @@ impl ShardHost {
 
     fn expire_calls(&mut self, now: Instant, address: &EntityAddress, activation: &mut Activation) {
         while let Some(call) = activation.calls.pop_front_if(|call| call.deadline <= now) {
-            let why = match (activation.load, self.problems.get(address)) {
+            let reason = match (activation.load, self.problems.get(address)) {
                 (LoadPhase::Done, Some((problem, _))) => format!("{address} fails: {problem}"),
                 (LoadPhase::Done, None) => format!("{address} was busy with earlier requests"),
                 _ => format!(
                     "the owner of {address} cannot reach the store: see `macula status` there"
                 ),
             };
-            self.respond(address, call.responder, Response::Refused(Error::Unavailable(why)));
+            self.respond(address, call.responder, Response::Refused(Error::Unavailable(reason)));
         }
     }
 
@@ -155,7 +155,7 @@ impl ShardHost {
         self.remove_expired(address, activation, wall_ms);
         let background = activation.due_background(now, wall_ms);
         let background =
-            background.filter(|_| !activation.is_turn_of_calls || activation.calls.is_empty());
+            background.filter(|_| !activation.prefers_calls || activation.calls.is_empty());
         if background.is_none() && activation.calls.is_empty() {
             return false;
         }
@@ -163,12 +163,12 @@ impl ShardHost {
         if activation.actor != ActorPhase::Running {
             return false;
         }
-        (activation.is_turn_of_calls, activation.last_used) = (background.is_some(), now);
+        (activation.prefers_calls, activation.last_used) = (background.is_some(), now);
         let (message, chain, deadline, source) = if let Some(work) = background {
             match message_of(activation, &work) {
                 Ok(message) => (message, Vec::new(), None, JobSource::Background(work)),
-                Err(why) => {
-                    self.fail_background(now, address, activation, work, &why);
+                Err(reason) => {
+                    self.fail_background(now, address, activation, work, &reason);
                     return true;
                 }
             }

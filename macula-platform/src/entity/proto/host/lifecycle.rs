@@ -1,4 +1,4 @@
-//! Beginning and end of an entity's stay in memory.
+//! Activation and eviction of entities.
 
 use std::time::{Duration, Instant};
 
@@ -27,8 +27,9 @@ impl ShardHost {
         if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
             return self.outputs.push_back(Output::Respond(responder, Response::NotOwner));
         }
-        let overloaded =
-            |why| Response::Refused(Error::Overloaded(format!("the owner of {address} {why}")));
+        let overloaded = |reason| {
+            Response::Refused(Error::Overloaded(format!("the owner of {address} {reason}")))
+        };
         if !self.calls.take(address.tenant_key(), 1) {
             let response = overloaded("has too many calls that wait (entities.calls_max)");
             return self.outputs.push_back(Output::Respond(responder, response));
@@ -111,15 +112,15 @@ impl ShardHost {
         match stored.as_deref().map(wire::decode::<EntityRecord>).transpose() {
             Ok(record) => activation.record = record.unwrap_or_default(),
             Err(error) => {
-                let why = format!(
+                let reason = format!(
                     "the stored record of {address} cannot be decoded, and is kept: {error}"
                 );
-                self.set_problem(now, address, why.clone());
+                self.set_problem(now, address, reason.clone());
                 return self.end_activation(
                     now,
                     address,
-                    &why.clone(),
-                    Some(&Error::Undecodable(why)),
+                    &reason.clone(),
+                    Some(&Error::Undecodable(reason)),
                 );
             }
         }
@@ -141,12 +142,12 @@ impl ShardHost {
         &mut self,
         now: Instant,
         address: &EntityAddress,
-        why: &str,
+        reason: &str,
         refusal: Option<&Error>,
     ) {
         let Some(mut activation) = self.activations.remove(address) else { return };
         let is_clean = activation.load == LoadPhase::Done && !activation.has_unfinished_work();
-        let retry = |may_have_run| Response::Retry { why: why.to_owned(), may_have_run };
+        let retry = |may_have_run| Response::Retry { reason: reason.to_owned(), may_have_run };
         let refuse = |fails: bool| {
             refusal.filter(|_| fails).cloned().map_or_else(|| retry(false), Response::Refused)
         };

@@ -14,7 +14,7 @@ use crate::entity::proto::placement::ShardOrder;
 use crate::entity::store::{RowPage, StoreCommit};
 use crate::entity::wire::{CallAttempt, EntityCallId, Response};
 
-/// Way back to a caller. The machine only hands it back.
+/// Callback for the response to a call. The state machine only passes it to its driver.
 pub(in crate::entity) struct CallResponder(pub(in crate::entity) Box<dyn FnOnce(Response) + Send>);
 
 impl fmt::Debug for CallResponder {
@@ -23,7 +23,7 @@ impl fmt::Debug for CallResponder {
     }
 }
 
-/// Identity of one stay of an entity in memory.
+/// Identity of one activation of an entity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::entity) struct ActivationId {
     pub(in crate::entity) address: EntityAddress,
@@ -57,7 +57,7 @@ pub(in crate::entity) enum RangePurpose {
 #[derive(Debug)]
 pub(in crate::entity) enum Input {
     Kind(Arc<str>, KindOptions),
-    /// A time, and what the wall clock showed just before.
+    /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
     Shard(ShardOrder),
     Call(Box<CallAttempt>, CallResponder),

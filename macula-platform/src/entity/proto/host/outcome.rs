@@ -17,15 +17,15 @@ use crate::entity::store::rows;
 use crate::entity::wire::Response;
 
 impl ShardHost {
-    pub(super) fn take_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
+    pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
         let address = &id.address;
         if self.current(id).is_none() {
             return;
         }
         self.change(now, address, |host, activation| match event {
             ActorEvent::Started => activation.actor = ActorPhase::Running,
-            ActorEvent::StartFailed(why) => {
-                host.set_problem(now, address, format!("its actor does not start: {why}"));
+            ActorEvent::StartFailed(reason) => {
+                host.set_problem(now, address, format!("its actor does not start: {reason}"));
             }
             ActorEvent::Finished(number, result) => {
                 if let Some((_, source)) =
@@ -40,10 +40,11 @@ impl ShardHost {
                     );
                 }
             }
-            ActorEvent::Exited(why) => {
+            ActorEvent::Exited(reason) => {
                 activation.actor = ActorPhase::Awaited;
                 if let Some((_, source)) = activation.running.take() {
-                    let error = Error::Failed(format!("the actor of {address} has ended: {why}"));
+                    let error =
+                        Error::Failed(format!("the actor of {address} has ended: {reason}"));
                     host.set_problem(now, address, error.to_string());
                     host.finish_job(now, address, activation, source, Err(error));
                 }
@@ -88,7 +89,7 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &mut Activation,
         work: Background,
-        why: &str,
+        reason: &str,
     ) {
         let what = match (&work, activation.inbox.queue.front()) {
             (Background::Reminder(name), _) => format!("the reminder {name:?}"),
@@ -96,8 +97,8 @@ impl ShardHost {
                 format!("the message {:?}", first.map_or("", |(key, _)| key))
             }
         };
-        self.set_problem(now, address, format!("{what} is repeated until it succeeds: {why}"));
-        activation.note_failure(work, now);
+        self.set_problem(now, address, format!("{what} is repeated until it succeeds: {reason}"));
+        activation.record_failure(work, now);
     }
 
     fn finish_call(

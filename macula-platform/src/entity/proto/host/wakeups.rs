@@ -146,20 +146,20 @@ impl ShardHost {
         }
     }
 
-    pub(super) fn take_range(
+    pub(super) fn on_range(
         &mut self,
         now: Instant,
         purpose: RangePurpose,
         result: Result<RowPage, EntityStoreError>,
     ) {
         match purpose {
-            RangePurpose::Inbox(id) => self.take_inbox(now, &id, result.unwrap_or_default()),
+            RangePurpose::Inbox(id) => self.on_inbox(now, &id, result.unwrap_or_default()),
             RangePurpose::Inboxes(kind) => {
-                self.take_inboxes(now, kind, &result.unwrap_or_default());
+                self.on_inboxes(now, kind, &result.unwrap_or_default());
             }
             RangePurpose::Dues { shard, epoch } if self.open_epoch(&shard) == Some(epoch) => {
                 let next = match result {
-                    Ok(page) => self.take_dues(now, &shard, &page),
+                    Ok(page) => self.on_dues(now, &shard, &page),
                     Err(_) => {
                         self.set_timer_by(Timer::Scan(shard.clone()), now + RESCAN_DELAY);
                         None
@@ -181,7 +181,7 @@ impl ShardHost {
     }
 
     /// Queues the messages of an entity. After a failed read, the next sweep finds them.
-    fn take_inbox(&mut self, now: Instant, id: &ActivationId, page: RowPage) {
+    fn on_inbox(&mut self, now: Instant, id: &ActivationId, page: RowPage) {
         if self.current(id).is_some() {
             self.change(now, &id.address, |_, activation| {
                 let inbox = &mut activation.inbox;
@@ -191,7 +191,7 @@ impl ShardHost {
         }
     }
 
-    fn take_inboxes(&mut self, now: Instant, kind: Arc<str>, page: &RowPage) {
+    fn on_inboxes(&mut self, now: Instant, kind: Arc<str>, page: &RowPage) {
         let mut receivers: Vec<_> =
             page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)).collect();
         receivers.dedup();
@@ -216,7 +216,7 @@ impl ShardHost {
     }
 
     /// Queues the entities that are due, and returns the key at which the scan continues.
-    fn take_dues(&mut self, now: Instant, shard: &ShardId, page: &RowPage) -> Option<String> {
+    fn on_dues(&mut self, now: Instant, shard: &ShardId, page: &RowPage) -> Option<String> {
         let (wall_ms, mut last_due) = (self.wall_ms(now), 0);
         for (address, due_ms) in page.rows.iter().filter_map(|(key, _)| rows::parse_due(key)) {
             last_due = due_ms;

@@ -24,7 +24,7 @@ use crate::entity::{
 };
 use crate::kv::tests::world::{Skewed, World};
 use crate::raft;
-use crate::raft::tests::harness::{From, Lane, node};
+use crate::raft::tests::harness::{From, Lane, node, until};
 
 /// Faults that the stores and the ports of all nodes draw.
 #[derive(Debug)]

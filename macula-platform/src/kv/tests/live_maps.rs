@@ -13,6 +13,7 @@ use crate::kv::command::{Txn, TxnOp};
 use crate::kv::limits::PAGE_MAX;
 use crate::kv::{Kv, LiveMap, Map, encode_value};
 use crate::raft;
+use crate::raft::tests::harness::until;
 
 /// Maximum time for a live map to be up to date again.
 const LONG: Duration = Duration::from_secs(120);

@@ -24,7 +24,7 @@ use crate::entity::{
 };
 use crate::kv::tests::world::{Skewed, World};
 use crate::raft;
-use crate::raft::tests::harness::{From, Lane, node};
+use crate::raft::tests::harness::{From, Lane, node, until};
 
 /// Faults that the stores and the ports of all nodes draw.
 #[derive(Debug)]
@@ -390,7 +390,7 @@ impl AccountCluster {
     pub(super) async fn drain(&self, number: u8) {
         let drain = &self.hosts[&number].drain;
         drain.set_draining(true);
-        crate::kv::tests::world::soon(|| drain.holds().is_empty()).await;
+        until(|| drain.holds().is_empty()).await;
     }
 
     pub(super) fn mend(&self) {

@@ -144,7 +144,7 @@ impl Builder {
         let TierTree { root, infrastructure, platform, entities, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
         connect_audit(&config, infrastructure.mesh.access().audit(), &platform);
-        let about = admin.connect(&config, &infrastructure.mesh, &platform, &entities, started_at);
+        let context = admin.connect(&config, &infrastructure.mesh, &platform, &entities, started_at);
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let (overrides, awaited) =
             config.overrides_here(&ChildSpec::from(root.clone()), tree_spec)??;
@@ -155,12 +155,12 @@ impl Builder {
         let ending = (infrastructure.mesh.ending(), entities::Closer(entities.clone()));
         let guards = NodeGuards { _ending: ending, _detector: detector, _lease: lease };
         tokio::spawn(end(root.events(), guards));
-        AdminInterfaces::observe(&about, &root);
+        AdminInterfaces::observe(&context, &root);
         notices::start(&config, infrastructure.mesh.access(), awaited, || root.events());
         let mesh = &infrastructure.mesh;
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
         let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates));
-        let (health, crdts) = (about.health, &about.crdts);
+        let (health, crdts) = (context.health, &context.crdts);
         // A simulated node has neither signals nor disks.
         let tasks = hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &health, crdts));
         let files =
@@ -174,7 +174,7 @@ impl Builder {
             config,
             reloader,
             health,
-            drain: about.drain,
+            drain: context.drain,
             runtime,
             files: Mutex::new(Some(files)),
         })))

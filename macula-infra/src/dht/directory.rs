@@ -9,7 +9,7 @@ use macula_core::network::{
 
 use super::client::Dht;
 use super::error::Error;
-use super::proto::node::{DhtQueryError, PutRecordOk, Quorum};
+use super::proto::node::{DhtQueryError, PutRecordOk};
 use super::proto::records::RecordCondition;
 use super::provider::VerifiedProviderEntry;
 
@@ -55,7 +55,7 @@ impl Dht {
         name: &str,
         max: usize,
     ) -> (Vec<AnnouncedProvider>, Option<NameStoreError>) {
-        match self.list_providers(self.space(), name.as_bytes(), max).await {
+        match self.entry(self.space(), name).providers(max).await {
             Ok(list) => {
                 let is_partial = !list.is_complete && list.providers.len() < max;
                 let why = || NameStoreError::Unavailable("the search was not completed".into());

@@ -31,7 +31,7 @@ async fn dht_fails_command_whose_result_is_of_another_kind() {
         dht.lookup(dht.key(space::ANY, b"a")),
         dht.get(space::ANY, b"a", true),
         dht.get_any(space::ANY, b"a"),
-        dht.list_providers(space::ANY, b"a", 1),
+        dht.entry(space::ANY, b"a").providers(1),
         dht.stop_providing((space::ANY, b"a"), Quorum::One),
         async { (1..=5).for_each(answer) },
     );

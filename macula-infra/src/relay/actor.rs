@@ -87,8 +87,8 @@ impl RelayEffects {
             );
         }
         self.tasks.spawn(async move {
-            let key = (space::RELAY, KEY);
-            let provided = dht.publish_provider(key, Bytes::new(), ttl(&dht), Quorum::One).await;
+            let entry = dht.entry(space::RELAY, KEY).ttl(ttl(&dht)).quorum(Quorum::One);
+            let provided = entry.provide_without_quota(Bytes::new()).await;
             if let Err(error) = provided {
                 tracing::info!(%error, "failed to announce this node as a relay");
             }

@@ -95,7 +95,7 @@ async fn refused_write_is_not_done_and_node_without_voter_is_named() {
 /// Puts the key `a` with a TTL again, and returns true if the key keeps its lease.
 async fn keeps_lease(kv: &Kv) -> bool {
     let before = kv.get("a").await.unwrap().unwrap();
-    kv.put_with_ttl("a", "1", TTL).await.unwrap();
+    kv.put("a", "1").ttl(TTL).await.unwrap();
     let after = kv.get("a").await.unwrap().unwrap();
     assert!(after.version == before.version + 1 && after.lease.is_some(), "{after:?}");
     after.lease == before.lease
@@ -104,7 +104,7 @@ async fn keeps_lease(kv: &Kv) -> bool {
 #[tokio::test(start_paused = true)]
 async fn put_with_ttl_takes_new_lease_only_when_old_one_is_unusable() {
     let (world, kv) = single().await;
-    kv.put_with_ttl("a", "1", TTL).await.unwrap();
+    kv.put("a", "1").ttl(TTL).await.unwrap();
     let conflict =
         |item| applied(&KvCommandResult::Done { held: false, found: vec![item], revision: 0 });
     world.reply_next(is_txn, vec![conflict(kv.get("a").await.unwrap())]);
@@ -116,7 +116,7 @@ async fn put_with_ttl_takes_new_lease_only_when_old_one_is_unusable() {
     let replies = vec![declined(KvRejection::NoLease(1)), denied()];
     world.reply_next(|ask| matches!(ask, KvRequest::KeepAlive(_)), replies);
     assert!(!keeps_lease(&kv).await);
-    assert_eq!(kv.put_with_ttl("a", "1", TTL).await, Err(Error::Forbidden("denied".to_owned())));
+    assert_eq!(kv.put("a", "1").ttl(TTL).await, Err(Error::Forbidden("denied".to_owned())));
 
     world.reply_always(|ask| matches!(ask, KvRequest::Leases { .. }), unknown_request());
     assert_eq!(kv.leases(None).await, Err(Error::Unsupported("list leases".to_owned())));
@@ -140,7 +140,7 @@ async fn delete_prefix_deletes_grown_values_one_by_one_and_reports_partial_delet
 async fn restore_of_many_leases_skips_one_that_expires_meanwhile() {
     let (world, kv) = single().await;
     for number in 0..20 {
-        kv.put_with_ttl(format!("k/{number}"), "1", TTL).await.unwrap();
+        kv.put(format!("k/{number}"), "1").ttl(TTL).await.unwrap();
     }
     let backup = kv.backup().await.unwrap();
     let shown = format!("{backup:?}");

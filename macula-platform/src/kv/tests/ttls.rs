@@ -38,7 +38,7 @@ async fn only_leases(kv: &Kv, expected: &[u64]) {
 async fn refreshed_key_keeps_its_lease_and_expires_after_last_refresh() {
     let mut world = World::of(3, raft::Config::default()).await;
     let (kv, ttl) = (world.client(), Duration::from_secs(8));
-    kv.put_with_ttl("a", "0", ttl).await.unwrap();
+    kv.put("a", "0").ttl(ttl).await.unwrap();
     let lease = lease_of(&kv, "a").await;
     for round in 0..5 {
         if round == 2 {
@@ -46,7 +46,7 @@ async fn refreshed_key_keeps_its_lease_and_expires_after_last_refresh() {
             world.kill(leader).await;
         }
         tokio::time::sleep(ttl / 2).await;
-        kv.put_with_ttl("a", "1", ttl).await.unwrap();
+        kv.put("a", "1").ttl(ttl).await.unwrap();
         assert_eq!(lease_of(&kv, "a").await, lease);
     }
     // A put whose condition does not hold extends nothing, and leaves no lease.
@@ -64,7 +64,7 @@ async fn lease_of_key_ends_however_key_leaves_it() {
     let (kv, other) = (world.client(), world.client());
     // Another node, another TTL, and concurrent refreshes.
     for (client, ttl) in [(&kv, TTL), (&other, TTL), (&other, TTL * 2)] {
-        let puts = join_all((0..8).map(|_| client.put_with_ttl("a", "1", ttl))).await;
+        let puts = join_all((0..8).map(|_| client.put("a", "1").ttl(ttl))).await;
         assert!(puts.iter().all(Result::is_ok), "{puts:?}");
         only_leases(&kv, &[lease_of(&kv, "a").await]).await;
     }
@@ -72,7 +72,7 @@ async fn lease_of_key_ends_however_key_leaves_it() {
     only_leases(&kv, &[]).await;
     assert!(kv.get("a").await.unwrap().is_some());
 
-    kv.put_with_ttl("a", "1", TTL).await.unwrap();
+    kv.put("a", "1").ttl(TTL).await.unwrap();
     kv.delete("a").await.unwrap();
     // The next leader revokes what this one has not.
     let leader = world.leader().await;
@@ -86,11 +86,11 @@ async fn refresh_neither_renews_nor_ends_lease_that_others_use() {
     let kv = world.client();
     let granted = kv.grant(TTL).await.unwrap().lease;
     kv.put_with_lease("a", "1", Some(granted)).await.unwrap();
-    kv.put_with_ttl("a", "2", TTL).await.unwrap();
+    kv.put("a", "2").ttl(TTL).await.unwrap();
     let shared = lease_of(&kv, "a").await;
     kv.put_with_lease("b", "1", Some(shared)).await.unwrap();
     tokio::time::sleep(TTL / 2).await;
-    kv.put_with_ttl("a", "3", TTL).await.unwrap();
+    kv.put("a", "3").ttl(TTL).await.unwrap();
     let own = lease_of(&kv, "a").await;
     only_leases(&kv, &[granted, shared, own]).await;
     tokio::time::sleep(TTL * 3 / 4).await;

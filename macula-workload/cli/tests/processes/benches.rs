@@ -45,7 +45,7 @@ fn bench_supervision_prints_value_and_baseline_of_each_ratio() {
 
 #[test]
 fn bench_pubsub_reports_all_figures() {
-    let suite = told(&["bench", "pubsub", "--json", "--scale", "10000"]);
+    let suite = run_json(&["bench", "pubsub", "--json", "--scale", "10000"]);
     assert_eq!(suite["suite"], "pubsub");
     has_figures(
         &suite,
@@ -66,7 +66,7 @@ fn bench_pubsub_reports_all_figures() {
 #[test]
 fn bench_dht_reports_all_figures_and_seed() {
     let arguments = ["bench", "dht", "--json", "--scale", "1000", "--seed", "7", "--large"];
-    let suite = told(&arguments);
+    let suite = run_json(&arguments);
     assert_eq!((&suite["suite"], &suite["seed"]), (&"dht".into(), &7.into()));
     let results = suite["results"].as_array().unwrap();
     for name in [
@@ -102,7 +102,7 @@ fn bench_dht_reports_all_figures_and_seed() {
 
 #[test]
 fn bench_crdt_reports_all_figures() {
-    let suite = told(&["bench", "crdt", "--json", "--scale", "1000"]);
+    let suite = run_json(&["bench", "crdt", "--json", "--scale", "1000"]);
     assert_eq!(suite["suite"], "crdt");
     has_figures(
         &suite,
@@ -178,9 +178,9 @@ fn bench_entities_reports_all_figures() {
         "planned_move",
         "takeover",
     ];
-    has_figures(&told(&arguments), &figures);
+    has_figures(&run_json(&arguments), &figures);
     has_figures(
-        &told(&[&arguments[..], &["--large"]].concat()),
+        &run_json(&[&arguments[..], &["--large"]].concat()),
         &["first_request_1m", "write_1024_1m", "takeover_1m"],
     );
 }

@@ -30,7 +30,7 @@ fn nodes_answer_calls_of_same_realm_and_refuse_other_realm() {
     assert_echo(&folders.ping("guest", &b, "8"), &b, &json!(8));
     a.stop();
     b.signal("TERM");
-    b.says("node stopped");
+    b.wait_for_log("node stopped");
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn rpc_calls_are_answered_and_forbidden_calls_are_refused_and_audited() {
     let b = Running::start_with(&folders, "b", b, &[&seed, rule]);
     let c = Running::start_with(&folders, "c", c, &[&seed]);
     let config = |name: &str| folders.configuration(name);
-    let listed = |name: &str| told(&["rpc", "list", "--config", &config(name), "--json"]);
+    let listed = |name: &str| run_json(&["rpc", "list", "--config", &config(name), "--json"]);
     assert_eq!(listed("a")["procedures"], json!([]));
     assert_eq!(listed("c")["procedures"], json!(["node.ping"]));
     let providers = || {
@@ -81,7 +81,7 @@ fn rpc_calls_are_answered_and_forbidden_calls_are_refused_and_audited() {
     let refused = folders.ping("d", &b, "1");
     assert_eq!(refused.status.code(), Some(1));
     assert!(text(&refused.stderr).contains("denied by rule 1"), "{}", text(&refused.stderr));
-    let audit = told(&["audit", "--config", &config("b"), "--json"]);
+    let audit = run_json(&["audit", "--config", &config("b"), "--json"]);
     let is_audited = audit["refused"].as_array().unwrap().iter().any(|entry| {
         entry["node"] == json!(d)
             && entry["action"] == "call"

@@ -39,7 +39,7 @@ fn init_creates_realm_with_first_node_and_overwrites_no_file() {
 
     let folder = Folders::new("cli-init");
     let home = folder.at("home");
-    let made = told(&["init", &home, "--realm", "lobby", "--role", "gateway", "--json"]);
+    let made = run_json(&["init", &home, "--realm", "lobby", "--role", "gateway", "--json"]);
     assert_eq!(made["realm"], "lobby");
     assert_eq!(made["files"].as_array().unwrap().len(), 6);
     for key in ["node.key", "realm.key"] {
@@ -47,7 +47,7 @@ fn init_creates_realm_with_first_node_and_overwrites_no_file() {
             std::fs::metadata(folder.path.join("home").join(key)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{key}");
     }
-    let shown = told(&["identity", "show", "--dir", &home, "--json"]);
+    let shown = run_json(&["identity", "show", "--dir", &home, "--json"]);
     assert_eq!(shown["node"], made["node"]);
     assert_eq!(shown["realm"], "lobby");
     assert_eq!(shown["roles"], serde_json::json!(["operator", "gateway"]));
@@ -77,8 +77,8 @@ fn init_creates_realm_with_first_node_and_overwrites_no_file() {
 fn init_with_join_writes_valid_configuration_with_address_of_other_node() {
     let folder = Folders::new("cli-join");
     let (first, second) = (folder.at("first"), folder.at("second"));
-    let made = told(&["init", &first, "--listen", "127.0.0.1:7000", "--json"]);
-    told(&["init", &second, "--join", &first, "--json"]);
+    let made = run_json(&["init", &first, "--listen", "127.0.0.1:7000", "--json"]);
+    run_json(&["init", &second, "--join", &first, "--json"]);
     let text_of = |name: &str| std::fs::read_to_string(folder.path.join(name)).unwrap();
     assert_eq!(text_of("first/realm.pem"), text_of("second/realm.pem"));
     assert!(!folder.path.join("second/realm.key").exists());
@@ -98,16 +98,16 @@ fn init_with_join_writes_valid_configuration_with_address_of_other_node() {
 fn rotate_renews_certificate_and_key_and_keeps_roles() {
     let folder = Folders::new("cli-rotate");
     let (home, other) = (folder.at("home"), folder.at("other"));
-    told(&["init", &home, "--role", "gateway", "--json"]);
-    told(&["init", &other, "--json"]);
-    let first = told(&["identity", "show", "--dir", &home, "--json"]);
+    run_json(&["init", &home, "--role", "gateway", "--json"]);
+    run_json(&["init", &other, "--json"]);
+    let first = run_json(&["identity", "show", "--dir", &home, "--json"]);
     let rotate = ["identity", "rotate", "--dir", &home, "--days", "7", "--json"];
-    let second = told(&rotate);
+    let second = run_json(&rotate);
     assert_eq!((&second["node"], &second["pin"]), (&first["node"], &first["pin"]));
     assert_ne!(second["serial"], first["serial"]);
     assert_eq!(second["roles"], first["roles"]);
     let old = std::fs::read(folder.path.join("home/node.key")).unwrap();
-    let third = told(&[&rotate[..], &["--new-key"]].concat());
+    let third = run_json(&[&rotate[..], &["--new-key"]].concat());
     assert_ne!(third["node"], first["node"]);
     assert_eq!(std::fs::read(folder.path.join("home/node.key.old-1")).unwrap(), old);
 
@@ -122,20 +122,20 @@ fn rotate_renews_certificate_and_key_and_keeps_roles() {
 fn revoke_keeps_earlier_revocations() {
     let folder = Folders::new("cli-revoke");
     let home = folder.at("home");
-    told(&["init", &home, "--json"]);
+    run_json(&["init", &home, "--json"]);
     for (node, revoked) in [("a", 1), ("b", 2), ("a", 2)] {
         let place = folder.at(node);
         if !folder.path.join(node).exists() {
-            told(&["init", &place, "--join", &home, "--json"]);
+            run_json(&["init", &place, "--join", &home, "--json"]);
         }
         let file = format!("{place}/node.pem");
         let printed =
-            told(&["identity", "revoke", "--dir", &home, "--certificate", &file, "--json"]);
+            run_json(&["identity", "revoke", "--dir", &home, "--certificate", &file, "--json"]);
         assert_eq!(printed["revoked"], revoked, "{printed}");
     }
     let other = folder.at("other");
-    let realm = told(&["identity", "show", "--dir", &home, "--json"])["realm"].clone();
-    told(&["init", &other, "--realm", realm.as_str().unwrap(), "--json"]);
+    let realm = run_json(&["identity", "show", "--dir", &home, "--json"])["realm"].clone();
+    run_json(&["init", &other, "--realm", realm.as_str().unwrap(), "--json"]);
     let before = folder.files("home");
     let file = format!("{other}/node.pem");
     // The first is of another realm with the same name. The second is the realm's certificate, and
@@ -145,7 +145,7 @@ fn revoke_keeps_earlier_revocations() {
         assert_eq!(foreign.status.code(), Some(1));
         assert!(text(&foreign.stderr).contains("not a node certificate"), "{foreign:?}");
     }
-    let unknown = told(&["identity", "show", "--dir", &other, "--json"]);
+    let unknown = run_json(&["identity", "show", "--dir", &other, "--json"]);
     let node = unknown["node"].as_str().unwrap();
     let unknown = run(&["identity", "revoke", "--dir", &home, "--node", node]);
     assert!(text(&unknown.stderr).contains("lists no certificate"), "{unknown:?}");
@@ -157,8 +157,8 @@ fn revoke_keeps_earlier_revocations() {
 fn revoke_numbers_list_above_last_one_when_clock_was_set_back() {
     let folder = Folders::new("cli-revoke-clock");
     let (home, away) = (folder.at("home"), folder.at("away"));
-    told(&["init", &home, "--json"]);
-    let node = told(&["init", &away, "--join", &home, "--json"])["node"].clone();
+    run_json(&["init", &home, "--json"]);
+    let node = run_json(&["init", &away, "--join", &home, "--json"])["node"].clone();
     let read = |name: &str| std::fs::read_to_string(folder.path.join("home").join(name)).unwrap();
     let authority = Authority::from_pem(&read("realm.pem"), &read("realm.key")).unwrap();
     // The last list was made when the clock was far ahead.
@@ -166,9 +166,9 @@ fn revoke_numbers_list_above_last_one_when_clock_was_set_back() {
     let valid = Validity::from_now(Duration::from_secs(1_800_000_000), Duration::from_secs(1));
     let last = authority.revocation_list(&[], ahead, valid).unwrap();
     let revoke = ["identity", "revoke", "--dir", &home, "--node", node.as_str().unwrap(), "--json"];
-    told(&revoke);
+    run_json(&revoke);
     std::fs::write(folder.path.join("home/revoked.pem"), crl_to_pem(&last)).unwrap();
-    told(&revoke);
+    run_json(&revoke);
     let lists = crl_from_pem(&read("revoked.pem")).unwrap();
     assert_eq!(authority.last_list_number(&lists), ahead + 1);
 }
@@ -177,15 +177,15 @@ fn revoke_numbers_list_above_last_one_when_clock_was_set_back() {
 fn revoke_covers_all_certificates_ever_issued_to_node() {
     let folder = Folders::new("cli-revoke-all");
     let (home, away) = (folder.at("home"), folder.at("away"));
-    told(&["init", &home, "--json"]);
-    let node = told(&["init", &away, "--join", &home, "--json"])["node"].clone();
+    run_json(&["init", &home, "--json"]);
+    let node = run_json(&["init", &away, "--join", &home, "--json"])["node"].clone();
     for _ in 0..2 {
-        told(&["identity", "rotate", "--dir", &away, "--realm-dir", &home, "--json"]);
+        run_json(&["identity", "rotate", "--dir", &away, "--realm-dir", &home, "--json"]);
     }
     let revoke = ["identity", "revoke", "--dir", &home, "--node", node.as_str().unwrap(), "--json"];
-    let printed = told(&revoke);
+    let printed = run_json(&revoke);
     assert_eq!((printed["serials"].as_array().unwrap().len(), &printed["revoked"]), (3, &3.into()));
-    let again = told(&revoke);
+    let again = run_json(&revoke);
     assert_eq!((again["serials"].as_array().unwrap().len(), &again["revoked"]), (0, &3.into()));
 }
 
@@ -193,7 +193,7 @@ fn revoke_covers_all_certificates_ever_issued_to_node() {
 fn run_check_refuses_damaged_identity_files() {
     let folder = Folders::new("cli-check");
     let home = folder.at("home");
-    told(&["init", &home, "--json"]);
+    run_json(&["init", &home, "--json"]);
     let config = folder.at("home/macula.toml");
     let printed = |what: &str| {
         let output = run(&["run", "--check", "--config", &config]);
@@ -334,7 +334,7 @@ fn commands_and_patterns_of_similar_systems_are_refused_with_macula_equivalent()
         assert!(text(&output.stderr).contains(here), "{words:?}: {}", text(&output.stderr));
     }
     let folder = Folders::new("cli-folder");
-    told(&["init", &folder.at("one"), "--json"]);
+    run_json(&["init", &folder.at("one"), "--json"]);
     for words in
         [["run", "--check", &folder.at("one")], ["run", "--check", &folder.at("one/macula.toml")]]
     {
@@ -393,7 +393,7 @@ fn run_check_validates_configuration_without_starting_node() {
 fn config_prints_defaults_and_schema_without_node() {
     let defaults = run(&["config", "defaults"]);
     assert_eq!(text(&defaults.stdout), include_str!("../../../../examples/macula.toml"));
-    let schema = told(&["config", "schema"]);
+    let schema = run_json(&["config", "schema"]);
     assert_eq!(schema["properties"]["node"]["properties"]["drain"]["default"], "10s");
     assert_eq!(run(&["config", "defaults", "--json"]).status.code(), Some(2));
 }
@@ -402,13 +402,13 @@ fn config_prints_defaults_and_schema_without_node() {
 fn config_check_reports_validity_and_each_error() {
     let folder = Folders::new("cli-config-check");
     let home = folder.at("home");
-    told(&["init", &home, "--json"]);
+    run_json(&["init", &home, "--json"]);
     let file = folder.at("home/macula.toml");
     let valid = run(&["config", "check", &home]);
     assert_eq!(valid.status.code(), Some(0), "{}", text(&valid.stderr));
     assert_eq!(text(&valid.stdout), format!("{file} is valid\n"));
     let expected = serde_json::json!({ "file": file, "valid": true, "errors": [], "warnings": [] });
-    assert_eq!(told(&["config", "check", &file, "--json"]), expected);
+    assert_eq!(run_json(&["config", "check", &file, "--json"]), expected);
 
     let wrong = ["config", "check", &home, "--set", "node.drian=1s", "--set", "node.drain=x"];
     let invalid = run(&wrong);

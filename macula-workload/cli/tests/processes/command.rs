@@ -29,7 +29,7 @@ fn fed(folders: &Folders, at: &str, words: &[&str], printed: &[u8]) -> Output {
 
 /// Makes the folder of a node as a user does, and returns the id of the node.
 fn init(folders: &Folders, name: &str, flags: &[&str]) -> String {
-    let made = told(&[&["init", &folders.at(name), "--json"], flags].concat());
+    let made = run_json(&[&["init", &folders.at(name), "--json"], flags].concat());
     made.get("node").and_then(Value::as_str).unwrap().to_owned()
 }
 
@@ -45,10 +45,10 @@ fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     let b = init(&folders, "b", &["--join", &other, "--voter"]);
     let c = init(&folders, "c", &["--join", &other]);
     let first = start(&folders, "a", &a);
-    first.says("this node is alone and has no seeds");
+    first.wait_for_log("this node is alone and has no seeds");
     let (second, third) = (start(&folders, "b", &b), start(&folders, "c", &c));
-    second.says("joined the cluster as a voter");
-    third.says(&format!("joined node={b}"));
+    second.wait_for_log("joined the cluster as a voter");
+    third.wait_for_log(&format!("joined node={b}"));
     let voters = || {
         let status = until_done(&folders, "c", &["raft", "status", "--json"]);
         let status: Value = serde_json::from_str(&status).unwrap();
@@ -65,11 +65,11 @@ fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     let reason = "the realm reserves this for nodes with the role \"operator\"";
     assert!(text(&forbidden.stderr).contains(reason), "{}", text(&forbidden.stderr));
     until_done(&folders, "a", &["raft", "remove-voter", "b"]);
-    second.says("this voter was removed from its cluster");
+    second.wait_for_log("this voter was removed from its cluster");
     until_failed(&folders, "b", &["status"], "was removed from its cluster");
     second.stop();
     let second = start(&folders, "b", &b);
-    second.says("joined node=");
+    second.wait_for_log("joined node=");
     let peers = run(&folders, "c", &["members"]);
     let shown = text(&peers.stdout);
     assert!(shown.contains(" in the mesh, ") && shown.contains("\nNAME  NODE  "), "{shown}");
@@ -124,7 +124,7 @@ fn kv_commands_copy_bytes_read_pages_and_use_leases_and_transactions() {
     let keys = at_a(&["kv", "ls", "big/", "--keys-only"]);
     assert_eq!(text(&keys.stdout), "big/1\nbig/2\nbig/3\n");
 
-    let lease = told(&["kv", "lease", "grant", "60", "--config", &folders.at("a"), "--json"]);
+    let lease = run_json(&["kv", "lease", "grant", "60", "--config", &folders.at("a"), "--json"]);
     assert_eq!(lease["ttl_ms"], json!(60_000));
     let lease = lease["lease"].to_string();
     until_done(&folders, "a", &["kv", "put", "leased", "1", "--lease", &lease]);
@@ -141,7 +141,7 @@ fn kv_commands_copy_bytes_read_pages_and_use_leases_and_transactions() {
     let expected = json!({ "state": "Queued", "size": 7 });
     let typed = at_a(&["kv", "get", "job", "--typed"]).stdout;
     assert_eq!(serde_json::from_slice::<Value>(&typed).unwrap(), expected);
-    let found = told(&["kv", "range", "job", "--config", &folders.at("a"), "--json"]);
+    let found = run_json(&["kv", "range", "job", "--config", &folders.at("a"), "--json"]);
     assert_eq!(found["items"][0]["value_json"], expected, "{found}");
     // The byte is both the text `7` and the number 55.
     assert!(fed(&folders, "a", &["kv", "put", "job/7"], b"7").status.success());

@@ -115,7 +115,7 @@ fn acknowledged_writes_survive_kill_of_all_voters() {
     for voter in [b, c] {
         until_done(&folders, "a", &["raft", "add-voter", voter]);
     }
-    let status = told(&["raft", "status", "--json", "--config", &folders.configuration("c")]);
+    let status = run_json(&["raft", "status", "--json", "--config", &folders.configuration("c")]);
     let voters = status["members"].as_array().unwrap();
     assert_eq!(voters.len(), 3, "{status}");
     assert!(voters.iter().all(|member| member["role"] == json!("voter")), "{status}");
@@ -167,7 +167,7 @@ fn forbidden_raft_changes_are_refused_and_audited_while_reads_and_writes_work() 
         let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
         refused("b", &words);
     }
-    let audit = told(&["audit", "--config", &folders.configuration("a"), "--json"]);
+    let audit = run_json(&["audit", "--config", &folders.configuration("a"), "--json"]);
     let is_it = |entry: &&Value| {
         let name = entry["name"].as_str().unwrap();
         entry["node"] == json!(b)
@@ -180,7 +180,7 @@ fn forbidden_raft_changes_are_refused_and_audited_while_reads_and_writes_work() 
     until_done(&folders, "c", &["raft", "add-voter", &c]);
     // The voter knows the node that has changed the cluster, and that node knows its operator.
     let changes = |name| {
-        let audit = told(&["audit", "--config", &folders.configuration(name), "--json"]);
+        let audit = run_json(&["audit", "--config", &folders.configuration(name), "--json"]);
         audit["changes"].as_array().unwrap().clone()
     };
     let is_change =
@@ -200,7 +200,7 @@ fn voter_without_role_to_join_does_not_allow_its_removal_at_its_stop() {
     let folders = Folders::new("no-return");
     let [a, b] = [folders.init("a", None), folders.init("b", Some("a"))];
     let (folder, join) = (folders.at("c"), folders.at("a"));
-    let c = told(&["init", &folder, "--json", "--listen", "127.0.0.1:0", "--join", &join]);
+    let c = run_json(&["init", &folder, "--json", "--listen", "127.0.0.1:0", "--join", &join]);
     let ids = [a, b, c["node"].as_str().unwrap().to_owned()];
     let [first, second, third] = start_with(&folders, &ids, &["consensus.join=true"]);
     for id in &ids[1..] {
@@ -222,19 +222,19 @@ fn raft_status_shows_silent_voters_and_missing_majority() {
     let seed = format!("mesh.seeds={}", first.address);
     let second = Running::start_with(&folders, "b", b.clone(), &[&seed, "consensus.role=voter"]);
     // A node outside the cluster reports that. A node without a Raft member cannot become a voter.
-    second.says("joined node=");
+    second.wait_for_log("joined node=");
     let outside = run(&folders, "a", &["raft", "status", "--node", &b]);
     assert_eq!(outside.status.code(), Some(1), "{}", text(&outside.stderr));
     let outside = text(&outside.stdout);
     assert!(outside.contains("in no cluster yet") && !outside.contains("MAJORITY"), "{outside}");
     let client = Running::start_with(&folders, "c", c.clone(), &[&seed]);
-    client.says(&format!("joined node={}", first.node));
+    client.wait_for_log(&format!("joined node={}", first.node));
     let refused = run(&folders, "a", &["raft", "add-voter", &c]);
     let reason = "the node has no voter: set `role = \"voter\"`";
     assert!(text(&refused.stderr).contains(reason), "{}", text(&refused.stderr));
     client.stop();
     until_done(&folders, "a", &["raft", "add-voter", &b]);
-    let status = || told(&["raft", "status", "--json", "--config", &folders.configuration("a")]);
+    let status = || run_json(&["raft", "status", "--json", "--config", &folders.configuration("a")]);
     let answers = |status: &Value, node: &str| {
         let members = status["members"].as_array().unwrap();
         let member = members.iter().find(|member| member["node"] == json!(node)).unwrap();
@@ -261,9 +261,9 @@ fn raft_status_shows_silent_voters_and_missing_majority() {
     assert!(!answers(&broken, &b) && answers(&broken, &first.node), "{broken}");
     let shown = run(&folders, "a", &["raft", "status"]);
     assert!(text(&shown.stdout).contains("THERE IS NO MAJORITY"), "{}", text(&shown.stdout));
-    first.says("there is no majority: 1 of 2 voters respond");
+    first.wait_for_log("there is no majority: 1 of 2 voters respond");
     let second = Running::start_with(&folders, "b", b, &[&seed, "consensus.role=voter"]);
-    first.says("a majority of the voters responds again");
+    first.wait_for_log("a majority of the voters responds again");
     second.stop();
     first.stop();
 }
@@ -278,7 +278,7 @@ fn node_becomes_voter_by_own_request_right_after_start() {
         let output = run(&folders, name, &["raft", "add-voter", id]);
         assert!(output.status.success(), "{}", text(&output.stderr));
     }
-    let status = told(&["raft", "status", "--json", "--config", &folders.configuration("a")]);
+    let status = run_json(&["raft", "status", "--json", "--config", &folders.configuration("a")]);
     assert_eq!(status["members"].as_array().unwrap().len(), 3, "{status}");
     nodes.into_iter().rev().for_each(Running::stop);
 }

@@ -33,7 +33,7 @@ fn start(folders: &Folders, a: String, b: String) -> [Running; 2] {
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(folders, "b", b, &[HOLD, &seed]);
     Polling::COMMAND.until("both buckets have reached the other node", || {
-        let held = told(&["crdt", "keys", "--json", "--config", &folders.configuration("b")]);
+        let held = run_json(&["crdt", "keys", "--json", "--config", &folders.configuration("b")]);
         let rows = held.get("buckets").and_then(Value::as_array).unwrap();
         let is_connected =
             rows.len() == 2 && rows.iter().all(|row| row.get("in_touch") == Some(&json!(1)));
@@ -44,7 +44,7 @@ fn start(folders: &Folders, a: String, b: String) -> [Running; 2] {
 
 fn until_held(folders: &Folders, expected: &[&str]) {
     Polling::COMMAND.until(&format!("the node holds {expected:?}"), || {
-        let held = told(&["crdt", "keys", "--json", "--config", &folders.configuration("a")]);
+        let held = run_json(&["crdt", "keys", "--json", "--config", &folders.configuration("a")]);
         let rows = held.get("buckets").and_then(Value::as_array).unwrap().iter();
         if rows.map(|row| &row["bucket"]).eq(expected) { Ok(()) } else { Err(held) }
     });
@@ -114,11 +114,11 @@ fn crdt_updates_of_one_node_reach_all_nodes() {
     until_printed(&folders, "b", &["crdt", "get", "lobby/open"], "true");
     until_done(&folders, "b", &["crdt", "set", "lobby/topic", "cheese"]);
     let config = folders.configuration("b");
-    let got = told(&["crdt", "get", "lobby/topic", "--json", "--config", &config]);
+    let got = run_json(&["crdt", "get", "lobby/topic", "--json", "--config", &config]);
     let found = json!([{ "type": "lww-register", "value": "cheese" }]);
     assert_eq!(got, json!({ "key": "lobby/topic", "found": found }));
     let keys =
-        told(&["crdt", "keys", "lobby", "--prefix", "lobby/s", "--json", "--config", &config]);
+        run_json(&["crdt", "keys", "lobby", "--prefix", "lobby/s", "--json", "--config", &config]);
     assert_eq!(keys, json!({ "keys": [{ "key": "lobby/score", "type": "pn-counter" }] }));
 
     // The other node reports changes from the start of the watch.
@@ -209,7 +209,7 @@ fn stopped_node_hands_bucket_over_and_counts_members_after_restart() {
     let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
     let first = Running::start(&folders, "a", a.clone());
     let other = Running::start_with(&folders, "b", b, &[&format!("mesh.seeds={}", first.address)]);
-    first.says(&format!("joined node={}", other.node));
+    first.wait_for_log(&format!("joined node={}", other.node));
     until_done(&folders, "a", &["crdt", "inc", "lobby/score", "5"]);
     first.stop();
     assert_eq!(until_done(&folders, "b", &["crdt", "get", "lobby/score", "--level", "all"]), "5");

@@ -150,7 +150,7 @@ impl Deployment {
         }
         let config = self.folders.configuration(&self.instances[0].name);
         self.until("the cluster has three voters", |_records| {
-            let status = told(&["raft", "status", "--json", "--config", &config]);
+            let status = run_json(&["raft", "status", "--json", "--config", &config]);
             status["members"].as_array().unwrap().len() == 3
         });
         let tokens = records.iter().filter_map(|record| match record {

@@ -16,21 +16,21 @@ fn dht_record_is_found_after_seed_node_was_killed() {
     let b = Running::start_with(&folders, "b", b, &[&seed]);
     let c = Running::start_with(&folders, "c", c, &[&seed]);
     let (b_joins, c_joins) = (format!("joined node={}", b.node), format!("joined node={}", c.node));
-    b.says(&c_joins);
-    c.says(&b_joins);
+    b.wait_for_log(&c_joins);
+    c.wait_for_log(&b_joins);
     let config = |name: &str| folders.configuration(name);
-    let peers = told(&["peers", "--config", &config("b"), "--json"]);
+    let peers = run_json(&["peers", "--config", &config("b"), "--json"]);
     assert_eq!(peers["peers"].as_array().unwrap().len(), 2, "{peers}");
     assert_eq!(peers["peers"][1]["version"], env!("CARGO_PKG_VERSION"), "{peers}");
     let put =
         ["dht", "put", "greeting", "hello", "--quorum", "all", "--config", &config("b"), "--json"];
-    let stored = told(&put);
+    let stored = run_json(&put);
     assert_eq!((&stored["reached"], &stored["sequence"]), (&json!(true), &json!(1)), "{stored}");
 
     // The node that both others know is killed.
     a.signal("KILL");
-    c.says(&format!("departed node={}", a.node));
-    let got = told(&["dht", "get", "greeting", "--config", &config("c"), "--json"]);
+    c.wait_for_log(&format!("departed node={}", a.node));
+    let got = run_json(&["dht", "get", "greeting", "--config", &config("c"), "--json"]);
     assert_eq!((&got["value"], &got["agreed"]), (&json!("hello"), &json!(2)), "{got}");
     let late = ["dht", "put", "greeting", "bye", "--expected", "0", "--config", &config("c")];
     let late = macula(&late).output().unwrap();
@@ -54,7 +54,7 @@ fn dht_record_is_found_after_seed_node_was_killed() {
     wrong(["get", "name", "--space", "nowhere"], "unknown key space");
     wrong(["providers", &"n".repeat(513), "--space", "any"], "must be at most 512");
     wrong(["put", "name", "--ttl", "365d"], "must be at most 2days");
-    let table = told(&["dht", "table", "--config", &config("c"), "--json"]);
+    let table = run_json(&["dht", "table", "--config", &config("c"), "--json"]);
     assert!(table["records"].as_u64().unwrap() >= 1, "{table}");
     b.stop();
     c.stop();
@@ -71,11 +71,11 @@ fn node_rejoins_mesh_without_seeds_after_restart() {
     let (joined, id) = (format!("joined node={}", a.node), b.clone());
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(&folders, "b", b, &[&seed]);
-    b.says(&joined);
+    b.wait_for_log(&joined);
     b.stop();
     // The node now has another port, so the other node cannot be the one that finds it.
     let b = Running::start(&folders, "b", id);
-    b.says(&joined);
+    b.wait_for_log(&joined);
     b.stop();
     assert!(Path::new(&folders.at("b/table.json")).exists());
     a.stop();

@@ -56,7 +56,7 @@ fn doctor_finds_faults_of_the_mesh() {
     let a = Running::start(&folders, "a", a);
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(&folders, "b", b, &[&seed]);
-    a.says("joined node=");
+    a.wait_for_log("joined node=");
     assert_eq!(found(doctor(&folders, "a", &[&seed])), []);
     let unknown = ["mesh.seeds=nobody.invalid:7400", "transport.listen=0.0.0.0:0"];
     finds(doctor(&folders, "a", &unknown), "seeds", "nobody.invalid");

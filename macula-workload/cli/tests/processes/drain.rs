@@ -36,10 +36,10 @@ fn drain_waits_for_holds_and_its_cancellation_restores_calls_presence_and_electi
         assert!(!node.health().await.is_ready());
     });
     drop(hold);
-    assert_eq!(told(&["drain", "--json", "--config", &path])["complete"], true);
+    assert_eq!(run_json(&["drain", "--json", "--config", &path])["complete"], true);
 
     for was_drained in [true, false] {
-        let cancelled = told(&["drain", "--cancel", "--json", "--config", &path]);
+        let cancelled = run_json(&["drain", "--cancel", "--json", "--config", &path]);
         assert_eq!(cancelled, json!({ "cancelled": was_drained }));
     }
     runtime.block_on(async {

@@ -56,7 +56,7 @@ fn election_leader_is_observed_resigns_on_request_and_is_replaced() {
         until_done(&folders, "a", &["raft", "add-voter", voter]);
     }
     let list = ["election", "list", "--json", "--config", &folders.configuration("a")];
-    assert_eq!(told(&list), json!({ "elections": [], "has_more": false }));
+    assert_eq!(run_json(&list), json!({ "elections": [], "has_more": false }));
     let missing = ["election", "resign", "job", "--config", &folders.configuration("a")];
     let output = macula(&missing).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", text(&output.stdout));
@@ -68,7 +68,7 @@ fn election_leader_is_observed_resigns_on_request_and_is_replaced() {
     let mut at_b = ElectionCommand::start(&folders, "b", &campaign);
     let first = at_b.elected();
     let mut at_c = ElectionCommand::start(&folders, "c", &campaign);
-    let listed = told(&list);
+    let listed = run_json(&list);
     let row = json!({
         "election": "job", "node": b, "node_name": "b", "token": first, "asked_to_resign": false
     });

@@ -145,7 +145,7 @@ fn endpoint_at_its_limits_serves_probes_and_operators_and_leaves_files_to_the_no
     let open = std::fs::read_dir(format!("/proc/{}/fd", node.process.id())).unwrap().count();
     assert!(open < 200, "{open} files are open");
     assert_eq!(stream("/api/v1/events").0, 200);
-    told(&["kv", "put", "w", "1", "--json", "--config", &folders.at("a")]);
+    run_json(&["kv", "put", "w", "1", "--json", "--config", &folders.at("a")]);
     let mut command = macula(&["kv", "watch", "w", "--after", "0", "--count", "1"]);
     let watched = command.args(["--config", &folders.at("a")]).output().unwrap();
     assert!(watched.status.success(), "{watched:?}");
@@ -321,10 +321,10 @@ fn drained_raft_leader_transfers_leadership_to_another_voter() {
     let at_a = folders.configuration("a");
     let leader = |at: &str| {
         let config = folders.configuration(at);
-        told(&["raft", "status", "--json", "--config", &config])["leader"].clone()
+        run_json(&["raft", "status", "--json", "--config", &config])["leader"].clone()
     };
     assert_eq!(leader("a"), json!(a.node));
-    let drained = told(&["drain", "--json", "--config", &at_a]);
+    let drained = run_json(&["drain", "--json", "--config", &at_a]);
     assert_eq!(drained["complete"], json!(true), "{drained}");
     let next = leader("b");
     assert!([&b, &c].iter().any(|node| next == json!(node.node)), "{next}");
@@ -354,9 +354,9 @@ fn remote_endpoint_uses_tls_and_requires_token_except_for_probes() {
     // A node outlives an endpoint that cannot start.
     let [missing, key] = files("missing.pem");
     let node = Running::start_with(&folders, "a", a.clone(), &[&missing, &key]);
-    node.says("the admin endpoint stopped");
+    node.wait_for_log("the admin endpoint stopped");
     assert_eq!(
-        told(&["peers", "--json", "--config", &folders.configuration("a")])["peers"],
+        run_json(&["peers", "--json", "--config", &folders.configuration("a")])["peers"],
         json!([])
     );
     node.stop();

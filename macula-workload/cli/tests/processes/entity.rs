@@ -168,7 +168,7 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
 
     // Without the URL, the node must not continue with the old rows of the embedded store.
     let node = host(&folders, &[]);
-    node.says("cannot use their store");
+    node.wait_for_log("cannot use their store");
     assert!(
         refusal(&folders, &["call", "hot", "1", "Work", "\"Read\"", "--within", "3s"], 1)
             .contains("cannot use their store")

@@ -60,7 +60,7 @@ fn repeated_stop_signal_aborts_only_after_a_pause() {
     namespaces::run("sh", &["-c", &twice]);
     std::thread::sleep(AFTER_REPEAT_INTERVAL);
     drop(program.process.stdin.take());
-    program.says("node stopped");
+    program.wait_for_log("node stopped");
     assert_eq!(program.process.wait().unwrap().code(), Some(0));
 
     let mut program = start_program(this_test(), &folders);
@@ -104,7 +104,7 @@ fn commands_report_write_error_at_file_size_limit() {
 
     let a = folders.init("a", None);
     let node = Running::run(after("ulimit -f 8192", &macula(&["run", &folder])), a);
-    let warning = node.says("no ballast file");
+    let warning = node.wait_for_log("no ballast file");
     assert!(warning.contains("File too large"), "{warning}");
     node.stop();
 }

@@ -45,7 +45,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 }
 
 /// Runs a command that has to succeed, and returns its JSON output.
-pub(crate) fn told(arguments: &[&str]) -> Value {
+pub(crate) fn run_json(arguments: &[&str]) -> Value {
     let output = macula(arguments).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{arguments:?}: {}", text(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
@@ -146,14 +146,14 @@ impl Folders {
         if let Some(other) = &other {
             arguments.extend(["--join", other]);
         }
-        told(&arguments).get("node").unwrap().as_str().unwrap().to_owned()
+        run_json(&arguments).get("node").unwrap().as_str().unwrap().to_owned()
     }
 
     /// Makes the folder of a node that may vote in the realm of the folder `realm`, unless the folder exists.
     pub(crate) fn init_voter(&self, name: &str) {
         let (folder, realm) = (self.at(name), self.at("realm"));
         if !std::fs::exists(&folder).unwrap() {
-            told(&[
+            run_json(&[
                 "init",
                 &folder,
                 "--json",
@@ -274,7 +274,7 @@ impl Running {
     }
 
     /// Waits until the log has a line with `words`.
-    pub(crate) fn says(&self, words: &str) -> String {
+    pub(crate) fn wait_for_log(&self, words: &str) -> String {
         let mut skipped = VecDeque::new();
         while let Some(line) = self.early.borrow_mut().pop_front() {
             if line.contains(words) {
@@ -292,7 +292,7 @@ impl Running {
 
     pub(crate) fn stop_by(mut self, signal: &str) {
         self.signal(signal);
-        self.says("node stopped");
+        self.wait_for_log("node stopped");
         assert!(self.process.wait().unwrap().success());
     }
 }

@@ -134,7 +134,7 @@ fn admin_endpoint_takes_renewed_certificate_on_sighup_and_by_itself() {
         .map(|(key, name)| format!("admin.{key}={}", folders.at(&format!("secret/{name}"))));
     let sets = [&files[0], &files[1], "admin.listen=127.0.0.1:0"];
     let node = Running::start_with(&folders, "a", String::new(), &sets);
-    node.says("admin endpoint is listening");
+    node.wait_for_log("admin endpoint is listening");
     let url = format!("{}/healthz", Endpoint::of(&folders, "a").address);
     let presented = || {
         let shown = Command::new("curl").args(["--insecure", "--verbose", &url]).output().unwrap();
@@ -144,11 +144,11 @@ fn admin_endpoint_takes_renewed_certificate_on_sighup_and_by_itself() {
     let first = presented();
     secret.issue(200);
     node.signal("HUP");
-    node.says("reloaded identity and access rules");
+    node.wait_for_log("reloaded identity and access rules");
     let second = presented();
     assert_ne!(first, second);
     secret.issue(300);
-    node.says("loaded the files of the admin endpoint's certificate");
+    node.wait_for_log("loaded the files of the admin endpoint's certificate");
     assert_ne!(second, presented());
     node.stop();
 }
@@ -198,7 +198,7 @@ fn keys_are_deleted_on_full_disk_after_removal_of_ballast() {
         std::fs::remove_file(&ballast).unwrap();
         until_done(&folders, "a", &delete);
         assert!(put("after").status.success());
-        node.says("no ballast file");
+        node.wait_for_log("no ballast file");
         assert!(!ballast.exists(), "the ballast has taken the space again");
         run_tool("mount", &["-o", "remount,size=512m", &volume]);
         until("the next ballast", || ballast.exists());

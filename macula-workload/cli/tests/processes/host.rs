@@ -65,7 +65,7 @@ fn node_accepts_clients_again_after_shortage_of_file_descriptors() {
     let socket = folders.at("a/admin.sock");
     let clients: Vec<UnixStream> =
         (0..100).map(|_| UnixStream::connect(&socket).unwrap()).collect();
-    node.says("admin socket cannot accept a client");
+    node.wait_for_log("admin socket cannot accept a client");
     drop(clients);
     let peers = macula(&["peers", "--config", &folders.at("a")]).output().unwrap();
     assert!(peers.status.success(), "{}", text(&peers.stderr));
@@ -89,7 +89,7 @@ fn node_ignores_variables_of_a_kubernetes_service_and_names_a_mistyped_key() {
         ("MACULA_RELAY__SERVE", "yes"),
     ]);
     let node = Running::run(command, a);
-    node.says("MACULA_NODE_NAME is ignored: write MACULA_NODE__NAME");
+    node.wait_for_log("MACULA_NODE_NAME is ignored: write MACULA_NODE__NAME");
     node.stop();
 }
 
@@ -133,7 +133,7 @@ fn node_runs_in_a_read_only_folder_and_names_the_keys_that_move_its_files() {
         let elsewhere = format!("consensus.folder={:?}", folders.at("consensus"));
         let node = Running::start_with(&folders, "a", a, &[&elsewhere]);
         for key in ["node.counters_file", "admin.socket"] {
-            node.says(key);
+            node.wait_for_log(key);
         }
         node.stop();
         namespaces::run("umount", &[&folder]);
@@ -149,10 +149,10 @@ fn both_nodes_warn_when_folder_was_copied() {
     let copied = Command::new("cp").args(["-r", &folders.at("b"), &folders.at("c")]).status();
     assert!(copied.unwrap().success());
     let first = Running::start_with(&folders, "b", b.clone(), &[&seed]);
-    first.says("joined node=");
+    first.wait_for_log("joined node=");
     let second = Running::start_with(&folders, "c", b, &[&seed]);
     for node in [&first, &second] {
-        let warning = node.says("another process uses");
+        let warning = node.wait_for_log("another process uses");
         assert!(
             warning.contains("WARN") && warning.contains("macula init DIR --join"),
             "{warning}"

@@ -39,7 +39,7 @@ fn json_log_has_node_path_and_trace_of_call() {
         let wrong = macula(&["log-level", wrong, "--config", &home]).output().unwrap();
         assert_eq!(wrong.status.code(), Some(2), "{}", text(&wrong.stderr));
     }
-    told(&["log-level", CALLS, "--config", &home, "--json"]);
+    run_json(&["log-level", CALLS, "--config", &home, "--json"]);
 
     let (config, at) = (folders.configuration("guest"), a.address.to_string());
     let arguments = ["call", &a.node, "node/ping", "7", "--config", &config, "--at", &at];
@@ -52,7 +52,7 @@ fn json_log_has_node_path_and_trace_of_call() {
     let trace = called["spans"][0]["trace"].as_str().unwrap();
     assert_eq!(trace.len(), 32, "{called}");
 
-    let answered = parsed(&a.says(trace));
+    let answered = parsed(&a.wait_for_log(trace));
     assert_eq!(answered["message"], "answered", "{answered}");
     assert_eq!(answered["path"], "workload/ping", "{answered}");
     a.stop();

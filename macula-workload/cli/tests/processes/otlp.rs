@@ -140,7 +140,7 @@ fn traces_of_calls_and_messages_cross_processes() {
     };
     let a = start("a", a, &[]);
     let b = start("b", b, &[&format!("mesh.seeds={}", a.address)]);
-    b.says(&format!("joined node={}", a.node));
+    b.wait_for_log(&format!("joined node={}", a.node));
 
     let (config, at) = (folders.configuration("guest"), a.address.to_string());
     let call = ["call", &a.node, "node/ping", "7", "--config", &config, "--at", &at];
@@ -196,7 +196,7 @@ fn traces_are_exported_over_https_with_gzip_only_to_trusted_collector() {
         Running::run(command, node)
     };
     let distrustful = start("distrustful", "OTEL_EXPORTER_OTLP_CERTIFICATE", "client.pem");
-    distrustful.says("ExportError");
+    distrustful.wait_for_log("ExportError");
     distrustful.stop();
     assert!(collector.spans.try_recv().is_err(), "an untrusted collector got spans");
     for (name, variable) in [("own", "OTEL_EXPORTER_OTLP_CERTIFICATE"), ("system", "SSL_CERT_FILE")]

@@ -25,7 +25,7 @@ fn leader_paused_beyond_lease_loses_leadership_and_serves_no_stale_reads() {
     for voter in &ids[1..] {
         until_done(&folders, "a", &["raft", "add-voter", voter]);
     }
-    let status = told(&["raft", "status", "--json", "--config", &folders.configuration("c")]);
+    let status = run_json(&["raft", "status", "--json", "--config", &folders.configuration("c")]);
     let at = ids.iter().position(|id| status["leader"] == json!(id)).unwrap();
     let (leader, other) = (names[at], names[(at + 1) % 3]);
     let first = until_done(&folders, leader, &["kv", "put", "x", "1", "--json"]);
@@ -71,7 +71,7 @@ fn leader_paused_beyond_lease_loses_leadership_and_serves_no_stale_reads() {
         assert_eq!(until_done(&folders, name, &["kv", "get", "y/19"]), "acknowledged");
     }
     let range = ["kv", "range", "y/", "--json", "--config", &folders.configuration(leader)];
-    assert_eq!(told(&range)["items"].as_array().unwrap().len(), 20);
+    assert_eq!(run_json(&range)["items"].as_array().unwrap().len(), 20);
     // The node is a normal voter again.
     let member = ["raft", "status", "--node", &ids[at], "--json"];
     let member: Value = serde_json::from_str(&until_done(&folders, other, &member)).unwrap();

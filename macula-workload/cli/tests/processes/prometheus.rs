@@ -153,7 +153,7 @@ fn prometheus_has_data_for_every_panel_and_rule() {
         endpoints.iter().for_each(|endpoint| load(endpoint, round));
         if round == 0 {
             // The rules read what becomes of failures, too.
-            let restarted = told(&[
+            let restarted = run_json(&[
                 "restart",
                 "platform/replicator/registers",
                 "--json",

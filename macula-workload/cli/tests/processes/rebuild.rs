@@ -26,7 +26,7 @@ fn raft_rebuild_restores_voter_with_damaged_files_from_other_voters() {
     );
 
     c.signal("TERM");
-    c.says("node stopped");
+    c.wait_for_log("node stopped");
     drop(c);
     let log = folders.path.join("c/consensus/raft-0000000001.log");
     let mut bytes = std::fs::read(&log).unwrap();

@@ -43,7 +43,7 @@ fn hex(digits: &str) -> u64 {
 
 /// Returns the peers of a node, as `macula peers` reports them.
 fn peers(folders: &Folders, name: &str) -> Value {
-    told(&["peers", "--config", &folders.configuration(name), "--json"])
+    run_json(&["peers", "--config", &folders.configuration(name), "--json"])
 }
 
 /// Returns the number of circuits that a relay carries.

@@ -12,35 +12,35 @@ fn node_reloads_certificate_and_revocations_on_sighup() {
     let a = Running::start(&folders, "a", a);
     let b = Running::start(&folders, "b", b);
     let (home, away) = (folders.at("a"), folders.at("b"));
-    let rotated = told(&["identity", "rotate", "--dir", &away, "--realm-dir", &home, "--json"]);
+    let rotated = run_json(&["identity", "rotate", "--dir", &away, "--realm-dir", &home, "--json"]);
     assert_eq!(rotated["node"], b.node.as_str());
     b.signal("HUP");
-    b.says("reloaded identity and access rules");
+    b.wait_for_log("reloaded identity and access rules");
     assert_echo(&folders.ping("guest", &b, "1"), &b, &json!(1));
 
     // An unreadable file changes nothing.
     let good = std::fs::read(folders.path.join("b/node.pem")).unwrap();
     std::fs::write(folders.path.join("b/node.pem"), "no certificate").unwrap();
     b.signal("HUP");
-    b.says("failed to reload identity and access rules");
+    b.wait_for_log("failed to reload identity and access rules");
     assert_echo(&folders.ping("guest", &b, "3"), &b, &json!(3));
     std::fs::write(folders.path.join("b/node.pem"), good).unwrap();
 
     assert_echo(&folders.ping("guest", &a, "4"), &a, &json!(4));
-    told(&["identity", "revoke", "--dir", &home, "--node", &guest, "--json"]);
+    run_json(&["identity", "revoke", "--dir", &home, "--node", &guest, "--json"]);
     a.signal("HUP");
-    a.says("reloaded identity and access rules");
+    a.wait_for_log("reloaded identity and access rules");
     let refused = folders.ping("guest", &a, "5");
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused.stdout));
     // A revoked certificate stays revoked, whatever happens to the file.
     for bad in ["", "garbage", "-----BEGIN X509 CRL-----\nMIIB"] {
         std::fs::write(folders.path.join("a/revoked.pem"), bad).unwrap();
         a.signal("HUP");
-        a.says("failed to reload identity and access rules");
+        a.wait_for_log("failed to reload identity and access rules");
     }
     std::fs::remove_file(folders.path.join("a/revoked.pem")).unwrap();
     a.signal("HUP");
-    let printed = a.says("failed to reload identity and access rules");
+    let printed = a.wait_for_log("failed to reload identity and access rules");
     assert!(printed.contains("would be accepted again"), "{printed}");
     assert_eq!(folders.ping("guest", &a, "6").status.code(), Some(1));
     a.stop();
@@ -60,14 +60,14 @@ fn node_reloads_pins_on_sighup() {
     let good = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, "[tls\n").unwrap();
     a.signal("HUP");
-    a.says("failed to reload identity and access rules");
+    a.wait_for_log("failed to reload identity and access rules");
     assert_echo(&folders.ping("other", &a, "2"), &a, &json!(2));
 
-    let friend = told(&["identity", "show", "--dir", &folders.at("friend"), "--json"]);
+    let friend = run_json(&["identity", "show", "--dir", &folders.at("friend"), "--json"]);
     let pins = format!("[tls]\ntrust = \"pin\"\npins = [{}]\n", friend["pin"]);
     std::fs::write(&file, good.replace("[tls]\n", &pins)).unwrap();
     a.signal("HUP");
-    a.says("reloaded identity and access rules");
+    a.wait_for_log("reloaded identity and access rules");
     assert_echo(&folders.ping("friend", &a, "3"), &a, &json!(3));
     let refused = folders.ping("other", &a, "4");
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused.stdout));

@@ -43,7 +43,7 @@ fn voter_restored_from_backup_follows_again_while_leader_stays() {
     std::fs::remove_dir_all(folders.path.join("c")).unwrap();
     copy(&folders.at("backup"), &folders.at("c"));
     let c = again();
-    c.says("this voter has all again");
+    c.wait_for_log("this voter has all again");
     let after = status(&folders);
     for field in ["leader", "term", "group"] {
         assert_eq!(after[field], before[field], "{after}");

@@ -48,7 +48,7 @@ fn node_joins_by_the_second_name_server_and_stops_while_names_are_looked_up() {
         let a = Running::start(&folders, "a", a);
         let seed = format!("mesh.seeds=seed.example.org:{}", a.address.port());
         let b = Running::start_with(&folders, "b", b, &[&seed]);
-        b.says("joining the mesh");
+        b.wait_for_log("joining the mesh");
         b.stop();
 
         let c = folders.init("c", Some("a"));

@@ -89,10 +89,10 @@ fn systemd_unit_installs_starts_reports_reloads_and_stops_a_node() {
     let mut reload = Command::new("sh");
     reload.args(["-c", &words("ExecReload=/bin/").join(" ")]);
     assert!(reload.env("MAINPID", node.process.id().to_string()).status().unwrap().success());
-    node.says("reloaded identity and access rules");
+    node.wait_for_log("reloaded identity and access rules");
     node.signal("TERM");
     systemd.until("STOPPING=1");
-    node.says("node stopped");
+    node.wait_for_log("node stopped");
     std::fs::remove_file(&systemd.name).unwrap();
 }
 
@@ -117,7 +117,7 @@ fn start_program(test: &str, folders: &Folders, drain: &str, systemd: &Systemd) 
     let log = lines_of(process.stderr.take().unwrap());
     let (node, address) = (String::new(), ([0, 0, 0, 0], 0).into());
     let program = Running { node, address, process, log, early: Default::default() };
-    program.says("the program starts");
+    program.wait_for_log("the program starts");
     program
 }
 
@@ -134,11 +134,11 @@ fn program_handles_signals_from_open_on_and_notifies_systemd() {
     // Signals during the program's own start: the start completes, and the node stops in order.
     let mut program = start_program(test, &folders, "2m", &systemd);
     program.signal("HUP");
-    program.says("reloaded identity and access rules");
+    program.wait_for_log("reloaded identity and access rules");
     program.signal("TERM");
     go_on(&program);
     systemd.until("STOPPING=1");
-    program.says("node stopped");
+    program.wait_for_log("node stopped");
     assert_eq!(program.process.wait().unwrap().code(), Some(0));
 
     let program = start_program(test, &folders, "2m", &systemd);
@@ -151,7 +151,7 @@ fn program_handles_signals_from_open_on_and_notifies_systemd() {
     let mut program = start_program(test, &folders, "0s", &systemd);
     let _input = program.process.stdin.take();
     program.signal("TERM");
-    program.says("node stopped");
+    program.wait_for_log("node stopped");
     assert_eq!(program.process.wait().unwrap().code(), Some(143));
 
     let mut program = start_program(test, &folders, "2m", &systemd);

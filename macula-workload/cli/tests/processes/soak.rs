@@ -57,7 +57,7 @@ impl SoakMesh {
             self.folders.init(name, Some("realm"));
         }
         let node = Running::run(command, String::new());
-        node.says("admin endpoint is listening");
+        node.wait_for_log("admin endpoint is listening");
         self.running.push((name.to_owned(), node));
     }
 

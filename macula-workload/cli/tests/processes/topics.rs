@@ -32,8 +32,8 @@ fn start(folders: &Folders) -> [Running; 3] {
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(folders, "b", b, &[&seed]);
     let c = Running::start_with(folders, "c", c, &[&seed]);
-    b.says(&format!("joined node={}", a.node));
-    c.says(&format!("joined node={}", b.node));
+    b.wait_for_log(&format!("joined node={}", a.node));
+    c.wait_for_log(&format!("joined node={}", b.node));
     [a, b, c]
 }
 
@@ -100,7 +100,7 @@ fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
     let kept = ["pub", "news.today", "x", "--retain", "--config", &config, "--json"];
     // Both wait for the lookup.
     let (unknown, kept) = std::thread::scope(|scope| {
-        let kept = scope.spawn(|| told(&kept));
+        let kept = scope.spawn(|| run_json(&kept));
         (publish(&folders, "d", &promised), kept.join().unwrap())
     });
     assert_eq!(unknown.status.code(), Some(1), "{}", text(&unknown.stdout));
@@ -118,13 +118,13 @@ fn sub_prints_messages_published_on_another_node() {
     let a = Running::start(&folders, "a", a);
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(&folders, "b", b, &[&seed]);
-    b.says(&format!("joined node={}", a.node));
+    b.wait_for_log(&format!("joined node={}", a.node));
     let (at_a, at_b) = (folders.configuration("a"), folders.configuration("b"));
     let publish = ["pub", "room.1", "hello", "--retain", "--config", &at_a, "--json"];
-    assert_eq!(told(&publish), json!({ "subscribers": 0 }));
+    assert_eq!(run_json(&publish), json!({ "subscribers": 0 }));
     // The message is retained, so the order of publisher and subscriber does not matter.
     let follow = ["sub", "room.*", "--retained", "--count", "1", "--config", &at_b, "--json"];
-    let received = told(&follow);
+    let received = run_json(&follow);
     assert_eq!((&received["topic"], &received["value"]), (&json!("room.1"), &json!("hello")));
     assert_eq!((&received["publisher"], &received["replayed"]), (&json!(a.node), &json!(true)));
     let wrong = macula(&["pub", "room..1", "hello", "--config", &at_a]).output().unwrap();
@@ -156,7 +156,7 @@ fn forbidden_topics_are_reported_to_publisher_and_subscriber() {
     let a = Running::start_with(&folders, "a", a, &[&deny("subscribe", "hidden.**")]);
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(&folders, "b", b, &[&seed, &deny("publish", "secret.**")]);
-    b.says(&format!("joined node={}", a.node));
+    b.wait_for_log(&format!("joined node={}", a.node));
     let (at_a, at_b) = (folders.configuration("a"), folders.configuration("b"));
     let follow = |pattern: &str| {
         let mut command = macula(&["sub", pattern, "--config", &at_b]);

@@ -144,7 +144,7 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
                 .status
                 .success()
         );
-        told(&["identity", "show", "--dir", &folder, "--json"])["node"].as_str().unwrap().to_owned()
+        run_json(&["identity", "show", "--dir", &folder, "--json"])["node"].as_str().unwrap().to_owned()
     });
     let mut cluster =
         MixedCluster { folders: &folders, old, ids, voters: [None, None, None], written: &written };

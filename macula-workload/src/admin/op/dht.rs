@@ -199,7 +199,7 @@ impl Handler for DhtProviders {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
-        let found = mesh.dht().list_providers(&self.space, self.name.as_bytes(), self.max).await?;
+        let found = mesh.dht().entry(&self.space, &self.name).providers(self.max).await?;
         if found.providers.is_empty() && found.answered == 0 {
             expect_mesh(mesh)?;
         }

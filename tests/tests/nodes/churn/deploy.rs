@@ -33,7 +33,7 @@ async fn server(realm: &mut Realm, host: Host) -> Result<Node> {
 }
 
 async fn providers(node: &Node, name: &str) -> Result<BTreeSet<NodeId>> {
-    let list = node.mesh().dht().list_providers("any", name.as_bytes(), 100).await?;
+    let list = node.mesh().dht().entry("any", name).providers(100).await?;
     ensure!(list.is_complete, "the list of {name} is incomplete");
     Ok(list.providers.iter().map(|found| found.provider().node()).collect())
 }

@@ -101,7 +101,7 @@ fn backup_under_load_is_restored_into_new_realm_with_keys_of_one_revision() {
     let saved: Value = serde_json::from_slice(&saved.stdout).unwrap();
     assert!(until_done(&folders, "b", &["audit"]).contains("kv_backup"));
     drop(old);
-    assert_eq!(told(&["backup", "verify", &file, "--json"]), saved);
+    assert_eq!(run_json(&["backup", "verify", &file, "--json"]), saved);
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
     let new = Running::start(&folders, "new", folders.init("new", None));
@@ -115,7 +115,7 @@ fn backup_under_load_is_restored_into_new_realm_with_keys_of_one_revision() {
     }
 
     until_done(&folders, "new", &["kv", "range"]);
-    let restored = told(&["backup", "restore", &file, "--config", &folders.at("new"), "--json"]);
+    let restored = run_json(&["backup", "restore", &file, "--config", &folders.at("new"), "--json"]);
     let revision = saved["revision"].as_u64().unwrap();
     assert!(restored["revision"].as_u64().unwrap() > revision, "{restored}");
     let expected = keys_at(revision, history);

@@ -158,7 +158,7 @@ impl LabNode {
     fn start(folders: &Folders, host: &str, init: &[&str], sets: &[&str]) -> Self {
         let folder = folders.at(if host.is_empty() { "seed" } else { host });
         let created =
-            told(&[&["init", &folder, "--json", "--listen", "127.0.0.1:0"], init].concat());
+            run_json(&[&["init", &folder, "--json", "--listen", "127.0.0.1:0"], init].concat());
         let mut command = inside(host, env!("CARGO_BIN_EXE_macula"));
         command.args(["run", &folder]).env_remove("MACULA_LOG").env_remove("MACULA_SET");
         command

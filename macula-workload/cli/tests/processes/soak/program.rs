@@ -128,7 +128,7 @@ async fn cycle(node: &Node, name: &str) -> anyhow::Result<()> {
 
     let key = format!("sessions/{name}");
     let mut watch = node.kv().watch(key.clone(), None).await?;
-    node.kv().put_with_ttl(key.clone(), vec![7; VALUE_LEN], LIFETIME).await?;
+    node.kv().put(key.clone(), vec![7; VALUE_LEN]).ttl(LIFETIME).await?;
     ensure!(watch.next().await?.key == key, "a watch has reported another key");
     ensure!(node.kv().get(key).await?.is_some(), "a key is lost");
     ensure!(node.entity::<Session>(name).call(&Visit).await? == 1, "a request was handled twice");

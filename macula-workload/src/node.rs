@@ -144,7 +144,8 @@ impl Builder {
         let TierTree { root, infrastructure, platform, entities, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
         connect_audit(&config, infrastructure.mesh.access().audit(), &platform);
-        let context = admin.connect(&config, &infrastructure.mesh, &platform, &entities, started_at);
+        let context =
+            admin.connect(&config, &infrastructure.mesh, &platform, &entities, started_at);
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let (overrides, awaited) =
             config.overrides_here(&ChildSpec::from(root.clone()), tree_spec)??;

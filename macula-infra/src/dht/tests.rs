@@ -29,10 +29,10 @@ async fn dht_fails_command_whose_result_is_of_another_kind() {
     let answer = |id| dht.done(CommandId(id), Ok(DhtQueryResult::Left { unconfirmed: 0 }));
     let (lookup, get, any, find, stop, ()) = tokio::join!(
         dht.lookup(dht.key(space::ANY, b"a")),
-        dht.get(space::ANY, b"a", true),
+        dht.entry(space::ANY, "a").fresh().get(),
         dht.get_any(space::ANY, b"a"),
         dht.entry(space::ANY, b"a").providers(1),
-        dht.stop_providing((space::ANY, b"a"), Quorum::One),
+        dht.entry(space::ANY, "a").quorum(Quorum::One).withdraw(),
         async { (1..=5).for_each(answer) },
     );
     for error in [lookup.err(), get.err(), any.err(), find.err(), stop.err()] {
@@ -47,7 +47,8 @@ async fn dht_keeps_refused_provider_only_if_rules_may_allow_it_later() {
     {
         let (dht, _) = dht();
         let _attached = dht.actor().attach(&InputQueue::new(9));
-        let provide = dht.start_providing((space::ANY, b"a"), Bytes::new(), MINUTE, Quorum::One);
+        let provide =
+            dht.entry(space::ANY, "a").ttl(MINUTE).quorum(Quorum::One).provide(Bytes::new());
         let refuse = async { dht.done(CommandId(1), Err(refusal.clone().into())) };
         let (provided, ()) = tokio::join!(provide, refuse);
         assert_eq!((provided, dht.published().len()), (Err(Error::Failed(refusal.into())), kept));

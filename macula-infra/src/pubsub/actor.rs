@@ -283,7 +283,7 @@ impl PubSubEffects {
         if *reason == DropReason::Unsubscribed {
             *self.unclaimed.entry(group.clone()).or_default() += 1;
         } else {
-            let (topic, sequence, reason) = (&message.topic, message.sequence, reason.word());
+            let (topic, sequence, reason) = (&message.topic, message.sequence, reason.name());
             tracing::warn!(%topic, sequence, group, reason, "gave up a message that no subscriber handled");
         }
         self.shared.add_dead_letter(letter);
@@ -399,7 +399,7 @@ impl Effects<PubSubState> for PubSubEffects {
 
 /// Counts ended deliveries.
 fn count_outcomes(report: &DeliveryReport) {
-    let dropped = report.dropped.iter().map(|(reason, count)| (reason.word(), *count));
+    let dropped = report.dropped.iter().map(|(reason, count)| (reason.name(), *count));
     let others = [("delivered", report.delivered), ("expired", report.expired)];
     for (outcome, count) in others.into_iter().chain(dropped).filter(|(_, count)| *count > 0) {
         ::metrics::counter!(metrics::COPIES, "outcome" => outcome).increment(count);

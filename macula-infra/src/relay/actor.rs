@@ -138,7 +138,7 @@ fn ttl(dht: &Dht) -> Duration {
 async fn put_record(dht: &Dht, own: NodeId, record: &Bytes) {
     for failures in 1.. {
         let key = (space::NODE, own.as_bytes().as_slice());
-        let put = dht.put(key, record.clone(), ttl(dht), RecordCondition::Any, Quorum::Majority);
+        let put = dht.entry(key.0, key.1).ttl(ttl(dht)).put(record.clone());
         match put.await {
             Ok((_, stored)) if stored.is_reached() => return,
             Ok((_, stored)) => {

@@ -203,7 +203,7 @@ impl Relay {
 
     /// Returns the other relays of the mesh that the access rules allow. `None` if the search has failed.
     pub(crate) async fn find(&self) -> Option<Vec<NodeId>> {
-        let found = self.0.dht.get_providers(space::RELAY, KEY, FOUND_MAX).await;
+        let found = self.0.dht.entry(space::RELAY, KEY).providers(FOUND_MAX).await;
         let found =
             found.inspect_err(|error| tracing::debug!(%error, "relay lookup failed")).ok()?;
         let nodes = found.providers.into_iter().map(|relay| relay.provider().node());
@@ -326,7 +326,7 @@ impl Relay {
         let found = if takes_any {
             self.0.dht.get_any(space::NODE, node.as_bytes()).await
         } else {
-            self.0.dht.get(space::NODE, node.as_bytes(), true).await
+            self.0.dht.entry(space::NODE, node.as_bytes()).fresh().get().await
         };
         let found = found.inspect_err(|error| {
             tracing::debug!(node = node.short(), %error, "failed to look up the relays of a node");

@@ -66,17 +66,17 @@ async fn serve_lengths(node: &Node) {
     let len = |asked: ByteBuf, reply: ReplyTo<usize>| {
         Box::new(move || drop(reply.send(asked.len()))) as Job
     };
-    mesh.serve("len", &hands, len).unwrap().keep();
+    mesh.register("len", &hands, len).scoped().unwrap().keep();
     let echo =
         |asked: ByteBuf, reply: ReplyTo<ByteBuf>| Box::new(move || drop(reply.send(asked))) as Job;
-    mesh.serve("echo", &hands, echo).unwrap().keep();
+    mesh.register("echo", &hands, echo).scoped().unwrap().keep();
 }
 
 /// Serves as many zeros as are requested.
 async fn serve_zeros(node: &Node) {
     let make =
         |len: usize, reply: ReplyTo<ByteBuf>| Box::new(move || drop(reply.send(zeros(len)))) as Job;
-    node.infra.mesh.serve("make", &hands(node).await, make).unwrap().keep();
+    node.infra.mesh.register("make", &hands(node).await, make).scoped().unwrap().keep();
 }
 
 /// Waits until something is so.
@@ -129,7 +129,7 @@ async fn panic_while_encoding_response_ends_call() {
     let speak = |(): (), reply: ReplyTo<Unspeakable>| {
         Box::new(move || drop(reply.send(Unspeakable))) as Job
     };
-    two.infra.mesh.serve("speak", &hands, speak).unwrap().keep();
+    two.infra.mesh.register("speak", &hands, speak).scoped().unwrap().keep();
     let remote = one.infra.mesh.remote(two.infra.mesh.node());
     let answer = remote.handle::<(), ()>("speak").timeout(LONG).call(&()).await;
     assert_eq!(answer, Err(CallError::RemotePanic));
@@ -154,9 +154,9 @@ async fn panic_while_decoding_request_ends_only_one_call() {
     let hands = hands(&two).await;
     let mesh = &two.infra.mesh;
     let trap = |_: Trap, _: ReplyTo<()>| Box::new(|| {}) as Job;
-    mesh.serve("trap", &hands, trap).unwrap().keep();
+    mesh.register("trap", &hands, trap).scoped().unwrap().keep();
     let make = |(): (), _: ReplyTo<()>| -> Job { panic!("on purpose") };
-    mesh.serve("make", &hands, make).unwrap().keep();
+    mesh.register("make", &hands, make).scoped().unwrap().keep();
     let remote = one.infra.mesh.remote(mesh.node());
     assert_eq!(remote.handle::<u64, u64>("counter").timeout(LONG).call(&1).await, Ok(1));
     crate::stack::tests::one_link(&one).await;

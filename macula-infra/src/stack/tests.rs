@@ -135,9 +135,19 @@ async fn node_of(config: Config) -> Node {
     let (worker, counter) = Worker::new("counter", || (Counter, ())).unwrap().split();
     let root = Supervisor::new("root").unwrap().intensity(100, Duration::from_secs(1));
     let root = root.child(spec).child(worker).start(TreeOptions::default()).await.unwrap();
-    infra.mesh.serve("counter", &counter, Ask::Add).unwrap().keep();
-    infra.mesh.serve("panic", &counter, |(): (), reply| Ask::Panic(reply)).unwrap().keep();
-    infra.mesh.serve("slow", &counter, |(): (), reply| Ask::Slow(reply)).unwrap().keep();
+    infra.mesh.register("counter", &counter, Ask::Add).scoped().unwrap().keep();
+    infra
+        .mesh
+        .register("panic", &counter, |(): (), reply| Ask::Panic(reply))
+        .scoped()
+        .unwrap()
+        .keep();
+    infra
+        .mesh
+        .register("slow", &counter, |(): (), reply| Ask::Slow(reply))
+        .scoped()
+        .unwrap()
+        .keep();
     Node { root, infra, counter }
 }
 

@@ -87,7 +87,7 @@ async fn single_voter_keeps_data_across_actor_restarts() {
     let alone = realm.start(1, &Config::default(), false).await;
     let (kv, voter) = (alone.consensus.kv.clone(), alone.consensus.voter.clone().unwrap());
     let lease = kv.grant(Duration::from_secs(5)).await.unwrap().lease;
-    kv.put_with_lease("held", "x", Some(lease)).await.unwrap();
+    kv.put("held", "x").lease(lease).await.unwrap();
     let mut watch = kv.watch("key", None).await.unwrap();
     let writer = {
         let kv = kv.clone();

@@ -223,7 +223,7 @@ impl CandidacyState {
             let current = status.current.take();
             if let Some(current) = &current {
                 current.term().end(reason);
-                ::metrics::counter!(metrics::CHANGES, "change" => reason.word()).increment(1);
+                ::metrics::counter!(metrics::CHANGES, "change" => reason.name()).increment(1);
                 ::metrics::gauge!(metrics::LEADS).decrement(1.0);
             }
             current.is_some()

@@ -443,7 +443,7 @@ async fn config_is_valid_for_voters_and_clients() {
     };
     for role in ["founder", "client"] {
         for path in ["platform/consensus/raft", "infrastructure/telemetry/admin"] {
-            start(role, path).await.unwrap().stop().await.unwrap();
+            start(role, path).await.unwrap().shutdown().await.unwrap();
         }
         let nowhere = start(role, "platform/consensus/raff").await.unwrap_err();
         assert!(nowhere.to_string().contains("platform/consensus/raft"), "{nowhere}");

@@ -119,10 +119,7 @@ fn full_dht_store_is_a_warning() -> crate::test::Result {
         let (author, count) = (mesh.node(1), std::cell::Cell::new(0_u32));
         warns(&mesh.node(0), FindingKind::DhtLimit, async || {
             let (dht, name) = (author.mesh().dht(), count.replace(count.get() + 1).to_be_bytes());
-            drop(
-                dht.put(("any", &name), "a".into(), WITHIN, RecordCondition::Any, Quorum::One)
-                    .await,
-            );
+            drop(dht.entry("any", &name).ttl(WITHIN).quorum(Quorum::One).put("a".into()).await);
         })
         .await;
         Ok(())
@@ -141,8 +138,8 @@ async fn client_with_the_files_of_a_voter_is_a_warning() {
     };
     let founder = start("founder").await;
     founder.kv().timeout(WITHIN).put("a", "1").await.unwrap();
-    founder.stop().await.unwrap();
+    founder.shutdown().await.unwrap();
     let client = start("client").await;
     warns(&client, FindingKind::VoterUnconfigured, async || ()).await;
-    client.stop().await.unwrap();
+    client.shutdown().await.unwrap();
 }

@@ -37,14 +37,14 @@ async fn bootstrap_node_connects_others_and_refuses_workloads() {
     let one = server().await;
     let two = server().await;
     let actor: Handle<Request> = one.spawn(doubler()).await.unwrap();
-    let refused = bootstrap.serve("doubler", &actor, Request);
+    let refused = bootstrap.register("doubler", &actor, Request).scoped();
     assert_eq!(refused.err(), Some(ServeError::Bootstrap));
-    let _serving = one.serve("workload/doubler", &actor, Request).unwrap();
+    let _serving = one.register("workload/doubler", &actor, Request).scoped().unwrap();
     Wait::SHORT.run("the name is announced", one.mesh().announced()).await;
     let doubler = two.named::<u64, u64>("workload/doubler").wait_for_ready();
     assert_eq!(doubler.timeout(Wait::SHORT.timeout).call(&21).await, Ok(42));
     for node in [two, one, bootstrap] {
-        node.stop().await.unwrap();
+        node.shutdown().await.unwrap();
     }
 }
 

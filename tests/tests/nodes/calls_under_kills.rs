@@ -199,7 +199,7 @@ async fn every_call_ends_once_during_continuous_kills() {
     });
     let worker = worker.mailbox(Mailbox { capacity: 100_000, ..Mailbox::default() });
     let actor = two.spawn(worker).await.unwrap();
-    two.serve("workload/clerk", &actor, Request).unwrap().keep();
+    two.register("workload/clerk", &actor, Request).scoped().unwrap().keep();
     let echo = one.remote(two.id()).handle::<u64, u64>("workload/clerk").wait_for_ready();
 
     let load = Arc::new(Load::default());
@@ -223,6 +223,6 @@ async fn every_call_ends_once_during_continuous_kills() {
     );
     println!("{gaps:?}");
     assert!(median <= RECOVERY_MEDIAN_MAX, "service was back after {median:?} in the median");
-    one.stop().await.unwrap();
-    two.stop().await.unwrap();
+    one.shutdown().await.unwrap();
+    two.shutdown().await.unwrap();
 }

@@ -24,7 +24,7 @@ async fn started() -> (Node, Weak<()>) {
 #[tokio::test]
 async fn node_releases_all_resources_after_stop() {
     let (node, left) = started().await;
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
     Wait::SHORT.until("the token is released", async || left.upgrade().is_none()).await;
 }
 

@@ -78,6 +78,6 @@ async fn node_of_folder_reloads_access_rules_and_stops_on_signals() {
     // The identity is free for the next start.
     let again = Node::open(&folder).await.unwrap();
     assert_eq!(again.id(), node.id());
-    again.stop().await.unwrap();
+    again.shutdown().await.unwrap();
     std::fs::remove_dir_all(&folder).unwrap();
 }

@@ -63,13 +63,13 @@ fn subscribe(node: &Node, options: &SubscribeOptions) -> Subscription {
 }
 
 async fn has_subscribers(node: &Node, count: usize) {
-    let is_reached = async || node.mesh().pubsub().subscribers(&topic()).await == Ok(count);
+    let is_reached = async || node.mesh().pubsub().subscriber_count(&topic()).await == Ok(count);
     WAIT.until(&format!("the topic has {count} subscribers"), is_reached).await;
 }
 
 /// Returns the delivery report after all deliveries have ended.
 async fn ended(node: &Node) -> DeliveryReport {
-    let report = || node.mesh().pubsub().delivery_report(&topic());
+    let report = || node.mesh().pubsub().delivery_report_of(&topic());
     WAIT.until("all deliveries end", async || report().pending() == 0).await;
     report()
 }
@@ -220,6 +220,6 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
         }
     }
     for node in [one, two, three] {
-        node.stop().await.unwrap();
+        node.shutdown().await.unwrap();
     }
 }

@@ -35,7 +35,7 @@ async fn task_with_clone_of_its_node_is_restarted_and_released_at_stop() {
     assert!(matches!(again, Err(AdminError::AlreadyStarted(_))), "{again:?}");
     let left: Weak<()> = Arc::downgrade(&token);
     drop(token);
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
     drop(task);
     // The function owns its node, and the node owned the function.
     Wait::SHORT.until("the token is released", async || left.upgrade().is_none()).await;
@@ -57,7 +57,7 @@ async fn configured_policy_applies_to_task_that_starts_at_run_time() {
     for (id, restart) in [("robots", Restart::Temporary), ("others", Restart::Transient)] {
         assert_eq!(node.workload().which_child(id).await.unwrap().policy.restart, restart);
     }
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,7 +77,7 @@ async fn singleton_task_runs_again_under_its_leadership_after_error() {
         .await;
     assert!(first.is_some());
     assert_eq!(first, second);
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn pool_of_node_runs_jobs_until_its_stop() {
     assert!(node.supervisor("workload/divide").is_some());
     node.workload().terminate_child("divide").await.unwrap();
     assert_eq!(pool.call((6, 3)).await, Err(PoolError::Stopped));
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -102,5 +102,8 @@ async fn clones_of_node_stop_together() {
         .run("both clones stop", async { tokio::join!(one.shutdown(), other.shutdown()) })
         .await;
     assert_eq!((first, second), (Ok(ExitReason::Shutdown), Ok(ExitReason::Shutdown)));
-    assert_eq!(Wait::SHORT.run("a further stop ends", node.stop()).await, Ok(ExitReason::Shutdown));
+    assert_eq!(
+        Wait::SHORT.run("a further stop ends", node.shutdown()).await,
+        Ok(ExitReason::Shutdown)
+    );
 }

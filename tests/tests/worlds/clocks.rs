@@ -142,10 +142,10 @@ async fn publish(incarnation: Incarnation<Observation>) {
 async fn put(incarnation: Incarnation<Observation>) {
     let (dht, index) =
         (incarnation.node.mesh().dht().clone(), u8::try_from(incarnation.index).unwrap());
-    drop(dht.start_providing((space::ANY, PROVIDED), Bytes::new(), TTL, Quorum::One).await);
+    drop(dht.entry(space::ANY, PROVIDED).ttl(TTL).quorum(Quorum::One).provide(Bytes::new()).await);
     loop {
         let key = (space::ANY, &[index][..]);
-        drop(dht.put(key, Bytes::new(), TTL, RecordCondition::Any, Quorum::One).await);
+        drop(dht.entry(key.0, key.1).ttl(TTL).quorum(Quorum::One).put(Bytes::new()).await);
         tokio::time::sleep(ROUND).await;
     }
 }
@@ -153,7 +153,7 @@ async fn put(incarnation: Incarnation<Observation>) {
 async fn look_up(incarnation: Incarnation<Observation>) {
     let dht = incarnation.node.mesh().dht().clone();
     loop {
-        if let Ok(found) = dht.get_providers(space::ANY, PROVIDED, 2 * NODES).await {
+        if let Ok(found) = dht.entry(space::ANY, PROVIDED).providers(2 * NODES).await {
             for provider in found.providers {
                 incarnation.record(Observation::Provides(index_of(
                     &incarnation,
@@ -163,7 +163,7 @@ async fn look_up(incarnation: Incarnation<Observation>) {
         }
         for index in 0..NODES {
             let name = [u8::try_from(index).unwrap()];
-            if let Ok(got) = dht.get(space::ANY, &name, true).await
+            if let Ok(got) = dht.entry(space::ANY, &name).fresh().get().await
                 && got.record.is_some()
             {
                 incarnation.record(Observation::Read(index));

@@ -17,7 +17,7 @@ async fn registration_change_and_actor_start_exclude_each_other() {
     };
     node.infra.services.terminate_child(id()).await.unwrap();
     let blocked = block();
-    mesh.serve("early", &node.counter, Ask::Add).unwrap().keep();
+    mesh.register("early", &node.counter, Ask::Add).scoped().unwrap().keep();
     assert!(blocked.join().unwrap(), "an actor can start while a change is sent");
     let blocked = block();
     node.infra.services.restart_child(id()).await.unwrap();

@@ -96,13 +96,13 @@ async fn long_lists_are_accepted_and_too_deep_values_are_rejected() {
     let back = |asked: Vec<u32>, reply: ReplyTo<Vec<u32>>| {
         Box::new(move || drop(reply.send(asked))) as Job
     };
-    two.infra.mesh.serve("back", &hands, back).unwrap().keep();
+    two.infra.mesh.register("back", &hands, back).scoped().unwrap().keep();
     let (told, mut hears) = mpsc::channel(1);
     let nest = move |depth: usize, reply: ReplyTo<Nest>| {
         let told = told.clone();
         Box::new(move || drop(told.try_send(reply.send(Nest::of(depth))))) as Job
     };
-    two.infra.mesh.serve("nest", &hands, nest).unwrap().keep();
+    two.infra.mesh.register("nest", &hands, nest).scoped().unwrap().keep();
     let remote = one.infra.mesh.remote(two.infra.mesh.node());
     let many: Vec<u32> = (0..100_000).collect();
     let back = remote.handle::<Vec<u32>, Vec<u32>>("back");

@@ -31,7 +31,10 @@ async fn monitor_is_refused_without_running_actor() {
     let node = single().await;
     let mesh = &node.infra.mesh;
     let (_child, unborn) = Worker::new("unborn", || (Hands, ())).unwrap().split();
-    mesh.serve("unborn", &unborn, |(): (), _: ReplyTo<()>| Box::new(|| {}) as Job).unwrap().keep();
+    mesh.register("unborn", &unborn, |(): (), _: ReplyTo<()>| Box::new(|| {}) as Job)
+        .scoped()
+        .unwrap()
+        .keep();
     mesh.rpc().serve("function", |(): ()| async { Ok::<_, Infallible>(()) }).await.unwrap();
     let remote = mesh.remote(mesh.node());
     let error = remote.handle::<(), ()>("unborn").monitor().await.unwrap_err();
@@ -46,7 +49,7 @@ async fn monitor_is_refused_without_running_actor() {
 #[tokio::test]
 async fn monitor_ends_when_name_is_not_served_on_next_connection() {
     let (one, two) = pair().await;
-    let served = two.infra.mesh.serve("brief", &two.counter, Ask::Add).unwrap();
+    let served = two.infra.mesh.register("brief", &two.counter, Ask::Add).scoped().unwrap();
     let brief = one.infra.mesh.remote(two.infra.mesh.node()).handle::<u64, u64>("brief");
     let mut monitor = brief.monitor().await.unwrap();
     drop(served);

@@ -213,7 +213,7 @@ async fn expired_request_is_not_handled() {
         count.fetch_add(1, Ordering::Relaxed);
         Box::new(move || drop(reply.send(()))) as Job
     };
-    node.infra.mesh.serve("late", &hands, late).unwrap().keep();
+    node.infra.mesh.register("late", &hands, late).scoped().unwrap().keep();
     let mut peer = Peer::dial(&authority, &node).await;
     let call = CallRequest {
         to: "late",

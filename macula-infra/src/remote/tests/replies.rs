@@ -47,7 +47,7 @@ async fn reply_to_call_has_caller_and_deadline() {
         sender.try_send(reply).unwrap();
         Box::new(|| {}) as Job
     };
-    mesh.serve("keep", &hands(&node).await, keep).unwrap().keep();
+    mesh.register("keep", &hands(&node).await, keep).scoped().unwrap().keep();
     let handle = mesh.remote(mesh.node()).handle::<(), ()>("keep").timeout(LONG);
     let (mut call, deadline) = (Box::pin(handle.call(&())), TokioClock.now() + LONG);
     assert_eq!(call.as_mut().now_or_never(), None);
@@ -121,7 +121,7 @@ async fn absent_actor_gives_same_reason_to_local_and_remote_callers() {
 #[tokio::test(start_paused = true)]
 async fn registry_refuses_empty_name() {
     let node = single().await;
-    let error = node.infra.mesh.serve("", &node.counter, Ask::Add).unwrap_err();
+    let error = node.infra.mesh.register("", &node.counter, Ask::Add).scoped().unwrap_err();
     assert_eq!(error, ServeError::InvalidName { name: String::new(), source: InvalidId::Empty });
     node.root.stop().await;
 }

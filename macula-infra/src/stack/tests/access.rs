@@ -146,7 +146,7 @@ async fn call_refused_by_one_provider_is_served_by_another() {
     for node in [&one, &two] {
         announced(node).await;
     }
-    let providers = caller.infra.mesh.rpc().providers(&topic("game.double")).await.unwrap();
+    let providers = caller.infra.mesh.rpc().list_providers("game.double").await.unwrap();
     assert_eq!(providers.len(), 2);
     for _ in 0..20 {
         assert_eq!(doubled(&caller, "game.double").await, Ok(8));
@@ -176,7 +176,8 @@ async fn unauthorized_provider_is_not_called() {
     assert!(matches!(own, Err(ServeError::Forbidden(_))), "{own:?}");
     let stolen = thief.infra.mesh.rpc();
     stolen.serve("bank.pay", double).scoped().unwrap().keep();
-    let serving = thief.infra.mesh.serve("bank/vault", &thief.counter, Ask::Add).unwrap();
+    let serving =
+        thief.infra.mesh.register("bank/vault", &thief.counter, Ask::Add).scoped().unwrap();
     announced(&thief).await;
     tokio::time::timeout(WITHIN, thief.infra.mesh.announced()).await.unwrap();
     let answer = doubled(&client, "bank.pay").await;
@@ -245,11 +246,11 @@ impl Realms {
             .scoped()
             .unwrap()
             .keep();
-        mesh.serve("vault", &one.counter, Ask::Add).unwrap().keep();
+        mesh.register("vault", &one.counter, Ask::Add).scoped().unwrap().keep();
         announced(&one).await;
         tokio::time::timeout(WITHIN, mesh.announced()).await.unwrap();
         let (dht, value) = (two.infra.mesh.dht(), Bytes::from_static(SAID));
-        let put = dht.put(THERE, value, FOREVER, RecordCondition::Any, Quorum::One).await;
+        let put = dht.entry(THERE.0, THERE.1).ttl(FOREVER).quorum(Quorum::One).put(value).await;
         assert!(put.unwrap().1.is_reached());
         Self { one, two, intruder, stranger }
     }
@@ -320,14 +321,16 @@ impl Realms {
         assert!(shown(&two.ask(WITHIN, find()).await), "those of the realm find it");
         assert!(!shown(&dht.ask(WITHIN, find()).await));
         let lies = Bytes::from("lies");
-        let put = dht.put(THERE, lies.clone(), FOREVER, RecordCondition::Any, Quorum::All).await;
+        let put =
+            dht.entry(THERE.0, THERE.1).ttl(FOREVER).quorum(Quorum::All).put(lies.clone()).await;
         assert!(!put.unwrap().1.is_reached());
-        let provided = dht.start_providing(THERE, lies, FOREVER, Quorum::All).await;
+        let provided =
+            dht.entry(THERE.0, THERE.1).ttl(FOREVER).quorum(Quorum::All).provide(lies).await;
         assert!(!provided.unwrap().is_reached());
         assert!(refused(&self.one, Some(&self.intruder), "store").len() >= 2);
         let asked = refused(&self.one, Some(&self.intruder), "find");
         assert!(asked.len() >= 2, "it asked for a record and for providers: {asked:?}");
-        let got = two.get(THERE.0, THERE.1, true).await.unwrap();
+        let got = two.entry(THERE.0, THERE.1).fresh().get().await.unwrap();
         let value = got.record.map(|record| record.record().value.clone());
         assert_eq!(value, Some(Bytes::from_static(SAID)));
     }
@@ -421,7 +424,7 @@ impl Realms {
         intruder.input(Input::Connected { node: one });
         put_down("subscribe", "game").await;
         assert!(heard.next().now_or_never().is_none());
-        let report = intruder.delivery_report(&door);
+        let report = intruder.delivery_report_of(&door);
         assert_eq!(report.delivered, 0, "{report:?}");
     }
 }

@@ -75,7 +75,7 @@ async fn node_with_one_seed_finds_all_members() {
     }
     let dht = two.infra.mesh.dht();
     let (name, ttl) = ((space::ANY, &b"greeting"[..]), Duration::from_secs(60));
-    let put = dht.put(name, Bytes::from("hello"), ttl, RecordCondition::Any, Quorum::All);
+    let put = dht.entry(name.0, name.1).ttl(ttl).quorum(Quorum::All).put(Bytes::from("hello"));
     let (sequence, stored) = put.await.unwrap();
     assert_eq!((sequence, stored.kept, stored.wanted), (1, 3, 3), "{stored:?}");
     // The node through which the others joined stops without notice.
@@ -84,7 +84,7 @@ async fn node_with_one_seed_finds_all_members() {
     has_members(&two, 1).await;
     has_members(&three, 1).await;
     assert!(!three.infra.mesh.membership().is_member(gone));
-    let got = three.infra.mesh.dht().get(name.0, name.1, true).await.unwrap();
+    let got = three.infra.mesh.dht().entry(name.0, name.1).fresh().get().await.unwrap();
     assert_eq!(got.record.unwrap().record().value, Bytes::from("hello"));
     assert_eq!((got.agreed, got.answered), (2, 2));
     two.root.stop().await;

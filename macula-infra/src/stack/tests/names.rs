@@ -44,7 +44,7 @@ pub(super) async fn stop_in_sight_of(other: &Node, node: Node) {
 
 /// Serves a node's counter under a name that the others can find.
 async fn serve(node: &Node, name: &str) -> ServiceRegistration {
-    let serving = node.infra.mesh.serve(name, &node.counter, Ask::Add).unwrap();
+    let serving = node.infra.mesh.register(name, &node.counter, Ask::Add).scoped().unwrap();
     let announced = tokio::time::timeout(WITHIN, node.infra.mesh.announced());
     announced.await.expect("a name is announced");
     serving
@@ -109,8 +109,12 @@ async fn named_calls_stay_with_one_node_unless_they_are_balanced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn circuit_of_named_actor_opens_only_for_balanced_calls() {
     let [one, two, three] = three().await;
-    let _served =
-        two.infra.mesh.serve("silent", &two.counter, |_: (), reply| Ask::Slow(reply)).unwrap();
+    let _served = two
+        .infra
+        .mesh
+        .register("silent", &two.counter, |_: (), reply| Ask::Slow(reply))
+        .scoped()
+        .unwrap();
     two.infra.mesh.announced().await;
     assert_eq!(one.infra.mesh.resolve("silent").await.unwrap().node(), two.infra.mesh.node());
     let silent = one.infra.mesh.named::<(), u64>("silent").timeout(Duration::from_millis(300));

@@ -63,13 +63,13 @@ async fn next(subscription: &mut Subscription) -> Message {
 /// Waits until a topic has the given number of subscribers.
 async fn has_subscribers(node: &Node, topic: &Topic, count: usize) {
     let waiting = async {
-        while of(node).subscribers(topic).await != Ok(count) {
+        while of(node).subscriber_count(topic).await != Ok(count) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let known = tokio::time::timeout(WITHIN, waiting).await;
     if known.is_err() {
-        let now = tokio::time::timeout(WITHIN / 30, of(node).subscribers(topic)).await;
+        let now = tokio::time::timeout(WITHIN / 30, of(node).subscriber_count(topic)).await;
         panic!("{topic} has {now:?} subscribers and not {count}");
     }
 }
@@ -137,7 +137,7 @@ async fn wildcard_subscriptions_work_over_three_nodes() {
     let all = topics.map(|(name, _)| name);
     assert_eq!(got(&mut rest), all);
     assert_eq!(got(&mut own), all);
-    let report = of(one).delivery_report(&topic("sensor.temp.room1"));
+    let report = of(one).delivery_report_of("sensor.temp.room1");
     assert_eq!((report.delivered, report.dropped()), (report.accepted, 0), "{report:?}");
     stop(nodes).await;
 }
@@ -202,7 +202,7 @@ async fn subscriptions_end_when_node_stops() {
     two.root.stop().await;
     has_subscribers(&one, &topic("chat"), 0).await;
     all_ended(&one).await;
-    let report = of(&one).delivery_report(&topic("chat"));
+    let report = of(&one).delivery_report_of("chat");
     let known = [DropReason::NodeGone, DropReason::NodeLost, DropReason::Unsubscribed];
     assert!(report.dropped.keys().all(|reason| known.contains(reason)), "{report:?}");
     assert!(report.delivered >= 1, "{report:?}");
@@ -226,7 +226,7 @@ async fn slow_subscriber_is_notified_of_gaps_and_delays_no_other_subscriber() {
     let feed = topic("feed");
     has_subscribers(one, &feed, 2).await;
     all_ended(one).await;
-    let before = of(one).delivery_report(&feed);
+    let before = of(one).delivery_report_of(&feed);
     let total: u32 = if cfg!(debug_assertions) { 20_000 } else { 1_000_000 };
     let publisher = of(one).clone();
     let began = TokioClock.now();
@@ -253,7 +253,7 @@ async fn slow_subscriber_is_notified_of_gaps_and_delays_no_other_subscriber() {
     let took = TokioClock.now() - began;
     println!("{total} messages of 128 bytes in {took:?}, beside a slow subscriber");
     all_ended(one).await;
-    let report = of(one).delivery_report(&feed);
+    let report = of(one).delivery_report_of(&feed);
     assert_eq!(report.accepted - before.accepted, u64::from(total) * 2);
     assert!(report.dropped[&DropReason::SlowSubscriber] >= u64::from(total) - 64, "{report:?}");
     assert_eq!(missed, 0, "the quick one has missed some");
@@ -385,7 +385,7 @@ async fn one_to_one() {
         );
     }
     all_ended(&one).await;
-    let report = of(&one).delivery_report(&topic("feed"));
+    let report = of(&one).delivery_report_of("feed");
     assert_eq!((report.dropped(), report.delivered), (0, report.accepted), "{report:?}");
     stop([one, two]).await;
 }

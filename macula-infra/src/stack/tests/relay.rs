@@ -85,7 +85,15 @@ async fn apart() -> ([Relay; 2], [Node; 2]) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             let (dht, id) = (one.infra.mesh.dht(), node.infra.mesh.node());
-            while dht.get(space::NODE, id.as_bytes(), true).await.unwrap().record.is_none() {}
+            while dht
+                .entry(space::NODE, id.as_bytes())
+                .fresh()
+                .get()
+                .await
+                .unwrap()
+                .record
+                .is_none()
+            {}
         };
         tokio::time::timeout(WITHIN, placed).await.expect("two places");
     }

@@ -85,7 +85,7 @@ async fn procedure_is_served_and_called_by_name() {
     assert_eq!(caller.request("text.len", "four").timeout(WITHIN).await, Ok(4_usize));
     let failed: Result<usize, _> = caller.request("text.len", "").await;
     assert_eq!(failed, Err(CallError::Failed("empty".to_owned())));
-    let providers = caller.providers(&topic("text.len")).await.unwrap();
+    let providers = caller.list_providers("text.len").await.unwrap();
     assert!(providers.iter().all(|provider| provider.idempotent), "{providers:?}");
     let invalid: Result<usize, _> = caller.request("text.*", "four").await;
     assert!(matches!(invalid, Err(CallError::InvalidName(_))), "{invalid:?}");
@@ -121,7 +121,7 @@ async fn procedure_is_called_on_any_provider_node() {
     assert_eq!(rpc.request("game.double", &4_u64).options(options.clone()).await, Ok(80_u64));
     let wrong: Result<u64, _> = call(&one, "game.double", &"four").await;
     assert!(matches!(wrong, Err(CallError::Unsupported(_))), "{wrong:?}");
-    let providers = rpc.providers(&topic("game.double")).await.unwrap();
+    let providers = rpc.list_providers("game.double").await.unwrap();
     assert_eq!(providers.len(), 1);
     assert_eq!((&providers[0].metadata[..], providers[0].idempotent), (&b"eu"[..], false));
     // An actor of the same name is separate from the procedure.

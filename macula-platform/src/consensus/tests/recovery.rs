@@ -73,7 +73,7 @@ async fn recovery_succeeds_only_on_surviving_voter_without_majority() {
     second.consensus.recover().await.unwrap();
     assert_eq!(kv.get("a").await.unwrap().unwrap().value, "1");
     assert!(kv.put("a", "2").await.unwrap() > found.last_index + 1_000_000);
-    assert_eq!(kv.get_at("a", Consistency::Stale).await.unwrap().unwrap().value, "2");
+    assert_eq!(kv.get("a").consistency(Consistency::Stale).await.unwrap().unwrap().value, "2");
     let status = status();
     assert!(status.group != found.group && status.members.voters.len() == 1, "{status:?}");
     let again = second.consensus.recover().await;

@@ -430,7 +430,7 @@ fn loss_reasons_have_label_and_explanation() {
     ] {
         let error = LeaderDeposed { token: ME, why }.to_string();
         assert_eq!(error, format!("the leadership with token 100 has ended: {text}"));
-        assert_eq!(why.word(), label);
+        assert_eq!(why.name(), label);
     }
 }
 

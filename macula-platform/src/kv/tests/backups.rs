@@ -98,10 +98,10 @@ async fn restore_keeps_large_values_and_leases_but_no_elections() {
     }
     let (shared, leads) = (kv.grant(TTL).await.unwrap().lease, kv.grant(TTL).await.unwrap().lease);
     for key in [&b"a"[..], b"z\xff"] {
-        kv.put_with_lease(key, "", Some(shared)).await.unwrap();
+        kv.put(key, "").lease(shared).await.unwrap();
     }
     let expected = all(&kv).await;
-    kv.put_with_lease(format!("{CLAIMS}job"), "", Some(leads)).await.unwrap();
+    kv.put(format!("{CLAIMS}job"), "").lease(leads).await.unwrap();
     let backup = kv.backup().await.unwrap();
     assert_eq!((backup.keys(), backup.leases()), (5, 1));
 
@@ -150,7 +150,7 @@ async fn delete_prefix_deletes_many_and_large_keys_but_no_others() {
         kv.put(key, "").await.unwrap();
     }
     let (election, lease) = (format!("{CLAIMS}job"), kv.grant(TTL).await.unwrap().lease);
-    kv.put_with_lease(election.clone(), "", Some(lease)).await.unwrap();
+    kv.put(election.clone(), "").lease(lease).await.unwrap();
     assert_eq!(kv.delete_prefix("m/").await, Ok(2 * 128 + 6));
     assert_eq!(all(&kv).await.into_keys().collect::<Vec<_>>(), ["m", "m0", &election]);
     assert_eq!(kv.delete_prefix("m/").await, Ok(0));

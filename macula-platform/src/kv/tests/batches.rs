@@ -89,11 +89,8 @@ async fn results_that_exceed_the_response_of_a_batch_arrive_alone_and_once() {
 #[tokio::test(start_paused = true)]
 async fn writes_of_a_batch_fail_separately_and_are_applied_once_across_a_failover() {
     let (mut world, leader, kv) = cluster().await;
-    let (valid, no_lease, later) = tokio::join!(
-        kv.put("a", "1"),
-        kv.put_with_lease("b", "1", Some(u64::MAX)),
-        kv.put("c", "1")
-    );
+    let (valid, no_lease, later) =
+        tokio::join!(kv.put("a", "1"), kv.put("b", "1").lease(u64::MAX), kv.put("c", "1"));
     assert!(valid.is_ok() && later.is_ok());
     assert_eq!(no_lease, Err(KvRejection::NoLease(u64::MAX).into()));
     // The batch is committed, and its response is lost.

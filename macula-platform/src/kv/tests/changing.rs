@@ -310,7 +310,7 @@ async fn failed_transfer_keeps_leader_without_lease() {
     // not valid.
     assert_eq!(member.lease_until(), None);
     let level = crate::kv::Consistency::Lease;
-    assert!(kv.get_at("a", level).await.unwrap().is_some());
+    assert!(kv.get("a").consistency(level).await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]

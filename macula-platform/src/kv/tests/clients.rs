@@ -89,7 +89,7 @@ async fn client_rejects_oversized_requests_before_sending() {
     assert!(told.iter().all(|error| matches!(error, Error::Refused(_)) && !error.may_have_run()));
     assert_eq!(world.group.wires.asked(node(1), Lane::Kv), asked);
     // Only the cluster can reject an unknown lease.
-    let refused = kv.put_with_lease("k", "v", Some(77)).await.unwrap_err();
+    let refused = kv.put("k", "v").lease(77).await.unwrap_err();
     assert_eq!(refused, Error::Refused(KvRejection::NoLease(77)));
 }
 
@@ -117,7 +117,10 @@ async fn client_follows_redirect_and_stays_with_leader() {
     assert_eq!(asked(leader), before);
     let other = (1..=3).find(|number| *number != leader).unwrap();
     let follower = world.client_at(other, true);
-    assert_eq!(follower.get_at("a", Consistency::Stale).await.unwrap().unwrap().version, 12);
+    assert_eq!(
+        follower.get("a").consistency(Consistency::Stale).await.unwrap().unwrap().version,
+        12
+    );
     assert_eq!(asked(leader), before);
     assert_eq!(follower.get("a").await.unwrap().unwrap().value, "3");
     assert_eq!(asked(leader), before + 1);
@@ -235,7 +238,7 @@ async fn lease_read_skips_quorum_only_while_lease_is_valid() {
     let member = Arc::clone(&world.group.members[&leader]);
     let before = member.read_rounds();
     for _ in 0..50 {
-        assert!(kv.get_at("a", Consistency::Lease).await.unwrap().is_some());
+        assert!(kv.get("a").consistency(Consistency::Lease).await.unwrap().is_some());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(member.read_rounds(), before);

@@ -73,7 +73,10 @@ async fn client_stays_with_its_cluster_when_one_of_three_voters_founds_another()
     for number in 2..20 {
         let value = number.to_string();
         kv.put("a", value.clone()).await.unwrap();
-        assert_eq!(kv.get_at("a", Consistency::Linearizable).await.unwrap().unwrap().value, value);
+        assert_eq!(
+            kv.get("a").consistency(Consistency::Linearizable).await.unwrap().unwrap().value,
+            value
+        );
         assert_eq!(watch.next().await.unwrap().item.unwrap().value, value);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -262,7 +265,7 @@ async fn client_uses_no_false_voter_while_the_others_are_unreachable() {
     // One voter is enough for stale reads.
     world.mend();
     (1..=2).for_each(|number| world.cut(number));
-    let item = kv.get_at("a", Consistency::Stale).await.unwrap();
+    let item = kv.get("a").consistency(Consistency::Stale).await.unwrap();
     assert_eq!(item.unwrap().value, "1");
     world.mend();
     assert_eq!(kv.get("a").await.unwrap().unwrap().value, "1");

@@ -141,7 +141,7 @@ impl Client {
                     _ if self.dice.gen_bool(0.5) => Consistency::Lease,
                     _ => Consistency::Linearizable,
                 };
-                let item = self.kv.get_at(key, level).await?;
+                let item = self.kv.get(key).consistency(level).await?;
                 Ok(Call::Read(Some(item.map(|item| number(&item.value)))))
             }
             Call::Write(new) => {

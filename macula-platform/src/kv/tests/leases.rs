@@ -24,7 +24,7 @@ async fn leased_keys_are_deleted_when_lease_expires() {
     let began = raft::timer::now();
     let held = kv.grant(TTL).await.unwrap();
     assert!(held.until >= began + TTL && held.until < began + TTL + Duration::from_millis(50));
-    kv.put_with_lease("a", "x", Some(held.lease)).await.unwrap();
+    kv.put("a", "x").lease(held.lease).await.unwrap();
     for _ in 0..5 {
         tokio::time::sleep(TTL / 2).await;
         kv.keep_alive(held.lease).await.unwrap();
@@ -38,7 +38,7 @@ async fn leased_keys_are_deleted_when_lease_expires() {
     assert_eq!(kv.keep_alive(held.lease).await.unwrap_err(), gone);
     // A revoked lease ends at once.
     let other = kv.grant(TTL).await.unwrap();
-    kv.put_with_lease("b", "x", Some(other.lease)).await.unwrap();
+    kv.put("b", "x").lease(other.lease).await.unwrap();
     assert_eq!(kv.revoke(other.lease).await.unwrap(), 1);
     assert_eq!(kv.get("b").await.unwrap(), None);
 }
@@ -78,7 +78,7 @@ struct Told {
 async fn hold(kv: Kv, key: &'static str, seen: Arc<Mutex<Vec<Told>>>) {
     loop {
         let Ok(held) = kv.grant(TTL).await else { continue };
-        let Ok(put) = kv.put_with_lease(key, "x", Some(held.lease)).await else { continue };
+        let Ok(put) = kv.put(key, "x").lease(held.lease).await else { continue };
         seen.lock().push(Told { key, put, held });
         // The lease is renewed a few times, and then abandoned.
         for round in 0_u32..4 {

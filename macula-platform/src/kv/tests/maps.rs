@@ -88,7 +88,7 @@ async fn saved_entry_stays_on_its_lease() {
     rooms.insert("blue", &room("ada", 4)).await.unwrap();
     let value = kv.get("rooms/blue").await.unwrap().unwrap().value;
     let lease = kv.grant(Duration::from_secs(60)).await.unwrap().lease;
-    kv.put_with_lease("rooms/blue", value, Some(lease)).await.unwrap();
+    kv.put("rooms/blue", value).lease(lease).await.unwrap();
     let mut blue = rooms.get("blue").await.unwrap().unwrap();
     blue.seats = 5;
     assert!(blue.save().await.unwrap());

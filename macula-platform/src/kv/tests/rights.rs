@@ -101,15 +101,15 @@ async fn election_is_changed_only_by_its_leader_voters_and_operators() {
     let (other, _) = client(&world, 51, Rights::default());
     let (operator, _) = client(&world, 52, with_roles(&[OPERATOR]));
     let held = leader.grant(TTL).await.unwrap().lease;
-    leader.put_with_lease("macula/election/job", "leader", Some(held)).await.unwrap();
-    is_forbidden(other.put_with_lease("macula/election/job", "resign", Some(held)).await);
+    leader.put("macula/election/job", "leader").lease(held).await.unwrap();
+    is_forbidden(other.put("macula/election/job", "resign").lease(held).await);
     // Nor is an election created in the name of another node.
-    is_forbidden(other.put_with_lease("macula/election/next", "leader", Some(held)).await);
-    operator.put_with_lease("macula/election/job", "resign", Some(held)).await.unwrap();
+    is_forbidden(other.put("macula/election/next", "leader").lease(held).await);
+    operator.put("macula/election/job", "resign").lease(held).await.unwrap();
     let value = other.get("macula/election/job").await.unwrap().unwrap().value;
     assert_eq!(value, "resign");
     // Ordinary keys can share a lease.
-    other.put_with_lease("shared", "x", Some(held)).await.unwrap();
+    other.put("shared", "x").lease(held).await.unwrap();
 }
 
 #[test]
@@ -152,7 +152,7 @@ async fn keys_outside_of_allowed_names_are_neither_read_nor_written_nor_watched(
     kv.put("app/a", "1").await.unwrap();
     assert_eq!(kv.get("app/a").await.unwrap().unwrap().value, "1");
     is_forbidden(kv.get("secret/a").await);
-    is_forbidden(kv.get_at("secret/a", Consistency::Stale).await);
+    is_forbidden(kv.get("secret/a").consistency(Consistency::Stale).await);
     is_forbidden(kv.put("secret/a", "2").await);
     is_forbidden(kv.delete("secret/a").await);
     // A comparison shows a value, too.

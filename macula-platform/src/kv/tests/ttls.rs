@@ -85,10 +85,10 @@ async fn refresh_neither_renews_nor_ends_lease_that_others_use() {
     let mut world = World::of(1, raft::Config::default()).await;
     let kv = world.client();
     let granted = kv.grant(TTL).await.unwrap().lease;
-    kv.put_with_lease("a", "1", Some(granted)).await.unwrap();
+    kv.put("a", "1").lease(granted).await.unwrap();
     kv.put("a", "2").ttl(TTL).await.unwrap();
     let shared = lease_of(&kv, "a").await;
-    kv.put_with_lease("b", "1", Some(shared)).await.unwrap();
+    kv.put("b", "1").lease(shared).await.unwrap();
     tokio::time::sleep(TTL / 2).await;
     kv.put("a", "3").ttl(TTL).await.unwrap();
     let own = lease_of(&kv, "a").await;
@@ -102,7 +102,7 @@ async fn all_leases_are_listed_in_pages_with_owner_and_remaining_time() {
     let world = World::of(1, raft::Config::default()).await;
     let kv = world.client_at(50, false);
     let first = kv.grant(TTL).await.unwrap().lease;
-    kv.put_with_lease("a", "1", Some(first)).await.unwrap();
+    kv.put("a", "1").lease(first).await.unwrap();
     tokio::time::sleep(TTL / 4).await;
     assert!(join_all((0..PAGE_MAX).map(|_| kv.grant(TTL))).await.iter().all(Result::is_ok));
     let page = kv.leases(None).await.unwrap();

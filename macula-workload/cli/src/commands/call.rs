@@ -79,7 +79,7 @@ async fn call(args: &CallArgs, config: Config, input: &AnyValue) -> Result<(), C
     };
     let response = call_actor(&node, args, input, joins).await;
     // A response counts, whether the node stops cleanly or not.
-    let stopped = node.stop().await;
+    let stopped = node.shutdown().await;
     print_json(&response?)?;
     stopped.map_err(anyhow::Error::from)?;
     Ok(())

@@ -71,7 +71,7 @@ pub(super) fn serve(node: &Node, handle: &Handle<Ping>) -> anyhow::Result<()> {
 
     let advertised = node.rpc().serve_actor(PROCEDURE, handle, ping).idempotent().scoped();
     let is_refused = [
-        is_forbidden(node.serve(NAME, handle, ping).map(ServiceRegistration::keep))?,
+        is_forbidden(node.register(NAME, handle, ping).scoped().map(ServiceRegistration::keep))?,
         is_forbidden(advertised.map(Advertisement::keep))?,
     ];
     if is_refused.contains(&true) {

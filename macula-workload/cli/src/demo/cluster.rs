@@ -205,7 +205,7 @@ impl DemoCluster {
     /// Stops a node in good order.
     pub(super) async fn leave(&mut self, role: DemoRole) -> anyhow::Result<()> {
         let node = self.member(role)?.node.take().context("the node is already stopped")?;
-        node.stop().await?;
+        node.shutdown().await?;
         Ok(())
     }
 
@@ -228,7 +228,7 @@ impl DemoCluster {
 
     pub(super) async fn stop(self) -> anyhow::Result<()> {
         for node in self.0.into_iter().filter_map(|member| member.node) {
-            node.stop().await?;
+            node.shutdown().await?;
         }
         Ok(())
     }

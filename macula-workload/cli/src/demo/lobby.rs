@@ -198,7 +198,7 @@ async fn open_rooms(node: &Node) -> anyhow::Result<Vec<Handle<PlayMsg>>> {
     for name in ROOMS {
         let (spec, handle) =
             Worker::new(name, || (GameRoom, ()))?.mailbox(waiting_mailbox()).split();
-        node.serve(&format!("workload/rooms/{name}"), &handle, PlayMsg)?.keep();
+        node.register(&format!("workload/rooms/{name}"), &handle, PlayMsg).scoped()?.keep();
         supervisor = supervisor.child(spec);
         rooms.push(handle);
     }

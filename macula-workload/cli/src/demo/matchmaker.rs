@@ -100,7 +100,7 @@ impl MatchLocator {
             let mut served = served.lock();
             // The one before has ended, and its name is free.
             drop(served.take());
-            *served = mesh.serve(NAME, &handle, MatchMsg::Pair).ok();
+            *served = mesh.register(NAME, &handle, MatchMsg::Pair).scoped().ok();
             let (node, token) = (name.clone(), leadership.token());
             locator.0.send_replace(Some(CurrentMatchmaker { node, token, handle }));
             Ok(spec)

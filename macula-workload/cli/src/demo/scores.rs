@@ -171,7 +171,7 @@ pub(super) async fn open<'a>(
             .await
             .context("the scoreboards did not connect in time")??;
         let handle = node.spawn(worker(node)?).await.context("cannot start the scoreboard")?;
-        node.serve(NAME, &handle, ReportWin)?.keep();
+        node.register(NAME, &handle, ReportWin).scoped()?.keep();
     }
     Ok(())
 }

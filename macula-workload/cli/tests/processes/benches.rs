@@ -6,7 +6,7 @@ use serde_json::Value;
 use test_needs::needs;
 
 use super::cli::run;
-use super::{Folders, text, told};
+use super::{Folders, run_json, text};
 
 /// Each of these is there, and is more than nothing.
 fn has_figures(suite: &Value, names: &[&str]) {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Folders, Running, assert_echo, macula, text, told};
+use super::{Folders, Running, assert_echo, macula, run_json, text};
 
 #[test]
 fn nodes_answer_calls_of_same_realm_and_refuse_other_realm() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use macula_core::identity::{Authority, Keypair, Validity, crl_from_pem, crl_to_pem};
 use serde_json::Value;
 
-use super::{Folders, macula, text, told};
+use super::{Folders, macula, run_json, text};
 
 pub(super) fn run(arguments: &[&str]) -> Output {
     macula(arguments).output().unwrap()

@@ -14,7 +14,7 @@ use std::process::{Output, Stdio};
 use serde_json::{Value, json};
 
 use super::endpoint::Endpoint;
-use super::{Folders, Running, macula, run, text, told, until_done, until_failed};
+use super::{Folders, Running, macula, run, run_json, text, until_done, until_failed};
 
 /// Runs a command with something on its standard input.
 fn fed(folders: &Folders, at: &str, words: &[&str], printed: &[u8]) -> Output {

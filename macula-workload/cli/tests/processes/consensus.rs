@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Folders, HANG_TIMEOUT, Running, run, text, told, until_done};
+use super::{Folders, HANG_TIMEOUT, Running, run, run_json, text, until_done};
 
 /// Default number of times that all voters are killed.
 const ROUNDS: u32 = 3;
@@ -234,7 +234,8 @@ fn raft_status_shows_silent_voters_and_missing_majority() {
     assert!(text(&refused.stderr).contains(reason), "{}", text(&refused.stderr));
     client.stop();
     until_done(&folders, "a", &["raft", "add-voter", &b]);
-    let status = || run_json(&["raft", "status", "--json", "--config", &folders.configuration("a")]);
+    let status =
+        || run_json(&["raft", "status", "--json", "--config", &folders.configuration("a")]);
     let answers = |status: &Value, node: &str| {
         let members = status["members"].as_array().unwrap();
         let member = members.iter().find(|member| member["node"] == json!(node)).unwrap();

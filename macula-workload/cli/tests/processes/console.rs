@@ -101,9 +101,9 @@ fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
     );
     browser.picture("failing");
 
-    runtime.block_on(node.stop()).unwrap();
+    runtime.block_on(node.shutdown()).unwrap();
     browser.until("document.querySelector('#ready').textContent === 'disconnected'");
     let (node, _fragile) = runtime.block_on(start(&folders, &listen));
     browser.until("document.querySelector('#ready').textContent === 'ready'");
-    runtime.block_on(node.stop()).unwrap();
+    runtime.block_on(node.shutdown()).unwrap();
 }

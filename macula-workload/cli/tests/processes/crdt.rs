@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::child::KillOnDrop;
 use super::endpoint::Endpoint;
-use super::{Folders, Polling, Running, macula, run, text, told, until_done, until_failed};
+use super::{Folders, Polling, Running, macula, run, run_json, text, until_done, until_failed};
 
 const HOLD: &str = "crdt.hold=lobby,disk";
 const DURABLE: &str = "crdt.durable=disk";

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
-use super::{Folders, HANG_TIMEOUT, Polling, Running, macula, text, this_test, told};
+use super::{Folders, HANG_TIMEOUT, Polling, Running, macula, run_json, text, this_test};
 use journal::{Record, Switch};
 use versions::{A, B, Version};
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::{Folders, Running, macula, text, told};
+use super::{Folders, Running, macula, run_json, text};
 
 #[test]
 fn dht_record_is_found_after_seed_node_was_killed() {

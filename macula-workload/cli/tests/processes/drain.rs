@@ -6,7 +6,7 @@ use macula_workload::election::{Event, Options};
 use macula_workload::{Config, Node};
 use serde_json::json;
 
-use super::{Folders, macula, text, told};
+use super::{Folders, macula, run_json, text};
 
 #[test]
 fn drain_waits_for_holds_and_its_cancellation_restores_calls_presence_and_elections() {

@@ -9,7 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
 
 use super::consensus::start;
-use super::{Folders, macula, text, told, until_done};
+use super::{Folders, macula, run_json, text, until_done};
 
 /// Command with continuous output, which is killed with its test.
 pub(super) struct ElectionCommand {

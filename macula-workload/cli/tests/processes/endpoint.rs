@@ -13,7 +13,9 @@ use test_needs::needs;
 
 use super::health::until_found;
 use super::http::{self, Response};
-use super::{Folders, Polling, Running, WAIT_TIMEOUT, consensus, macula, text, told, until_done};
+use super::{
+    Folders, Polling, Running, WAIT_TIMEOUT, consensus, macula, run_json, text, until_done,
+};
 
 /// Admin endpoint of a running node.
 pub(super) struct Endpoint {
@@ -281,7 +283,7 @@ fn rpc_callers_lose_no_call_when_provider_is_drained() {
     });
     let ping: Topic = "node.ping".parse().unwrap();
     Polling::DEFAULT.until("both providers are found", || {
-        let found = runtime.block_on(caller.rpc().known_providers(&ping)).0.len();
+        let found = runtime.block_on(caller.rpc().list_known_providers(&ping)).0.len();
         if found >= 2 { Ok(()) } else { Err(found) }
     });
     let (made, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -306,7 +308,7 @@ fn rpc_callers_lose_no_call_when_provider_is_drained() {
         calls.join().unwrap()
     });
     assert_eq!(failed, Vec::<String>::new());
-    runtime.block_on(caller.stop()).unwrap();
+    runtime.block_on(caller.shutdown()).unwrap();
     a.stop();
 }
 

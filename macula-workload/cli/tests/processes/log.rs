@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::{Folders, Running, lines_of, macula, text, told, wait_for_line};
+use super::{Folders, Running, lines_of, macula, run_json, text, wait_for_line};
 
 /// Logs the spans over calls.
 const CALLS: &str = "info,macula_infra::remote=debug";

@@ -52,6 +52,6 @@ mod upgrade;
 
 use harness::{
     Folders, HANG_TIMEOUT, LINES_MAX, Polling, Running, WAIT_TIMEOUT, assert_echo,
-    coverage_variable, lines_of, macula, run, start_watchdog, text, this_test, told, until,
+    coverage_variable, lines_of, macula, run, run_json, start_watchdog, text, this_test, until,
     until_done, until_failed, wait_for_line,
 };

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::consensus::start;
 use super::election::ElectionCommand;
-use super::{Folders, macula, text, told, until_done};
+use super::{Folders, macula, run_json, text, until_done};
 
 /// Starts a command that waits for a response.
 fn waiting(folders: &Folders, through: &str, words: &[&str]) -> Child {

@@ -11,7 +11,7 @@ use test_needs::needs;
 
 use super::child::KillOnDrop;
 use super::endpoint::Endpoint;
-use super::{Folders, Polling, Running, http, text, told};
+use super::{Folders, Polling, Running, http, run_json, text};
 
 fn examples() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/observability")

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::nat::lab::{in_lab, inside, shell};
-use super::{Folders, Polling, Running, assert_echo, macula, text, told};
+use super::{Folders, Polling, Running, assert_echo, macula, run_json, text};
 
 /// Number of bytes of a process that are searched at a time.
 const PIECE: usize = 1 << 20;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Folders, Running, assert_echo, text, told};
+use super::{Folders, Running, assert_echo, run_json, text};
 
 #[test]
 fn node_reloads_certificate_and_revocations_on_sighup() {

@@ -8,7 +8,7 @@ use std::process::{Output, Stdio};
 use serde_json::json;
 
 use super::child::KillOnDrop;
-use super::{Folders, Running, macula, text, told, until_done};
+use super::{Folders, Running, macula, run_json, text, until_done};
 
 fn publish(folders: &Folders, at: &str, words: &[&str]) -> Output {
     let config = folders.configuration(at);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use serde_json::{Value, json};
 use test_needs::needs;
 
-use super::{Folders, Polling, Running, macula, run, text, told, until, until_done};
+use super::{Folders, Polling, Running, macula, run, run_json, text, until, until_done};
 
 const VOTERS: [&str; 3] = ["a", "b", "c"];
 
@@ -144,7 +144,10 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
                 .status
                 .success()
         );
-        run_json(&["identity", "show", "--dir", &folder, "--json"])["node"].as_str().unwrap().to_owned()
+        run_json(&["identity", "show", "--dir", &folder, "--json"])["node"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     });
     let mut cluster =
         MixedCluster { folders: &folders, old, ids, voters: [None, None, None], written: &written };

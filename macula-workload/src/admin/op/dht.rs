@@ -54,7 +54,7 @@ impl Handler for DhtGet {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
-        let got = mesh.dht().get(&self.space, self.name.as_bytes(), true).await?;
+        let got = mesh.dht().entry(&self.space, self.name.as_bytes()).fresh().get().await?;
         if got.record.is_none() && got.answered == 0 {
             expect_mesh(mesh)?;
         }
@@ -127,8 +127,16 @@ impl Handler for DhtPut {
         let quorum = parse_quorum(&self.quorum)?;
         let name = (self.space.as_str(), self.name.as_bytes());
         let ttl = Duration::from_secs(self.ttl_s);
-        let (sequence, stored) =
-            call.node.mesh.dht().put(name, Bytes::from(self.value), ttl, condition, quorum).await?;
+        let (sequence, stored) = call
+            .node
+            .mesh
+            .dht()
+            .entry(name.0, name.1)
+            .ttl(ttl)
+            .condition(condition)
+            .quorum(quorum)
+            .put(Bytes::from(self.value))
+            .await?;
         let nodes = stored.nodes.iter().map(|(node, status)| DhtStoreOutcome {
             node: node.to_string(),
             outcome: status.to_string(),

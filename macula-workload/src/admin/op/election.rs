@@ -307,7 +307,7 @@ impl EventSource for CampaignSource {
                 ElectionEvent {
                     event: "deposed",
                     token: Some(token),
-                    reason: Some(reason.word()),
+                    reason: Some(reason.name()),
                     ..clusters
                 }
             }

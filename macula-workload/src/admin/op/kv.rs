@@ -100,7 +100,8 @@ impl Handler for KvGet {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let found = client(call.node, self.within_ms)?
-            .get_at(self.key.clone(), parse_consistency(&self.level)?)
+            .get(self.key.clone())
+            .consistency(parse_consistency(&self.level)?)
             .await?;
         Ok(found.map(|item| KeyFields::new(self.key.as_bytes(), Some(&item))))
     }

@@ -86,7 +86,7 @@ impl Handler for RpcProviders {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
-        let (found, lookup_error) = mesh.rpc().known_providers(&parse(&self.procedure)?).await;
+        let (found, lookup_error) = mesh.rpc().list_known_providers(&parse(&self.procedure)?).await;
         if let Some(error) = lookup_error.as_ref().filter(|_| found.is_empty()) {
             return Err(RequestFailure::unavailable(error));
         }
@@ -184,7 +184,7 @@ mod tests {
         node.rpc().serve("who", who).await.unwrap();
         let answer = call(&node, "who", Value::Null).await;
         assert_eq!(answer.unwrap(), json!([id.to_string(), 7]));
-        node.stop().await.unwrap();
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -206,6 +206,6 @@ mod tests {
         let wrong = json!({ "player": player, "token": { "$bytes": "north" }, "scores": [] });
         let reason = call(&node, "same", wrong).await.unwrap_err();
         assert!(format!("{reason:?}").contains("hexadecimal digits"), "{reason:?}");
-        node.stop().await.unwrap();
+        node.shutdown().await.unwrap();
     }
 }

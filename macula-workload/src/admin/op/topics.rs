@@ -118,7 +118,7 @@ impl Handler for Publish {
         let (pubsub, topic) = (call.node.mesh.pubsub(), topic.parse()?);
         let deadline = TokioClock.now() + WITHIN_MAX;
         let uncertainty = await_subscribers(pubsub, &topic, at_least_once).await?;
-        let before = pubsub.delivery_report(&topic);
+        let before = pubsub.delivery_report_of(&topic);
         let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
         let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
         let outcome = tokio::time::timeout(
@@ -133,9 +133,10 @@ impl Handler for Publish {
         })?;
         match outcome? {
             PublishOutcome::Accepted { subscribers } if at_least_once => {
-                let settled = tokio::time::timeout_at(deadline.into(), pubsub.flush(&topic)).await;
+                let settled =
+                    tokio::time::timeout_at(deadline.into(), pubsub.flush_topic(&topic)).await;
                 let report = report_since(
-                    settled.unwrap_or_else(|_elapsed| pubsub.delivery_report(&topic)),
+                    settled.unwrap_or_else(|_elapsed| pubsub.delivery_report_of(&topic)),
                     &before,
                 );
                 check_delivery(&report, uncertainty)?;
@@ -185,7 +186,7 @@ async fn await_subscribers(
 ) -> Result<Option<SubscriberUncertainty>, RequestFailure> {
     let deadline = TokioClock.now() + DISCOVERY_TIMEOUT;
     loop {
-        let is_known = pubsub.subscribers(topic).await? > 0 && !wants_all;
+        let is_known = pubsub.subscriber_count(topic).await? > 0 && !wants_all;
         let uncertainty = pubsub.uncertainty(topic);
         if is_known
             || !uncertainty.is_some_and(|reason| reason.is_temporary())
@@ -230,11 +231,11 @@ fn check_delivery(
 ) -> Result<(), RequestFailure> {
     let DeliveryReport { accepted, delivered, expired, dropped } = report;
     let ends = [("pending", report.pending()), ("expired", *expired)].into_iter();
-    let ends = ends.chain(dropped.iter().map(|(reason, count)| (reason.word(), *count)));
+    let ends = ends.chain(dropped.iter().map(|(reason, count)| (reason.name(), *count)));
     let ends: Vec<_> = ends.filter(|(_, count)| *count > 0).collect();
     let reason = if ends
         .iter()
-        .all(|(label, _)| *delivered > 0 && *label == DropReason::Unsubscribed.word())
+        .all(|(label, _)| *delivered > 0 && *label == DropReason::Unsubscribed.name())
     {
         // A dead subscriber does not count if there are others.
         let Some(uncertainty) = uncertainty.filter(SubscriberUncertainty::is_temporary) else {

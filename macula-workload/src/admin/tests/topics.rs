@@ -20,8 +20,11 @@ fn publish_is_counted_and_fails_once_its_subscriber_is_dead() -> test::Result {
         let (node, topic) = (mesh.node(0), "news".parse()?);
         let mut news = mesh.node(1).pubsub().receive("news").await?;
         tokio::spawn(async move { while news.next().await.is_some() {} });
-        mesh.until(async || node.pubsub().subscribers(&topic).await.unwrap(), |count| *count == 1)
-            .await?;
+        mesh.until(
+            async || node.pubsub().subscriber_count(&topic).await.unwrap(),
+            |count| *count == 1,
+        )
+        .await?;
         assert_eq!(publish(&node, false).await, Ok(json!({ "subscribers": 1, "delivered": 1 })));
         let counts = json!([{
             "topic": "news", "accepted": 1, "delivered": 1, "expired": 0, "dropped": 0, "pending": 0

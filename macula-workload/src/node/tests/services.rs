@@ -91,7 +91,7 @@ async fn service_has_its_name_from_first_start_until_removal() {
     node.workload().terminate_child(ChildId::new("first").unwrap()).await.unwrap();
     node.spawn_child(service.attach(counter("second", node.id()))).await.unwrap();
     assert_eq!(client.call(&Add(7)).await, Ok(7));
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }
 
 #[test]
@@ -155,5 +155,5 @@ async fn policy_with_a_pattern_applies_to_all_fitting_children() {
         [Restart::Permanent, Restart::Transient, Restart::Temporary]
     );
     assert!(node.supervisor("root").is_some());
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }

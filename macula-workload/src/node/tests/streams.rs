@@ -31,7 +31,7 @@ async fn sequences_of_the_store_are_streams() {
     assert!(matches!(candidacy.next().await, Some(election::Event::Elected(_))));
     let observed = elections.observe("job").unwrap().into_stream().next().await.unwrap().unwrap();
     assert_eq!(observed.leader.unwrap().node, node.id());
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -54,5 +54,5 @@ async fn sequences_of_calls_and_messages_are_streams() {
     let mut news = node.pubsub().receive("news").await.unwrap().into_stream();
     node.pubsub().send("news", &7).await.unwrap();
     assert!(matches!(news.next().await, Some(pubsub::Event::Message(_))));
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }

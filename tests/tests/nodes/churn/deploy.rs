@@ -28,7 +28,13 @@ fn unchanged(_config: &mut Config) {}
 async fn server(realm: &mut Realm, host: Host) -> Result<Node> {
     let node = realm.start(host, unchanged).await?;
     WAIT.try_until(async || *node.mesh().membership().is_known().borrow()).await?;
-    node.mesh().dht().start_providing(("any", b"service"), Bytes::new(), HOUR, Quorum::One).await?;
+    node.mesh()
+        .dht()
+        .entry("any", "service")
+        .ttl(HOUR)
+        .quorum(Quorum::One)
+        .provide(Bytes::new())
+        .await?;
     Ok(node)
 }
 
@@ -55,9 +61,20 @@ fn deploy_by_new_identities_loses_no_entry_and_leaves_no_stale_provider() -> Res
         for name in &names {
             let name = ("any", name.as_bytes());
             author
-                .put(name, Bytes::from("value"), HOUR, RecordCondition::Absent, Quorum::All)
+                .entry(name.0, name.1)
+                .ttl(HOUR)
+                .condition(RecordCondition::Absent)
+                .quorum(Quorum::All)
+                .put(Bytes::from("value"))
                 .await?;
-            client.mesh().dht().start_providing(name, Bytes::new(), HOUR, Quorum::All).await?;
+            client
+                .mesh()
+                .dht()
+                .entry(name.0, name.1)
+                .ttl(HOUR)
+                .quorum(Quorum::All)
+                .provide(Bytes::new())
+                .await?;
         }
         for host in hosts {
             realm.stop(host, servers.remove(0)).await?;
@@ -66,7 +83,7 @@ fn deploy_by_new_identities_loses_no_entry_and_leaves_no_stale_provider() -> Res
         let reader = servers.last().context("no server runs")?;
         ensure!(providers(reader, "service").await? == servers.iter().map(Node::id).collect());
         for name in &names {
-            let got = reader.mesh().dht().get("any", name.as_bytes(), true).await?;
+            let got = reader.mesh().dht().entry("any", name.as_bytes()).fresh().get().await?;
             ensure!(got.record.is_some(), "the record {name} is lost");
             ensure!(
                 providers(reader, name).await? == [client.id()].into(),
@@ -126,7 +143,7 @@ fn saved_routing_table_with_former_members_slows_no_lookup() -> Result<()> {
         WAIT.try_until(async || *node.mesh().membership().is_known().borrow()).await?;
         let found =
             Wait::new(Duration::from_millis(100)).try_run(providers(&node, "service")).await;
-        node.stop().await?;
+        node.shutdown().await?;
         std::fs::remove_file(file)?;
         ensure!(found??.is_empty());
         Ok(())
@@ -143,7 +160,7 @@ fn node_behind_relay_is_found_after_lifetime_of_its_first_record() -> Result<()>
         let hidden = realm.start(Host::dialling(1), unchanged).await?;
         until_converged(&[&relay, &hidden]).await?;
         tokio::time::sleep(HOUR + HOUR / 10).await;
-        let got = relay.mesh().dht().get("node", hidden.id().as_bytes(), true).await?;
+        let got = relay.mesh().dht().entry("node", hidden.id().as_bytes()).fresh().get().await?;
         ensure!(got.record.is_some(), "the relays of the node are no longer published");
         Ok(())
     })

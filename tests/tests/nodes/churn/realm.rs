@@ -132,7 +132,7 @@ impl Realm {
     /// Drains and stops a node.
     pub(crate) async fn stop(&self, host: Host, node: Node) -> Result<()> {
         node.drain(Duration::from_secs(10)).await;
-        node.stop().await?;
+        node.shutdown().await?;
         self.network.unplug(host.address().ip());
         Ok(())
     }
@@ -141,7 +141,7 @@ impl Realm {
     pub(crate) async fn crash(&self, host: Host, node: Node) {
         self.network.unplug(host.address().ip());
         // A node that reaches no other one may take too long, and is then killed.
-        drop(node.stop().await);
+        drop(node.shutdown().await);
         self.network.unplug(host.address().ip());
     }
 }

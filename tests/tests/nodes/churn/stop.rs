@@ -51,7 +51,7 @@ fn slow_workload_writes_replicated_data_until_its_end() -> Result<()> {
         for id in ["a", "b", "c", "d"] {
             count_at_stop(&stops, id, Duration::from_secs(4)).await?;
         }
-        stops.stop().await?;
+        stops.shutdown().await?;
         let count = stays.crdt().counter("stops/count").value().await?;
         ensure!(count == 4, "{count} of 4 stops were counted");
         Ok(())
@@ -65,7 +65,7 @@ fn stop_beside_silent_peer_keeps_its_short_time_limit() -> Result<()> {
         let [_stays, stops, third] = three(&mut realm).await?;
         stops.rpc().serve("name", async |(): ()| Ok::<_, String>(())).await?;
         realm.crash(Host::listening(2), third).await;
-        stops.stop().await?;
+        stops.shutdown().await?;
         Ok(())
     })
 }

@@ -184,5 +184,5 @@ async fn job_queue_finishes_each_job_once_while_coordinators_are_killed() {
     let results = WAIT.run("the watch sees the last job", results).await.unwrap();
     assert_eq!(results.len(), JOBS);
     assert!(results.values().all(|times| *times == 1), "{results:?}");
-    client.stop().await.unwrap();
+    client.shutdown().await.unwrap();
 }

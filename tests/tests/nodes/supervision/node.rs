@@ -31,7 +31,7 @@ async fn node_survives_failing_worker_with_backoff() {
     assert!(failing.incarnation() >= MANY, "the worker is restarted no more");
     assert_eq!((neighbour.presence(), neighbour.incarnation()), (Availability::Up, 1));
     assert_eq!(node.workload().incarnation(), 1);
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn node_delays_worker_without_backoff_that_fails_immediately() {
     assert!(delays[5] >= 800 && delays[6] >= 1600, "{delays:?}");
     assert!(failing.incarnation() >= 6);
     assert_eq!((neighbour.presence(), neighbour.incarnation()), (Availability::Up, 1));
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -67,5 +67,5 @@ async fn worker_id_is_free_when_exit_is_reported() {
             job.wait_exit(1).await;
         }
     }
-    node.stop().await.unwrap();
+    node.shutdown().await.unwrap();
 }

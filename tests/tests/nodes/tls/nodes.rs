@@ -29,7 +29,7 @@ impl Node {
         let (worker, echo) = responder("echo", |number| number).split();
         let root = Supervisor::new("root").unwrap().child(spec).child(worker);
         let root = root.start(TreeOptions::default()).await.unwrap();
-        infra.mesh.serve("echo", &echo, Request).unwrap().keep();
+        infra.mesh.register("echo", &echo, Request).scoped().unwrap().keep();
         Self { seed, root, infra }
     }
 

@@ -130,7 +130,7 @@ impl Scenario for Counting {
         let (serves, bug) = (incarnation.clone(), self.bug);
         let make = move || (Counter { incarnation: serves.clone(), bug }, ());
         let counter = incarnation.node.spawn(Worker::new("counter", make).unwrap()).await.unwrap();
-        incarnation.node.serve(NAME, &counter, CounterMessage).unwrap().keep();
+        incarnation.node.register(NAME, &counter, CounterMessage).scoped().unwrap().keep();
         for (of, id) in incarnation.others() {
             let (one, other) = (incarnation.rng.split(), incarnation.rng.split());
             let client = |rng| Client { incarnation: incarnation.clone(), of, id, rng, bug };

@@ -217,12 +217,17 @@ impl Client {
                 let value = Bytes::from(op.0.to_string());
                 let name = [key];
                 let key_name = (space::ANY, &name[..]);
-                let (sequence, stored) =
-                    dht.put(key_name, value, VALUE_TTL, condition, quorum).await?;
+                let (sequence, stored) = dht
+                    .entry(key_name.0, key_name.1)
+                    .ttl(VALUE_TTL)
+                    .condition(condition)
+                    .quorum(quorum)
+                    .put(value)
+                    .await?;
                 self.stored(sequence, &stored)
             }
             Operation::Get { key } => {
-                let got = dht.get(space::ANY, &[key], true).await?;
+                let got = dht.entry(space::ANY, &[key]).fresh().get().await?;
                 let value = got.record.as_ref().map(|record| {
                     let record = record.record();
                     let op = std::str::from_utf8(&record.value).unwrap().parse().unwrap();
@@ -238,16 +243,20 @@ impl Client {
             Operation::Provide { key } => {
                 let name = [b'p', key];
                 let stored = dht
-                    .start_providing((space::ANY, &name), Bytes::new(), PROVIDER_TTL, quorum)
+                    .entry(space::ANY, &name)
+                    .ttl(PROVIDER_TTL)
+                    .quorum(quorum)
+                    .provide(Bytes::new())
                     .await?;
                 self.stored(0, &stored)
             }
             Operation::Withdraw { key } => {
-                let stored = dht.stop_providing((space::ANY, &[b'p', key]), quorum).await?;
+                let stored = dht.entry(space::ANY, &[b'p', key]).quorum(quorum).withdraw().await?;
                 self.stored(0, &stored)
             }
             Operation::Find { key } => {
-                let found = dht.get_providers(space::ANY, &[b'p', key], FIND_MAX).await?.providers;
+                let found =
+                    dht.entry(space::ANY, &[b'p', key]).providers(FIND_MAX).await?.providers;
                 let nodes = found.iter().map(|found| found.provider().node());
                 End::Found { nodes: self.indices(nodes) }
             }

@@ -123,7 +123,7 @@ impl UseCase {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 incarnation.record(Observation::Responded);
-                while pubsub(incarnation).subscribers(&topic("chat")).await != Ok(0) {
+                while pubsub(incarnation).subscriber_count("chat").await != Ok(0) {
                     publish(incarnation, "chat", 0, PublishOptions::default()).await;
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
@@ -198,14 +198,14 @@ async fn read(incarnation: &Incarnation<Observation>, mut subscription: Subscrip
 }
 
 async fn has_subscribers(incarnation: &Incarnation<Observation>, name: &str, count: usize) {
-    while pubsub(incarnation).subscribers(&topic(name)).await != Ok(count) {
+    while pubsub(incarnation).subscriber_count(name).await != Ok(count) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the number of providers in the directory under a name.
 async fn finds(incarnation: &Incarnation<Observation>, space: &str, name: &[u8]) -> Option<usize> {
-    let found = incarnation.node.mesh().dht().get_providers(space, name, 8).await;
+    let found = incarnation.node.mesh().dht().entry(space, name).providers(8).await;
     found.ok().map(|found| found.providers.len())
 }
 

@@ -114,7 +114,7 @@ impl Scenario for Storm {
             response_to(call)
         });
         let edge = incarnation.node.spawn(edge).await.unwrap();
-        incarnation.node.serve(NAME, &edge, Request).unwrap().keep();
+        incarnation.node.register(NAME, &edge, Request).scoped().unwrap().keep();
         let serves = incarnation.clone();
         let handler = move |items: StreamReceiver<u64>, back: StreamSender<u64>| {
             echo(serves.clone(), items, back)

@@ -118,7 +118,7 @@ impl Scenario for Failing {
         let rpc = incarnation.node.rpc().clone();
         // Waits until the healthy provider is known.
         let knows_all = || async {
-            let found = rpc.providers(&topic(IDEMPOTENT)).await.unwrap_or_default();
+            let found = rpc.list_providers(IDEMPOTENT).await.unwrap_or_default();
             found.iter().any(|found| Some(&found.node) == incarnation.ids.get(HEALTHY))
         };
         while !knows_all().await {

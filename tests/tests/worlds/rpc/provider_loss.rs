@@ -89,7 +89,7 @@ impl Scenario for Killed {
         }
         if incarnation.index == PROVIDERS {
             let knows_all = || async {
-                let found = rpc.providers(&topic("work")).await.unwrap_or_default();
+                let found = rpc.list_providers("work").await.unwrap_or_default();
                 found.len() == PROVIDERS
             };
             while !knows_all().await {

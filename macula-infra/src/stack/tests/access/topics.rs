@@ -175,7 +175,7 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     let _readers = [&one, &two].map(subscribe).map(read_all);
     let pubsub = publisher.infra.mesh.pubsub();
     let known = async {
-        while pubsub.subscribers(&feed).await != Ok(2) {
+        while pubsub.subscriber_count(&feed).await != Ok(2) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -185,7 +185,7 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
             let told = pubsub.send_bytes(&feed, payload).at_least_once().outcome().await;
             assert_eq!(told, Ok(PublishOutcome::Accepted { subscribers: 2 }));
         }
-        tokio::time::timeout(WITHIN, pubsub.flush(&feed)).await.expect("it arrives")
+        tokio::time::timeout(WITHIN, pubsub.flush_topic(&feed)).await.expect("it arrives")
     };
     publish("it grows", 1).await;
     // The thief has learned the id of the broadcast, and makes its own node believe that it is a
@@ -265,7 +265,7 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
         .unwrap();
     let pubsub = publisher.infra.mesh.pubsub();
     let known = async {
-        while pubsub.subscribers(&feed).await != Ok(2) {
+        while pubsub.subscriber_count(&feed).await != Ok(2) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -287,12 +287,12 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
     let both = async { tokio::join!(publishing, hearing) };
     tokio::time::timeout(WITHIN, both).await.expect("one node stops all");
     let settling = async {
-        while pubsub.delivery_report(&feed).pending() > 0 {
+        while pubsub.delivery_report_of(&feed).pending() > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(WITHIN, settling).await.expect("each copy ends");
-    let report = pubsub.delivery_report(&feed);
+    let report = pubsub.delivery_report_of(&feed);
     assert_eq!(report.delivered, 1_500, "{report:?}");
     assert!(report.dropped.keys().all(|why| *why == DropReason::Forbidden), "{report:?}");
     assert!(!refused(&strict, Some(&publisher), "publish").is_empty());

@@ -50,13 +50,13 @@ async fn dht_finds_restarted_node_after_late_departure_of_earlier_incarnation() 
     let two = joined(2, Some(&one)).await;
     let (mesh, service) = (&one.infra.mesh, ChildId::new("membership").unwrap());
     has_members(&one, 1).await;
-    let put = mesh.dht().put(
-        (space::ANY, b"a"),
-        Bytes::new(),
-        MINUTE,
-        RecordCondition::Absent,
-        Quorum::One,
-    );
+    let put = mesh
+        .dht()
+        .entry(space::ANY, "a")
+        .ttl(MINUTE)
+        .condition(RecordCondition::Absent)
+        .quorum(Quorum::One)
+        .put(Bytes::new());
     put.await.unwrap();
     // The DHT meets the second incarnation while the membership still lists the first.
     one.infra.services.terminate_child(service.clone()).await.unwrap();

@@ -50,7 +50,7 @@ async fn providers_are_complete_without_directory_only_for_node_without_mesh() {
         let _silent = node.infra.mesh.dht().actor().attach(&InputQueue::new(100));
         let all = rpc.request::<_, ()>("a", &()).timeout(WITHIN * 4).broadcast().await.unwrap();
         assert_eq!(matches!(all.lookup_error(), Some(LocateError::Directory(_))), !is_alone);
-        assert_eq!(rpc.providers(&topic("a")).await.is_ok(), is_alone);
+        assert_eq!(rpc.list_providers("a").await.is_ok(), is_alone);
         node.root.stop().await;
     }
 }
@@ -73,7 +73,7 @@ async fn named_call_waits_for_name_only_with_wait_for_ready() {
     let waiting = late.clone().wait_for_ready();
     let serving = async {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        node.infra.mesh.serve("late", &node.counter, Ask::Add).unwrap().keep();
+        node.infra.mesh.register("late", &node.counter, Ask::Add).scoped().unwrap().keep();
     };
     let (failed, waited, ()) = tokio::join!(late.call(&1), waiting.call(&2), serving);
     assert!(matches!(failed, Err(CallError::Unavailable(_))), "{failed:?}");

@@ -25,7 +25,7 @@ async fn restarted_provider_stays_known_when_earlier_incarnation_is_reported_gon
     let (mesh, node) = (&caller.infra.mesh, restarted.infra.mesh.node());
     let actor = mesh.named::<u64, u64>("sum").balance(Balance::RoundRobin).timeout(WITHIN);
     let known = async |sum| {
-        let providers = mesh.rpc().providers(&topic("sum")).await.unwrap();
+        let providers = mesh.rpc().list_providers("sum").await.unwrap();
         assert_eq!([actor.call(&1).await, actor.call(&1).await], [Ok(sum), Ok(sum)]);
         assert_eq!(providers.len(), 2);
     };

@@ -121,7 +121,7 @@ async fn handler_calls_procedures_of_its_own_node_during_drain() {
     let [one, two, three] = three().await;
     let _only_here = advertise_name(&two, "here", 2).await;
     let _both = [advertise_name(&two, "both", 2).await, advertise_name(&three, "both", 3).await];
-    two.infra.mesh.serve("only/here", &two.counter, Ask::Add).unwrap().keep();
+    two.infra.mesh.register("only/here", &two.counter, Ask::Add).scoped().unwrap().keep();
     let mesh = two.infra.mesh.clone();
     let outer = move |(): ()| {
         let mesh = mesh.clone();
@@ -154,7 +154,7 @@ async fn drain_waits_for_accepted_casts() {
         drop(reply.send(()));
         number
     };
-    mesh.serve("cast", &gated, cast).unwrap().keep();
+    mesh.register("cast", &gated, cast).scoped().unwrap().keep();
     let remote = one.infra.mesh.remote(mesh.node()).handle::<u64, ()>("cast");
     remote.call(&1).await.unwrap();
     remote.call(&2).await.unwrap();
@@ -178,7 +178,7 @@ async fn cancelled_drain_serves_again_and_publishes_names_of_meanwhile() {
     two.infra.mesh.drain();
     until(|| is_drained(&two)).await;
     let _during = advertise_name(&two, "during", 2).await;
-    assert_eq!(one.infra.mesh.rpc().providers(&topic("during")).await, Ok(Vec::new()));
+    assert_eq!(one.infra.mesh.rpc().list_providers("during").await, Ok(Vec::new()));
     call::<_, u64>(&one, "before", &()).await.unwrap_err();
     two.infra.mesh.cancel_drain();
     announced(&two).await;

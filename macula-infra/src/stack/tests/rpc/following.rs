@@ -53,7 +53,7 @@ async fn call_succeeds_as_soon_as_serve_has_returned() {
     // These forms return before their names are published.
     let actor = caller.named::<u64, u64>("late");
     actor.call(&1).await.unwrap_err();
-    provider.serve("late", &two.counter, Ask::Add).unwrap().keep();
+    provider.register("late", &two.counter, Ask::Add).scoped().unwrap().keep();
     assert_eq!(actor.call(&1).await, Ok(1));
     let (name, options) = (topic("late.stream"), CallOptions::default());
     caller.rpc().stream::<(), ()>(&name).options(options.clone()).await.unwrap_err();
@@ -129,10 +129,16 @@ async fn request_that_one_provider_cannot_decode_goes_to_another() {
     let [one, two, three] = three().await;
     let (old, new) = (&two.infra.mesh, &three.infra.mesh);
     old.rpc().serve("do", |_: OldRequest| async { Ok::<_, Infallible>(2) }).await.unwrap();
-    old.serve("do", &two.counter, |_: OldRequest, reply| Ask::Add(0, reply)).unwrap().keep();
+    old.register("do", &two.counter, |_: OldRequest, reply| Ask::Add(0, reply))
+        .scoped()
+        .unwrap()
+        .keep();
     let refused = call::<_, u64>(&one, "do", &NewRequest::Cancel).await;
     assert!(matches!(refused, Err(CallError::Unsupported(_))), "{refused:?}");
-    new.serve("do", &three.counter, |_: NewRequest, reply| Ask::Add(1, reply)).unwrap().keep();
+    new.register("do", &three.counter, |_: NewRequest, reply| Ask::Add(1, reply))
+        .scoped()
+        .unwrap()
+        .keep();
     new.rpc().serve("do", |_: NewRequest| async { Ok::<_, Infallible>(3) }).await.unwrap();
     // More requests than any retry budget allows, also from the old provider's own node.
     for number in 0..60 {
@@ -181,7 +187,7 @@ async fn provider_waits_for_slow_directory_before_it_lists_only_itself() {
     serve_number(&node, "who", 1).await;
     let _silent = mesh.dht().actor().attach(&InputQueue::new(100));
     let began = TokioClock.now();
-    let (found, lookup_error) = mesh.rpc().known_providers(&topic("who")).await;
+    let (found, lookup_error) = mesh.rpc().list_known_providers("who").await;
     assert_eq!((found.len(), lookup_error.is_some()), (1, true));
     assert!(TokioClock.now() >= began + joining(None).dht.query_timeout, "the wait ended early");
     node.root.stop().await;
@@ -193,7 +199,8 @@ async fn serve_fails_beyond_names_that_can_be_published() {
     discovery.dht.published.count_max = 8;
     let node = node_of(Config { discovery, ..Config::new(credentials(&authority(), 1), 1) }).await;
     let mesh = &node.infra.mesh;
-    let serve = |number: usize| mesh.serve(&format!("n{number}"), &node.counter, Ask::Add);
+    let serve =
+        |number: usize| mesh.register(&format!("n{number}"), &node.counter, Ask::Add).scoped();
     let mut served: Vec<_> =
         (mesh.served().len()..8).map(|number| serve(number).unwrap()).collect();
     tokio::time::timeout(WITHIN, mesh.announced()).await.unwrap();
@@ -212,10 +219,10 @@ async fn names_subscriptions_and_providers_share_what_can_be_published() {
     discovery.dht.published.count_max = 64;
     let node = node_of(Config { discovery, ..Config::new(credentials(&authority(), 1), 1) }).await;
     let mesh = &node.infra.mesh;
-    let serve = |name: &str| mesh.serve(name, &node.counter, Ask::Add);
+    let serve = |name: &str| mesh.register(name, &node.counter, Ask::Add).scoped();
     let provide = async |name: &[u8]| {
         let ttl = Duration::from_secs(600);
-        mesh.dht().start_providing((space::ANY, name), Bytes::new(), ttl, Quorum::One).await
+        mesh.dht().entry(space::ANY, name).ttl(ttl).quorum(Quorum::One).provide(Bytes::new()).await
     };
     provide(b"first").await.unwrap();
     let mut subscriptions = Vec::new();
@@ -227,7 +234,7 @@ async fn names_subscriptions_and_providers_share_what_can_be_published() {
     assert_eq!(serve("more").unwrap_err(), ServeError::Full);
     provide(b"second").await.unwrap_err();
     provide(b"first").await.expect("a repeated provider needs a further permit");
-    mesh.dht().stop_providing((space::ANY, b"first"), Quorum::One).await.unwrap();
+    mesh.dht().entry(space::ANY, "first").quorum(Quorum::One).withdraw().await.unwrap();
     let _served = serve("more").unwrap();
     drop(subscriptions.remove(0));
     let _last = serve("last").unwrap();

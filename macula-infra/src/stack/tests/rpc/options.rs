@@ -184,7 +184,7 @@ async fn later_options_of_builders_keep_earlier_ones() {
     };
     let metadata = Options { metadata: "eu".into(), ..Options::default() };
     rpc.serve("seen", seen).idempotent().options(metadata).await.unwrap();
-    let (providers, _) = rpc.known_providers(&topic("seen")).await;
+    let (providers, _) = rpc.list_known_providers("seen").await;
     assert_eq!((providers[0].idempotent, &providers[0].metadata[..]), (true, &b"eu"[..]));
     let header = |name| CallOptions {
         headers: Headers::default().with(name, "1").unwrap(),

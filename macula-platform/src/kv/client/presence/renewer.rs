@@ -125,13 +125,13 @@ impl PresenceRenewer {
             lease
         };
         let value = encode_value(&PresenceRecord {}, None)?;
-        self.kv.put_with_lease(self.key.clone(), value, Some(lease)).await?;
+        self.kv.put(self.key.clone(), value).lease(lease).await?;
         Ok(())
     }
 
     /// Returns whether the key is there, on this lease. An operator may have deleted it.
     async fn has_key(&self, lease: LeaseId) -> Result<bool, Error> {
-        let item = self.kv.get_at(self.key.clone(), Consistency::Stale).await?;
+        let item = self.kv.get(self.key.clone()).consistency(Consistency::Stale).await?;
         Ok(item.is_some_and(|item| item.lease == Some(lease)))
     }
 }

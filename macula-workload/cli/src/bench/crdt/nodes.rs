@@ -66,7 +66,7 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Measure> {
         expect_remote_change(&mut there).await?;
     }
     for node in nodes {
-        node.stop().await?;
+        node.shutdown().await?;
     }
     Ok(Measure::new("converge_3", "ms", quantile(&mut times, 0.5))
         .p99(quantile(&mut times, 0.99))

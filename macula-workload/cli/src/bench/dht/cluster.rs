@@ -109,7 +109,7 @@ impl DhtTestbed {
         let name = format!("plain/{len}");
         let handle = |member: &DhtBenchNode| {
             let to_request = move |_request: ByteBuf, reply| SizedRequest { len, reply };
-            member.infra.mesh.serve(&name, &member.plain, to_request)?.keep();
+            member.infra.mesh.register(&name, &member.plain, to_request).scoped()?.keep();
             Ok(self.client.infra.mesh.remote(member.infra.mesh.node()).handle(&name))
         };
         self.servers.iter().map(handle).collect()

@@ -126,7 +126,7 @@ async fn once(dht: &Dht, operation: DhtOperation, name: &[u8], turn: u64) -> any
                 sequence => RecordCondition::Sequence(sequence),
             };
             let value = Bytes::from(vec![7; VALUE_LEN]);
-            let put = dht.put((space::ANY, name), value, TTL, condition, Quorum::Majority);
+            let put = dht.entry(space::ANY, name).ttl(TTL).condition(condition).put(value);
             let (_, stored) = put.await?;
             anyhow::ensure!(stored.is_reached(), "a put did not reach its quorum");
         }
@@ -139,7 +139,7 @@ async fn once(dht: &Dht, operation: DhtOperation, name: &[u8], turn: u64) -> any
             anyhow::ensure!(!found.closest.is_empty(), "a lookup found no node");
         }
         DhtOperation::Find => {
-            let found = dht.get_providers(space::ANY, name, 1).await?;
+            let found = dht.entry(space::ANY, name).providers(1).await?;
             anyhow::ensure!(
                 !found.providers.is_empty(),
                 "no provider of a provided name was found"

@@ -90,7 +90,7 @@ async fn prepare(cluster: &DhtTestbed) -> anyhow::Result<()> {
             let server = server.clone();
             providing.spawn(async move {
                 let name = (space::ANY, &name(caller)[..]);
-                server.start_providing(name, Bytes::new(), TTL, Quorum::Majority).await
+                server.entry(name.0, name.1).ttl(TTL).provide(Bytes::new()).await
             });
         }
     }
@@ -210,10 +210,15 @@ async fn sizes(dht: &Dht) -> anyhow::Result<[MessageSizes; 3]> {
     let key = dht.key(space::ANY, &name);
     let found = dht.lookup(key).await?;
     let contacts: Vec<_> = found.closest.iter().map(|peer| peer.contact().clone()).collect();
-    let record =
-        dht.get(space::ANY, &name, true).await?.record.context("the record was not found")?;
+    let record = dht
+        .entry(space::ANY, &name)
+        .fresh()
+        .get()
+        .await?
+        .record
+        .context("the record was not found")?;
     let record = record.signed().clone();
-    let providers = dht.get_providers(space::ANY, &name, CONTACTS_MAX).await?.providers;
+    let providers = dht.entry(space::ANY, &name).providers(CONTACTS_MAX).await?.providers;
     let providers: Vec<_> = providers.iter().map(|found| found.signed().clone()).collect();
     let sized = |op: KademliaRpc, result: OpResult| {
         let request = Request { ops: vec![op] }.encode()?.len();

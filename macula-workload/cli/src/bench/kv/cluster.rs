@@ -240,7 +240,7 @@ impl KvTestbed {
     }
 
     pub(in crate::bench) async fn stop(self) -> anyhow::Result<()> {
-        self.client.stop().await?;
+        self.client.shutdown().await?;
         Ok(())
     }
 }

@@ -87,7 +87,7 @@ impl Load {
         match operation {
             KvOperation::Put => drop(self.kv.put(key, self.value.clone()).await?),
             KvOperation::Get(level) => {
-                let found = self.kv.get_at(key, level).await?;
+                let found = self.kv.get(key).consistency(level).await?;
                 // The key may not have been put yet.
                 let is_ours = found.is_none_or(|item| item.value == self.value);
                 ensure!(is_ours, "a read returned an unexpected value");

@@ -39,7 +39,7 @@ impl Feed {
     ) -> anyhow::Result<Self> {
         let topic = topic.parse()?;
         let known = async {
-            while pubsub.subscribers(&topic).await? < subscriptions.len() {
+            while pubsub.subscriber_count(&topic).await? < subscriptions.len() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())

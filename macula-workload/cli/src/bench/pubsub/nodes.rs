@@ -74,9 +74,9 @@ impl PubSubTestbed {
     }
 
     pub(super) async fn stop(self) -> anyhow::Result<()> {
-        self.one.stop().await?;
+        self.one.shutdown().await?;
         for other in self.others {
-            other.stop().await?;
+            other.shutdown().await?;
         }
         Ok(())
     }

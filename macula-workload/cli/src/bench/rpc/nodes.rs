@@ -129,18 +129,18 @@ impl RpcTestbed {
         let worker = Worker::new("echo", || (Echo, ()))?.mailbox(mailbox);
         let handle = two.spawn(worker).await?;
         let echo_request = |discard| move |request, reply| EchoRequest { request, reply, discard };
-        two.serve("workload/echo", &handle, echo_request(false))?.keep();
-        two.serve("workload/swallow", &handle, echo_request(true))?.keep();
+        two.register("workload/echo", &handle, echo_request(false)).scoped()?.keep();
+        two.register("workload/swallow", &handle, echo_request(true)).scoped()?.keep();
         let remote = one.remote(two.id());
         let (echo, discard) = (remote.handle("workload/echo"), remote.handle("workload/swallow"));
         Ok((Self { one, two, relay, echo, discard }, handle))
     }
 
     pub(super) async fn stop(self) -> anyhow::Result<()> {
-        self.one.stop().await?;
-        self.two.stop().await?;
+        self.one.shutdown().await?;
+        self.two.shutdown().await?;
         if let Some(relay) = self.relay {
-            relay.stop().await?;
+            relay.shutdown().await?;
         }
         Ok(())
     }

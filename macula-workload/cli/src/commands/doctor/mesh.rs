@@ -87,7 +87,7 @@ fn count_members_by_joining(context: &CheckContext) -> anyhow::Result<u64> {
         let found =
             tokio::time::timeout(context.within, peers.wait_for(|peers| !peers.is_empty())).await;
         let members = found.map_or(0, |found| found.map_or(0, |peers| peers.len()));
-        node.stop().await?;
+        node.shutdown().await?;
         Ok(u64::try_from(members).unwrap_or(u64::MAX))
     })
 }

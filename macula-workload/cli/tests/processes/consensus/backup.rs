@@ -9,7 +9,7 @@ use macula_workload::admin::txn::{KeyOperation, KvTxnRequest};
 use macula_workload::admin::{AdminRequest, SOCKET, op};
 use serde_json::Value;
 
-use super::super::{Folders, Running, macula, run, text, told, until_done};
+use super::super::{Folders, Running, macula, run, run_json, text, until_done};
 use super::{all_of, start};
 
 /// Number of keys: several pages, which are read at different revisions.
@@ -115,7 +115,8 @@ fn backup_under_load_is_restored_into_new_realm_with_keys_of_one_revision() {
     }
 
     until_done(&folders, "new", &["kv", "range"]);
-    let restored = run_json(&["backup", "restore", &file, "--config", &folders.at("new"), "--json"]);
+    let restored =
+        run_json(&["backup", "restore", &file, "--config", &folders.at("new"), "--json"]);
     let revision = saved["revision"].as_u64().unwrap();
     assert!(restored["revision"].as_u64().unwrap() > revision, "{restored}");
     let expected = keys_at(revision, history);

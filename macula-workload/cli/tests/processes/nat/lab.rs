@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use super::super::namespaces::{in_namespaces, run};
-use super::super::{Folders, Polling, Running, macula, text, told};
+use super::super::{Folders, Polling, Running, macula, run_json, text};
 
 /// Address of the relay, in the block that amateur radio has set aside for tests. The QUIC library follows no peer to
 /// another address within the blocks for documentation, and `miniupnpd` refuses all reserved ones.

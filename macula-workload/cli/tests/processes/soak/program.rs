@@ -123,8 +123,11 @@ async fn cycle(node: &Node, name: &str) -> anyhow::Result<()> {
     node.pubsub().send("jobs", name).at_least_once().await?;
 
     let (dht, record) = (node.mesh().dht(), (space::ANY, name.as_bytes()));
-    dht.put(record, "online".into(), LIFETIME, RecordCondition::Any, Quorum::One).await?;
-    ensure!(dht.get(record.0, record.1, true).await?.record.is_some(), "a record is lost");
+    dht.entry(record.0, record.1).ttl(LIFETIME).quorum(Quorum::One).put("online".into()).await?;
+    ensure!(
+        dht.entry(record.0, record.1).fresh().get().await?.record.is_some(),
+        "a record is lost"
+    );
 
     let key = format!("sessions/{name}");
     let mut watch = node.kv().watch(key.clone(), None).await?;

@@ -243,7 +243,7 @@ impl TestDouble {
         let name = format!("{HOSTILE}{}", self.number());
         let (name, value) = ((space::ANY, name.as_bytes()), Bytes::from_static(HOSTILE.as_bytes()));
         let dht = self.incarnation.node.mesh().dht();
-        drop(dht.put(name, value, TTL, RecordCondition::Any, Quorum::One).await);
+        drop(dht.entry(name.0, name.1).ttl(TTL).quorum(Quorum::One).put(value).await);
     }
 
     /// Waits for changes of a key that never changes, many times at once.

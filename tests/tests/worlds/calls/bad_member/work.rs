@@ -163,7 +163,7 @@ impl Worker {
         self.first_read().await?;
         self.count().await?;
         let news = topic(&format!("news.n{index}"));
-        match node.pubsub().subscribers(&news).await {
+        match node.pubsub().subscriber_count(&news).await {
             // The node itself may not count.
             Ok(found) if found + 1 >= HONEST => Ok(()),
             found => Err(format!("subscribers: {found:?}")),

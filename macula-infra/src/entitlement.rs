@@ -29,12 +29,12 @@ pub(crate) async fn may_provide(
     node: NodeId,
     name: ProtectedResource<'_>,
 ) -> bool {
-    let mut verdict = access.judge(node, Action::Advertise, name);
+    let mut verdict = access.verdict(node, Action::Advertise, name);
     if verdict == Verdict::Unknown
         && let Ok(Ok(link)) = tokio::time::timeout(CONNECT_TIMEOUT, pool.link(node)).await
     {
         access.remember(link.link().peer());
-        verdict = access.judge(node, Action::Advertise, name);
+        verdict = access.verdict(node, Action::Advertise, name);
     }
     if let Verdict::Denied(reason) = &verdict {
         access.report(node, Action::Advertise, name, reason);
@@ -78,7 +78,7 @@ impl NameStore for EntitledDirectory {
         metadata: Bytes,
     ) -> BoxedFuture<'a, Result<(), NameStoreError>> {
         let resource = ProtectedResource::Path(name);
-        match self.access.judge(self.access.node(), Action::Advertise, resource) {
+        match self.access.verdict(self.access.node(), Action::Advertise, resource) {
             Verdict::Denied(reason) => {
                 self.access.report(self.access.node(), Action::Advertise, resource, &reason);
                 let reason = format!("this node may not advertise {name:?}: {reason}");

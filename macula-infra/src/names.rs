@@ -40,8 +40,8 @@ use crate::dht::{ACTOR, Dht, PROCEDURE};
 use crate::membership::Membership;
 use crate::registration::RegisteredNames;
 use crate::remote::{
-    CallContext, CallError, Headers, OutboundCall, Remote, Unavailability, WITHIN, as_procedure,
-    is_peer_draining,
+    CallContext, CallError, DEFAULT_TIMEOUT, Headers, OutboundCall, Remote, Unavailability,
+    as_procedure, is_peer_draining,
 };
 use caller::{ProviderSearch, ProviderShortage};
 use found::{CachedNodes, FoundNodes, FoundReceiver, Freshness, NameLookup, ResolverCache};
@@ -54,7 +54,7 @@ const RECENT: Duration = Duration::from_millis(1_500);
 const PUBLICATION_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Time after a wait in vain in which further providers do not wait, unless the directory responds again.
-const STALLED_FOR: Duration = Duration::from_secs(30);
+const STALL_DURATION: Duration = Duration::from_secs(30);
 
 /// Finds the nodes that serve a name. Clones share the cache.
 #[derive(Clone)]
@@ -135,7 +135,7 @@ impl Resolver {
     pub(crate) async fn wait_for_publication(&self, name: Arc<str>) {
         let Shared { announced, stalled, .. } = &*self.0;
         let is_stalled = stalled.lock().as_ref().is_some_and(|(name, since)| {
-            TokioClock.now() < *since + STALLED_FOR && announced.is_unannounced(name)
+            TokioClock.now() < *since + STALL_DURATION && announced.is_unannounced(name)
         });
         if is_stalled {
             return;
@@ -166,7 +166,7 @@ impl Resolver {
             if self.0.calling.served.metadata(name).is_some() {
                 return Ok(self.0.calling.node());
             }
-            let mut search = ProviderSearch::new(self, name, TokioClock.now() + WITHIN);
+            let mut search = ProviderSearch::new(self, name, TokioClock.now() + DEFAULT_TIMEOUT);
             let mut providers = self.listed(name, Freshness::Within(RECENT)).await.0;
             while providers.is_empty() && search.again(ProviderShortage::Missing).await.is_some() {
                 providers = self.listed(name, Freshness::Within(RECENT)).await.0;
@@ -287,25 +287,25 @@ impl Resolver {
     }
 
     /// Sends a request to one node, of `left` that can be tried.
-    pub(crate) async fn ask(
+    pub(crate) async fn call_node(
         &self,
         node: NodeId,
         left: usize,
-        asked: &NamedRequest<'_>,
+        request: &NamedRequest<'_>,
     ) -> Result<Bytes, CallError> {
         let call = async {
-            self.connected(node, left, asked.name, asked.deadline).await?;
+            self.connected(node, left, request.name, request.deadline).await?;
             let call = OutboundCall {
                 remote: self.remote(node),
-                name: Arc::clone(asked.name),
-                headers: asked.headers.clone(),
-                within: asked.deadline.saturating_duration_since(TokioClock.now()),
+                name: Arc::clone(request.name),
+                headers: request.headers.clone(),
+                timeout: request.deadline.saturating_duration_since(TokioClock.now()),
                 waits_for_capacity: true,
                 waits: false,
             };
-            call.ask(asked.body.clone()).await
+            call.send(request.body.clone()).await
         };
-        call.await.inspect_err(|error| self.invalidate_on(asked.name, node, error))
+        call.await.inspect_err(|error| self.invalidate_on(request.name, node, error))
     }
 
     /// Connects to a node that may serve a name, of `left` that can be tried. Each gets an equal
@@ -322,11 +322,11 @@ impl Resolver {
             return Ok(());
         }
         let parts = u32::try_from(left.max(1)).unwrap_or(u32::MAX);
-        let within = deadline.saturating_duration_since(TokioClock.now()) / parts;
-        let Ok(connected) = tokio::time::timeout(within, calling.link(node)).await else {
-            let why =
-                format!("no connection to {} within {}", node.short(), format_duration(within));
-            return Err(CallError::Unavailable(Unavailability::Unreachable(why)));
+        let timeout = deadline.saturating_duration_since(TokioClock.now()) / parts;
+        let Ok(connected) = tokio::time::timeout(timeout, calling.link(node)).await else {
+            let reason =
+                format!("no connection to {} within {}", node.short(), format_duration(timeout));
+            return Err(CallError::Unavailable(Unavailability::Unreachable(reason)));
         };
         let connected = connected?;
         calling.served.may_serve(connected.link().peer(), name)?;
@@ -339,8 +339,8 @@ impl Resolver {
     /// Removes a node from the cached nodes of a name if its error proves that it does not serve
     /// the name.
     pub(crate) fn invalidate_on(&self, name: &str, node: NodeId, error: &CallError) {
-        if let CallError::Unavailable(why) = error
-            && invalidates_cache(why)
+        if let CallError::Unavailable(reason) = error
+            && invalidates_cache(reason)
         {
             ::metrics::counter!(metrics::FORGOTTEN).increment(1);
             self.0.found.lock().forget(name, node);
@@ -380,14 +380,15 @@ fn slow_directory() -> LocateError {
 }
 
 /// Returns true if another node may be tried after this error.
-const fn allows_failover(why: &Unavailability) -> bool {
-    invalidates_cache(why) || matches!(why, Unavailability::Absent(_) | Unavailability::NotFound(_))
+const fn allows_failover(reason: &Unavailability) -> bool {
+    invalidates_cache(reason)
+        || matches!(reason, Unavailability::Absent(_) | Unavailability::NotFound(_))
 }
 
 /// Returns true if a node with this error does not serve the name, as far as is known.
-const fn invalidates_cache(why: &Unavailability) -> bool {
+const fn invalidates_cache(reason: &Unavailability) -> bool {
     matches!(
-        why,
+        reason,
         Unavailability::NotServed(_)
             | Unavailability::NoAddress
             | Unavailability::Unentitled(_)

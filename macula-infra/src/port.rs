@@ -73,7 +73,7 @@ impl RequestClient for RemotePortClient {
         &'a self,
         node: NodeId,
         request: Bytes,
-        within: Duration,
+        timeout: Duration,
     ) -> BoxedFuture<'a, Result<Bytes, PortError>> {
         Box::pin(async move {
             let len_max = self.calling.body_len_max();
@@ -82,11 +82,11 @@ impl RequestClient for RemotePortClient {
                 remote: Remote { calling: self.calling.clone(), node },
                 name: Arc::clone(&self.name),
                 headers: Headers::default(),
-                within,
+                timeout,
                 waits_for_capacity: true,
                 waits: false,
             };
-            let response = call.ask(body).await.map_err(port_error)?;
+            let response = call.send(body).await.map_err(port_error)?;
             decode(&response, len_max).map_err(port_error)
         })
     }
@@ -112,8 +112,8 @@ impl RequestClient for RemotePortClient {
 /// Converts a failed call to the error type of ports.
 fn port_error(error: CallError) -> PortError {
     match error {
-        CallError::Failed(why) => PortError::Refused(why),
-        CallError::Refused(CallRefusal::Forbidden(why)) => PortError::Forbidden(why),
+        CallError::Failed(reason) => PortError::Refused(reason),
+        CallError::Refused(CallRefusal::Forbidden(reason)) => PortError::Forbidden(reason),
         // The node is reachable, and a retry does not help.
         CallError::InvalidName(_)
         | CallError::Unsupported(_)
@@ -137,11 +137,11 @@ struct RemotePortHandler {
 }
 
 impl CallHandler for RemotePortHandler {
-    fn ask(&self, request: InboundRequest) {
+    fn on_request(&self, request: InboundRequest) {
         let ticket = Arc::clone(&request.ticket);
         let body: Bytes = match request.decode() {
             Ok(body) => body,
-            Err(error) => return ticket.turn_down(&error),
+            Err(error) => return ticket.refuse(&error),
         };
         let (serve, peer) = (Arc::clone(&self.serve), ticket.peer().cloned());
         let rights = ServiceRights::new(self.access.clone(), Arc::clone(&self.path), peer);
@@ -151,9 +151,9 @@ impl CallHandler for RemotePortHandler {
         drop(runtime.spawn(async move {
             respond(&ticket, |_context| async {
                 let served = serve.serve_caller(caller, body).await;
-                if let Err(RequestRefusal::Forbidden(why)) = &served {
+                if let Err(RequestRefusal::Forbidden(reason)) = &served {
                     // The first response counts.
-                    ticket.fail(&CallError::Refused(CallRefusal::Forbidden(why.clone())));
+                    ticket.fail(&CallError::Refused(CallRefusal::Forbidden(reason.clone())));
                 }
                 served
             })

@@ -25,9 +25,9 @@ mod serve;
 mod session;
 mod wire;
 
+pub(crate) use client::DEFAULT_TIMEOUT;
 #[expect(clippy::module_name_repetitions, reason = "the type is used by its name alone")]
 pub use client::RemoteHandle;
-pub(crate) use client::WITHIN;
 pub use context::Context;
 pub(crate) use context::{inherited, nested_depth};
 pub(crate) use drain::is_peer_draining;

@@ -24,7 +24,7 @@ impl RttEstimator {
     }
 
     /// Returns the mean plus `deviations` deviations. With four, nearly all responses take less.
-    pub(crate) fn within(&self, deviations: u32) -> Option<Duration> {
+    pub(crate) fn upper_bound(&self, deviations: u32) -> Option<Duration> {
         self.0.map(|(mean, deviation)| mean + deviation * deviations)
     }
 }
@@ -37,13 +37,13 @@ mod tests {
     #[test]
     fn rtt_timeout_grows_with_variance() {
         let (mut steady, mut varied) = (RttEstimator::default(), RttEstimator::default());
-        assert_eq!((steady.mean(), steady.within(4)), (None, None));
+        assert_eq!((steady.mean(), steady.upper_bound(4)), (None, None));
         for turn in 0..100 {
             steady.sample(Duration::from_millis(50));
             varied.sample(Duration::from_millis(if turn % 2 == 0 { 10 } else { 90 }));
         }
-        assert!(steady.within(4).unwrap() < Duration::from_millis(60), "{steady:?}");
-        assert!(varied.within(4).unwrap() > Duration::from_millis(150), "{varied:?}");
+        assert!(steady.upper_bound(4).unwrap() < Duration::from_millis(60), "{steady:?}");
+        assert!(varied.upper_bound(4).unwrap() > Duration::from_millis(150), "{varied:?}");
         assert!(
             varied.mean().unwrap().abs_diff(Duration::from_millis(50)) < Duration::from_millis(9)
         );

@@ -149,20 +149,20 @@ impl Authorizer {
         decided.map_err(|reason| {
             let (node, reason, name) =
                 (principal.node, reason.to_string(), name.parts().0.to_owned());
-            self.refused(node, action, &name, &reason);
+            self.audit_denial(node, action, &name, &reason);
             Forbidden { node, action, name, reason }
         })
     }
 
     /// Adds a denial to the audit that other code has decided.
-    pub(crate) fn refused(
+    pub(crate) fn audit_denial(
         &self,
         node: NodeId,
         action: impl Into<&'static str>,
         name: &str,
         reason: &str,
     ) {
-        self.0.credentials.put_into_audit(Some(node), action.into(), name, reason);
+        self.0.credentials.audit_denial(Some(node), action.into(), name, reason);
     }
 
     /// Checks whether this node itself may perform an action.

@@ -55,7 +55,7 @@ impl CallerRights for ServiceRights {
             let decided = rules.decide(principal, Action::Call, ProtectedResource::Dotted(&name));
             decided.map_err(|reason| {
                 let (shown, reason) = (shortened(&name), reason.to_string());
-                self.access.refused(principal.node, Action::Call, shown, &reason);
+                self.access.audit_denial(principal.node, Action::Call, shown, &reason);
                 format!("{} may not call {shown:?}: {reason}", principal.node.short())
             })
         })
@@ -84,7 +84,7 @@ impl CallerRights for ServiceRights {
 
     fn report(&self, operation: &str, reason: &str) {
         let node = self.peer.as_ref().map_or_else(|| self.access.node(), |peer| peer.node);
-        self.access.refused(node, Action::Call, operation, reason);
+        self.access.audit_denial(node, Action::Call, operation, reason);
     }
 }
 

@@ -67,7 +67,7 @@ impl Authorizer {
     }
 
     /// Decides on an action of any node of this realm. Denials are not audited.
-    pub(crate) fn judge(
+    pub(crate) fn verdict(
         &self,
         node: NodeId,
         action: Action,
@@ -98,7 +98,7 @@ impl Authorizer {
         if reported.len() < REPORTED_MAX && !reported.contains_key(&node) {
             reported.insert(node, now);
             drop(reported);
-            self.refused(node, action, name.parts().0, reason);
+            self.audit_denial(node, action, name.parts().0, reason);
         }
     }
 }

@@ -53,7 +53,7 @@ pub(crate) type DhtActor = MachineActor<Kademlia, DhtEffects, TokioClock>;
 /// Dependencies of the actor.
 pub(crate) struct DhtParts {
     pub(crate) dht: Dht,
-    pub(crate) post: FrameSender,
+    pub(crate) frames: FrameSender,
     pub(crate) own: Contact,
     pub(crate) mode: DhtMode,
     pub(crate) config: Config,
@@ -73,7 +73,7 @@ pub(crate) fn worker(
     parts.dht.publications().lock().count_max = parts.config.published.count_max;
     let parts = Arc::new(parts);
     Worker::with("dht", move |_: &_| {
-        let DhtParts { dht, post, own, mode, config, members } = &*parts;
+        let DhtParts { dht, frames, own, mode, config, members } = &*parts;
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let at = ClockReading { now: TokioClock.now(), since_epoch: dht.since_epoch() };
         let rules = Arc::clone(dht.rules());
@@ -84,10 +84,10 @@ pub(crate) fn worker(
             node.resume(dht.next_request());
         }
         if !planted!(config.bug, super::proto::bug::DhtDefect::ForgetsItsCallers) {
-            dht.begin();
+            dht.fail_waiters();
         }
         let attached = dht.actor().attach(&inbox);
-        dht.heard(members());
+        dht.add_members(members());
         if !planted!(config.bug, super::proto::bug::DhtDefect::ForgetsWhatItHasPut) {
             dht.published().into_iter().for_each(|input| inbox.push_unbounded(input));
         }
@@ -95,7 +95,7 @@ pub(crate) fn worker(
         tasks.spawn(forget_former_members(Arc::clone(&parts), saved));
         let effects = DhtEffects {
             dht: dht.clone(),
-            frames: post.clone(),
+            frames: frames.clone(),
             saved_at: at.now,
             entries: 0,
             _tasks: tasks,
@@ -176,7 +176,7 @@ impl Effects<Kademlia> for DhtEffects {
     fn apply(&mut self, _now: Instant, output: Output, inbox: &InputQueue<Input>) {
         match output {
             Output::Send { id, to, ops } => {
-                self.dht.requested(id);
+                self.dht.on_request_sent(id);
                 // Such a peer was discovered before its realm was known, or others named it before
                 // they noticed its departure. The peer is discovered again when it returns.
                 let is_excluded = self.dht.peers().lock().is_excluded(to.node);
@@ -201,7 +201,7 @@ impl Effects<Kademlia> for DhtEffects {
                 Ok(provider) => inbox.push_unbounded(Input::Signed { key, provider }),
                 Err(error) => tracing::error!(%error, "failed to sign provider record"),
             },
-            Output::Done { id, result } => self.dht.done(id, result),
+            Output::Done { id, result } => self.dht.complete(id, result),
             Output::Refused { peer, side, refusal } => {
                 tracing::debug!(peer = peer.short(), ?side, %refusal, "DHT operation refused");
                 let is_denied = matches!(refusal, DhtRejectReason::Forbidden { .. });
@@ -246,8 +246,8 @@ const fn offence_label(offence: DhtPenaltyReason) -> &'static str {
 
 const fn side_label(side: RecordRole) -> &'static str {
     match side {
-        RecordRole::Keeper => "keeper",
+        RecordRole::Replica => "keeper",
         RecordRole::Reader => "reader",
-        RecordRole::Shown => "shown",
+        RecordRole::Server => "shown",
     }
 }

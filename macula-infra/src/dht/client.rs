@@ -65,7 +65,7 @@ struct Shared {
     /// Address book that makes discovered providers callable.
     book: AddressBook,
     /// Default timeout of a command.
-    within: Duration,
+    timeout: Duration,
     /// True once this node knows the members of its mesh. Without a membership, no put waits for
     /// it.
     knows_mesh: OnceLock<watch::Receiver<bool>>,
@@ -95,7 +95,7 @@ impl Dht {
         rules: RecordPolicy,
         saved: RoutingSnapshot,
         book: AddressBook,
-        within: Duration,
+        timeout: Duration,
     ) -> Self {
         let shared = Arc::new(Shared {
             actor: ActorSender::default(),
@@ -104,7 +104,7 @@ impl Dht {
             rules: Arc::new(rules),
             own,
             book,
-            within,
+            timeout,
             knows_mesh: OnceLock::new(),
             waiting: Mutex::default(),
             next_command: AtomicU64::new(1),
@@ -174,7 +174,11 @@ impl Dht {
     /// Reports a connection to a peer that can be dialled.
     pub(super) fn connected(&self, contact: Contact, incarnation: u64) {
         let is_new = self.0.peers.lock().set_incarnation(contact.node, incarnation);
-        self.0.actor.send(if is_new { Input::Begun(contact) } else { Input::Met(contact) });
+        self.0.actor.send(if is_new {
+            Input::Restarted(contact)
+        } else {
+            Input::Connected(contact)
+        });
     }
 
     /// Reports a new connection to a peer, which may use the names of another realm.
@@ -192,12 +196,12 @@ impl Dht {
     }
 
     /// Reports members of the mesh that are new, or have new addresses.
-    pub(crate) fn heard(&self, mut contacts: Vec<Contact>) {
+    pub(crate) fn add_members(&self, mut contacts: Vec<Contact>) {
         let mut peers = self.0.peers.lock();
         contacts.retain(|contact| !peers.is_foreign(contact.node));
         contacts.iter().for_each(|contact| peers.remove_former(contact.node));
         drop(peers);
-        self.0.actor.send(Input::Heard(contacts));
+        self.0.actor.send(Input::MembersAdded(contacts));
     }
 
     /// Reports that a peer has left the mesh.
@@ -206,14 +210,14 @@ impl Dht {
         self.0.actor.send(Input::Gone(node));
     }
 
-    /// Starts an incarnation of the actor: commands pending from the last one fail.
-    pub(super) fn begin(&self) {
+    /// Fails the commands that are pending from the previous incarnation of the actor.
+    pub(super) fn fail_waiters(&self) {
         drop(std::mem::take(&mut *self.0.waiting.lock()));
     }
 
     /// Returns the inputs that republish everything after a restart of the actor.
     pub(super) fn published(&self) -> Vec<Input> {
-        let deadline = TokioClock.now() + self.0.within;
+        let deadline = TokioClock.now() + self.0.timeout;
         let provide = |(provider, ttl)| {
             let command = Command::Provide { provider, ttl, quorum: Quorum::One };
             Input::Command { id: self.next(), command, deadline }
@@ -223,12 +227,12 @@ impl Dht {
     }
 
     /// Writes to the audit log that a peer sent or requested data that does not belong here.
-    pub(super) fn audit_refusal(&self, peer: NodeId, side: RecordRole, why: &impl Display) {
+    pub(super) fn audit_refusal(&self, peer: NodeId, side: RecordRole, reason: &impl Display) {
         let action = match side {
-            RecordRole::Keeper | RecordRole::Reader => "store",
-            RecordRole::Shown => "find",
+            RecordRole::Replica | RecordRole::Reader => "store",
+            RecordRole::Server => "find",
         };
-        self.0.credentials.put_into_audit(Some(peer), action, "", &why.to_string());
+        self.0.credentials.audit_denial(Some(peer), action, "", &reason.to_string());
     }
 
     pub(super) fn sign(
@@ -238,7 +242,7 @@ impl Dht {
         provider.sign(self.0.credentials.keypair())
     }
 
-    pub(super) fn requested(&self, RequestId(id): RequestId) {
+    pub(super) fn on_request_sent(&self, RequestId(id): RequestId) {
         self.0.next_request.store(id.saturating_add(1), Ordering::Relaxed);
     }
 
@@ -246,11 +250,11 @@ impl Dht {
         RequestId(self.0.next_request.load(Ordering::Relaxed))
     }
 
-    pub(super) fn done(&self, id: CommandId, answer: Result<DhtQueryResult, DhtQueryError>) {
+    pub(super) fn complete(&self, id: CommandId, response: Result<DhtQueryResult, DhtQueryError>) {
         let waiter = self.0.waiting.lock().remove(&id);
         if let Some(waiter) = waiter {
             // Fails only if the caller has stopped waiting.
-            drop(waiter.send(answer));
+            drop(waiter.send(response));
         }
     }
 
@@ -303,7 +307,7 @@ impl Dht {
         Ok(self.key(space, name))
     }
 
-    /// Executes a command, and waits for its result for at most `within`.
+    /// Executes a command, and waits for its result for at most `timeout`.
     ///
     /// # Errors
     ///
@@ -313,22 +317,22 @@ impl Dht {
     ///
     /// If the future is dropped, the command is abandoned. Steps that have begun may still
     /// complete.
-    pub async fn ask(&self, within: Duration, command: Command) -> Result<DhtQueryResult, Error> {
+    pub async fn ask(&self, timeout: Duration, command: Command) -> Result<DhtQueryResult, Error> {
         let (label, began) = (label(&command), TokioClock.now());
-        let answer = self.execute(began, within, command).await;
+        let response = self.execute(began, timeout, command).await;
         let took = TokioClock.now().saturating_duration_since(began);
-        metrics::ended(label, took, answer.is_ok());
-        answer
+        metrics::ended(label, took, response.is_ok());
+        response
     }
 
     async fn execute(
         &self,
         began: Instant,
-        within: Duration,
+        timeout: Duration,
         command: Command,
     ) -> Result<DhtQueryResult, Error> {
-        let (id, deadline) = (self.next(), deadline_after(began, within));
-        let (sender, answer) = oneshot::channel();
+        let (id, deadline) = (self.next(), deadline_after(began, timeout));
+        let (sender, response) = oneshot::channel();
         self.0.waiting.lock().insert(id, sender);
         let mut guard = DhtCommandGuard { dht: self, id, is_answered: false };
         let command = Input::Command { id, command, deadline };
@@ -336,13 +340,13 @@ impl Dht {
             TrySendError::NoActor => Error::Restarting,
             TrySendError::Full => Error::Failed(DhtQueryError::Busy(FULL)),
         })?;
-        let answer = tokio::time::timeout_at(deadline.into(), answer).await;
-        guard.is_answered = matches!(answer, Ok(Ok(_)));
+        let response = tokio::time::timeout_at(deadline.into(), response).await;
+        guard.is_answered = matches!(response, Ok(Ok(_)));
         drop(guard);
-        match answer {
-            Ok(Ok(answer)) => Ok(answer?),
+        match response {
+            Ok(Ok(response)) => Ok(response?),
             Ok(Err(_ended)) => Err(Error::Restarting),
-            Err(_elapsed) => Err(Error::TimedOut { within }),
+            Err(_elapsed) => Err(Error::TimedOut { within: timeout }),
         }
     }
 
@@ -358,7 +362,7 @@ impl Dht {
     ///
     /// [`Error`].
     pub async fn lookup(&self, key: KademliaId) -> Result<lookup::DhtLookupOutcome, Error> {
-        match self.ask(self.0.within, Command::Lookup { key }).await? {
+        match self.ask(self.0.timeout, Command::Lookup { key }).await? {
             DhtQueryResult::Nodes(outcome) => Ok(outcome),
             other => Err(unexpected(&other)),
         }
@@ -372,7 +376,7 @@ impl Dht {
     /// [`Error`].
     pub(crate) async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
         let key = self.checked_key(space, name)?;
-        match self.ask(self.0.within, Command::GetAny { key }).await? {
+        match self.ask(self.0.timeout, Command::GetAny { key }).await? {
             DhtQueryResult::Value(got) => Ok(got),
             other => Err(unexpected(&other)),
         }
@@ -389,7 +393,7 @@ impl Dht {
         condition: RecordCondition,
         quorum: Quorum,
     ) -> Result<PutRecordOk, Error> {
-        self.put_record(self.0.within, record, condition, quorum).await
+        self.put_record(self.0.timeout, record, condition, quorum).await
     }
 
     async fn put_record(

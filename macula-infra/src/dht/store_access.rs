@@ -23,7 +23,7 @@ impl StoreAccess for Authorizer {
     fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
         let name = String::from_utf8_lossy(name);
         let Some(resource) = resource(space, &name) else { return Verdict::Allowed };
-        match Self::judge(self, node, Action::Store, resource) {
+        match Self::verdict(self, node, Action::Store, resource) {
             Verdict::Denied(reason) => {
                 let node = node.short();
                 Verdict::Denied(format!("{node} may not store under {name:?}: {reason}"))

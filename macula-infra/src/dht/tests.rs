@@ -26,7 +26,7 @@ fn dht() -> (Dht, Contact) {
 async fn dht_fails_command_whose_result_is_of_another_kind() {
     let (dht, _) = dht();
     let _attached = dht.actor().attach(&InputQueue::new(9));
-    let answer = |id| dht.done(CommandId(id), Ok(DhtQueryResult::Left { unconfirmed: 0 }));
+    let answer = |id| dht.complete(CommandId(id), Ok(DhtQueryResult::Left { unconfirmed: 0 }));
     let (lookup, get, any, find, stop, ()) = tokio::join!(
         dht.lookup(dht.key(space::ANY, b"a")),
         dht.get(space::ANY, b"a", true),
@@ -48,7 +48,7 @@ async fn dht_keeps_refused_provider_only_if_rules_may_allow_it_later() {
         let (dht, _) = dht();
         let _attached = dht.actor().attach(&InputQueue::new(9));
         let provide = dht.start_providing((space::ANY, b"a"), Bytes::new(), MINUTE, Quorum::One);
-        let refuse = async { dht.done(CommandId(1), Err(refusal.clone().into())) };
+        let refuse = async { dht.complete(CommandId(1), Err(refusal.clone().into())) };
         let (provided, ()) = tokio::join!(provide, refuse);
         assert_eq!((provided, dht.published().len()), (Err(Error::Failed(refusal.into())), kept));
     }

@@ -89,7 +89,7 @@ impl ConnectionGuard {
     /// Returns a guard for another operation on the same link.
     #[must_use]
     pub(crate) fn clone_guard(&self) -> Self {
-        self.0.take_up_for_peer()
+        self.0.acquire_for_peer()
     }
 }
 
@@ -217,7 +217,7 @@ impl PeerConnection {
 
     /// Acquires the link for an operation that the peer began, which is allowed while it drains.
     #[must_use]
-    pub(crate) fn take_up_for_peer(self: &Arc<Self>) -> ConnectionGuard {
+    pub(crate) fn acquire_for_peer(self: &Arc<Self>) -> ConnectionGuard {
         self.in_flight.acquire();
         self.mark_used();
         ConnectionGuard(Arc::clone(self))

@@ -194,7 +194,7 @@ impl Effects<Swim> for MembershipEffects {
         if departed != self.departed || !self.events.is_empty() {
             self.departed = departed;
             let gone = swim.departed().map(|(record, _)| record.node()).collect();
-            self.frames.pool().are_gone(gone);
+            self.frames.pool().set_dead(gone);
         }
         *self.membership.0.version.lock() = swim.local_record().stamp();
         for event in std::mem::take(&mut self.events) {

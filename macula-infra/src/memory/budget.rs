@@ -19,7 +19,7 @@ pub(crate) enum MemoryPurpose {
     /// Message to an actor.
     Message,
     /// Response to a request of this node.
-    Answer,
+    Response,
     /// Response of this node that the caller has not read yet.
     Reply,
 }
@@ -32,7 +32,7 @@ impl MemoryPurpose {
             Self::Body => 4,
             Self::Call => 2,
             Self::Port | Self::Message => 1,
-            Self::Answer => PARTS,
+            Self::Response => PARTS,
             Self::Reply => 3 * PARTS,
         }
     }
@@ -41,7 +41,7 @@ impl MemoryPurpose {
     const fn overflow(self) -> Option<Self> {
         match self {
             Self::Call | Self::Port => Some(Self::Body),
-            Self::Body | Self::Message | Self::Answer | Self::Reply => None,
+            Self::Body | Self::Message | Self::Response | Self::Reply => None,
         }
     }
 }
@@ -158,7 +158,7 @@ mod tests {
         assert_eq!(fill(&mut budget, 'a', MemoryPurpose::Port), 10);
         assert_eq!(fill(&mut budget, 'a', MemoryPurpose::Message), 10);
         assert_eq!(budget.used_by('a'), 80);
-        assert_eq!(fill(&mut budget, 'a', MemoryPurpose::Answer), 80);
+        assert_eq!(fill(&mut budget, 'a', MemoryPurpose::Response), 80);
         assert_eq!(fill(&mut budget, 'b', MemoryPurpose::Body), 40, "another node has its own");
     }
 
@@ -176,13 +176,13 @@ mod tests {
         let mut budget = Budget::new(80, 10_000);
         assert_eq!(budget.take('a', MemoryPurpose::Body, 500), Ok(MemoryPurpose::Body));
         assert_eq!(budget.take('a', MemoryPurpose::Body, 1), Err(OverBudget::Node));
-        assert_eq!(budget.take('a', MemoryPurpose::Answer, usize::MAX), Err(OverBudget::All));
+        assert_eq!(budget.take('a', MemoryPurpose::Response, usize::MAX), Err(OverBudget::All));
     }
 
     #[test]
     fn total_budget_is_shared_fairly() {
         let mut budget = Budget::new(1_000, 800);
-        assert_eq!(budget.take('a', MemoryPurpose::Answer, 600), Ok(MemoryPurpose::Answer));
+        assert_eq!(budget.take('a', MemoryPurpose::Response, 600), Ok(MemoryPurpose::Response));
         assert_eq!(budget.take('a', MemoryPurpose::Body, 101), Err(OverBudget::All));
         assert_eq!(fill(&mut budget, 'b', MemoryPurpose::Body), 100, "its share, which stays free");
         assert_eq!(fill(&mut budget, 'c', MemoryPurpose::Body), 100);
@@ -199,7 +199,7 @@ mod tests {
                 MemoryPurpose::Call,
                 MemoryPurpose::Port,
                 MemoryPurpose::Message,
-                MemoryPurpose::Answer,
+                MemoryPurpose::Response,
                 MemoryPurpose::Reply,
             ];
             let (mut budget, mut held) = (Budget::new(160, 400), Vec::new());

@@ -32,7 +32,8 @@ fn memory_is_counted_by_node_and_not_by_connection() {
 #[test]
 fn attached_permit_lasts_as_long_as_its_bytes() {
     let [one, ..] = connections();
-    let body = one.try_take(MemoryPurpose::Answer, 5).unwrap().attach(Bytes::from_static(b"hello"));
+    let body =
+        one.try_take(MemoryPurpose::Response, 5).unwrap().attach(Bytes::from_static(b"hello"));
     let part = body.slice(1..3);
     drop(body);
     assert_eq!((&part[..], one.used()), (&b"el"[..], 5));

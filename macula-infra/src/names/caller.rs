@@ -24,7 +24,7 @@ use crate::remote::{CallError, Headers, Interruption, Unavailability, as_procedu
 pub(crate) struct CallTarget {
     pub(crate) name: Arc<str>,
     pub(crate) headers: Headers,
-    pub(crate) within: Duration,
+    pub(crate) timeout: Duration,
     pub(crate) deadline: Instant,
 }
 
@@ -37,9 +37,9 @@ pub(crate) struct CallPolicy {
 
 impl CallTarget {
     /// Returns the target of a call that begins now, within the call that the current task answers.
-    pub(crate) fn new(name: Arc<str>, within: Duration, headers: Headers) -> Self {
-        let (within, headers) = inherited(within, headers);
-        Self { name, headers, within, deadline: TokioClock.now() + within }
+    pub(crate) fn new(name: Arc<str>, timeout: Duration, headers: Headers) -> Self {
+        let (timeout, headers) = inherited(timeout, headers);
+        Self { name, headers, timeout, deadline: TokioClock.now() + timeout }
     }
 
     /// Returns the reason why a name without providers is unavailable.
@@ -83,7 +83,7 @@ impl<'a> NamedCall<'a> {
         Box::pin(async move {
             let CallTarget { name, headers, deadline, .. } = self.target;
             let request = NamedRequest { name, headers, body, deadline: *deadline };
-            self.run(|node, left| Box::pin(self.names.ask(node, left, &request))).await
+            self.run(|node, left| Box::pin(self.names.call_node(node, left, &request))).await
         })
     }
 
@@ -140,7 +140,7 @@ impl<'a> NamedCall<'a> {
                     match response {
                         Ok(response) => return Ok(response),
                         Err(error) => {
-                            failure = Some(with_timeout(error, target.within).or_earlier(failure));
+                            failure = Some(with_timeout(error, target.timeout).or_earlier(failure));
                         }
                     }
                     reason = Some("retry");
@@ -185,9 +185,9 @@ async fn until(at: Option<Instant>) {
 }
 
 /// Puts the timeout of the whole call into a timeout error, in place of that of one attempt.
-fn with_timeout(error: CallError, within: Duration) -> CallError {
+fn with_timeout(error: CallError, timeout: Duration) -> CallError {
     match error {
-        CallError::TimedOut { .. } => CallError::TimedOut { within },
+        CallError::TimedOut { .. } => CallError::TimedOut { within: timeout },
         error => error,
     }
 }
@@ -211,7 +211,7 @@ fn classify(error: Option<&CallError>, has_gone: impl Fn() -> bool) -> AttemptRe
         {
             AttemptResult::Lost { may_have_run }
         }
-        CallError::Unavailable(why) if allows_failover(why) => {
+        CallError::Unavailable(reason) if allows_failover(reason) => {
             AttemptResult::Skipped { is_temporary: true }
         }
         CallError::Interrupted(Interruption::ConnectionLost(_)) => {
@@ -239,7 +239,7 @@ fn circuit_open(step: CallStep) -> Option<CallError> {
 
 /// Time from its first repeated lookup for which a call waits for a name that has just been served to reach the
 /// directory.
-const PUBLICATION_WITHIN: Duration = Duration::from_millis(200);
+const PUBLICATION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Maximum age of the providers of a call that they have refused or failed. Overload thus causes few lookups.
 const REFUSED_AGE_MAX: Duration = Duration::from_millis(500);
@@ -356,7 +356,7 @@ impl<'a> ProviderSearch<'a> {
         };
         let found = self.names.lookup(self.name, needed, Some(self.until)).await;
         let published_at =
-            *self.published_at.get_or_insert_with(|| TokioClock.now() + PUBLICATION_WITHIN);
+            *self.published_at.get_or_insert_with(|| TokioClock.now() + PUBLICATION_TIMEOUT);
         match found.checked_at.filter(|began| *began >= self.since) {
             Some(began) => {
                 self.is_over = shortage != ProviderShortage::Missing || began >= published_at;

@@ -12,10 +12,10 @@ use serde::de::DeserializeOwned;
 use super::caller::{CallPolicy, CallTarget, NamedCall};
 use super::proto::balance::Balance;
 use super::{Resolver, allows_failover};
-use crate::remote::{CallError, Headers, Unavailability, WITHIN, decode, encode};
+use crate::remote::{CallError, DEFAULT_TIMEOUT, Headers, Unavailability, decode, encode};
 
 /// Delay before a call that waits for its name to be served searches again.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Typed handle to an actor that a node serves under a name. Valid before the actor exists, and
 /// after another replaces it.
@@ -58,7 +58,7 @@ impl Resolver {
             names: self.clone(),
             name: name.into(),
             waits: false,
-            timeout: WITHIN,
+            timeout: DEFAULT_TIMEOUT,
             balance: Balance::First,
             _types: PhantomData,
         }
@@ -127,21 +127,23 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
         let len_max = self.names.calling().body_len_max();
         let body = encode(request, len_max)?;
         loop {
-            let answer = NamedCall { names: &self.names, target: &target, policy: &policy }
+            let response = NamedCall { names: &self.names, target: &target, policy: &policy }
                 .request(&body)
                 .await;
-            let is_over = TokioClock.now() + ASK_AGAIN >= target.deadline;
-            match answer {
-                Err(CallError::Unavailable(why)) if self.waits && may_end(&why) && !is_over => {
-                    tokio::time::sleep(ASK_AGAIN).await;
+            let is_over = TokioClock.now() + RETRY_DELAY >= target.deadline;
+            match response {
+                Err(CallError::Unavailable(reason))
+                    if self.waits && may_end(&reason) && !is_over =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                answer => return decode(&answer?, len_max),
+                response => return decode(&response?, len_max),
             }
         }
     }
 }
 
 /// Returns true if a name that is unavailable for this reason may be available later.
-const fn may_end(why: &Unavailability) -> bool {
-    allows_failover(why) || matches!(why, Unavailability::CircuitOpen { .. })
+const fn may_end(reason: &Unavailability) -> bool {
+    allows_failover(reason) || matches!(reason, Unavailability::CircuitOpen { .. })
 }

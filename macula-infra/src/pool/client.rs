@@ -105,7 +105,7 @@ impl Pool {
         self.0.node
     }
 
-    pub(crate) fn caps(&self) -> &ConnectionLimits {
+    pub(crate) fn limits(&self) -> &ConnectionLimits {
         &self.0.limits
     }
 
@@ -164,7 +164,7 @@ impl Pool {
     }
 
     /// Sets the nodes that the membership has declared dead.
-    pub(crate) fn are_gone(&self, nodes: BTreeSet<NodeId>) {
+    pub(crate) fn set_dead(&self, nodes: BTreeSet<NodeId>) {
         self.0.dead.set(nodes);
     }
 

@@ -70,7 +70,7 @@ impl PubSub {
 /// Components of the actor.
 pub(crate) struct PubSubParts {
     pub(crate) pubsub: PubSub,
-    pub(crate) post: FrameSender,
+    pub(crate) frames: FrameSender,
     /// Incarnation of the node.
     pub(crate) incarnation: u64,
     /// Returns `true` if the node is alone and has no seeds.
@@ -90,7 +90,7 @@ pub(crate) fn worker(
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<PubSubActor>, InvalidId> {
     Worker::with("pubsub", move |_: &_| {
-        let PubSubParts { pubsub, post, incarnation, is_alone } = &parts;
+        let PubSubParts { pubsub, frames, incarnation, is_alone } = &parts;
         let shared = Arc::clone(&pubsub.0);
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let actor = shared.incarnations.fetch_add(1, Ordering::Relaxed) + 1;
@@ -135,7 +135,7 @@ pub(crate) fn worker(
         shared.publishers.turn.notify_waiters();
         let effects = PubSubEffects {
             shared,
-            frames: post.clone(),
+            frames: frames.clone(),
             is_alone: Arc::clone(is_alone),
             events: BTreeMap::new(),
             tasks,

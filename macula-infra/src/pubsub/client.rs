@@ -38,7 +38,7 @@ pub const QUEUE_LEN_MAX: usize = 1 << 20;
 const QUEUE_BYTES_MAX: usize = 1 << 30;
 
 /// Time for which a node that stops hands over messages, and waits for its subscribers.
-const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Name of the hold of a drain while orphaned jobs are published again.
 pub(super) const ORPHANS_HOLD: &str = "jobs of a stopped publisher";
@@ -91,7 +91,7 @@ impl PubSub {
             }
         };
         if actor.send(Input::Leave)
-            && tokio::time::timeout(LEAVE_WITHIN, handed_over).await.is_err()
+            && tokio::time::timeout(LEAVE_TIMEOUT, handed_over).await.is_err()
         {
             let pending = self.delivery_report_of_all().pending();
             tracing::info!(pending, "node stops before its subscribers are done with all messages");
@@ -106,7 +106,7 @@ impl PubSub {
             PublishRequest { payload, options, trace: None, group: Some(Arc::clone(&group)) };
         let published = match self.authorize(Action::Publish, topic.as_str()) {
             Ok(()) => self.queue(&topic, request).await,
-            Err(why) => Err(PublishError::Forbidden(why)),
+            Err(reason) => Err(PublishError::Forbidden(reason)),
         };
         if !matches!(published, Ok(PublishOutcome::Accepted { .. })) {
             tracing::warn!(%topic, %group, ?published, "dropped a job whose publisher has stopped");
@@ -186,9 +186,9 @@ impl PubSub {
         .instrument(span);
         match options.expiry {
             None => publish.await,
-            Some(within) => tokio::time::timeout(within, publish)
+            Some(timeout) => tokio::time::timeout(timeout, publish)
                 .await
-                .unwrap_or(Err(PublishError::Expired { within })),
+                .unwrap_or(Err(PublishError::Expired { within: timeout })),
         }
     }
 
@@ -249,7 +249,7 @@ impl PubSub {
         if !is_stored && (!is_unknown || request.options.qos == Qos::AtMostOnce) {
             publisher.skipped.increment();
         }
-        publisher.seek(&self.0.actor);
+        publisher.request_search(&self.0.actor);
         if is_stored {
             publisher.store(queue, request.clone())?;
         }
@@ -274,7 +274,8 @@ impl PubSub {
         request: &mut PublishRequest,
     ) -> Result<PublishOutcome, TryPublishError> {
         loop {
-            let subscribers = publisher.known(&self.0.actor).await?.count_for(request.options.qos);
+            let subscribers =
+                publisher.wait_for_audience(&self.0.actor).await?.count_for(request.options.qos);
             match self.try_queue(publisher, subscribers, request) {
                 Err(TryPublishError::Full) => {
                     publisher.wait_capacity(request.payload.len()).await?;
@@ -324,9 +325,9 @@ impl PubSub {
                 turn.await;
                 continue;
             };
-            if let Ok(audience) = publisher.known(&self.0.actor).await {
+            if let Ok(audience) = publisher.wait_for_audience(&self.0.actor).await {
                 if audience.count == 0 || audience.uncertainty.is_some() {
-                    publisher.seek(&self.0.actor);
+                    publisher.request_search(&self.0.actor);
                 }
                 return Ok(audience.count);
             }
@@ -408,7 +409,7 @@ impl PubSub {
         }
         let prefix = shared.announce(pattern.prefix());
         let state =
-            Arc::new(SubscriberState::new(id, pattern.clone(), options, (prefix, &shared.config)));
+            Arc::new(SubscriberState::new(id, pattern.clone(), options, prefix, &shared.config));
         state.acknowledges.store(acknowledges, Ordering::Relaxed);
         subscribers.insert(id, Arc::clone(&state));
         // Sent under the lock, so that each incarnation of the actor gets the subscription once.

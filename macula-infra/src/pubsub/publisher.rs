@@ -127,7 +127,7 @@ impl TopicPublisher {
 
     /// Waits until the subscribers are known, or the topic is closed. A dormant topic without
     /// subscribers waits for another search.
-    pub(super) async fn known(
+    pub(super) async fn wait_for_audience(
         &self,
         actor: &ActorSender<Input>,
     ) -> Result<TopicAudience, TryPublishError> {
@@ -153,7 +153,7 @@ impl TopicPublisher {
     }
 
     /// Requests another search for subscribers, at most once per `SEARCH_INTERVAL_MIN`.
-    pub(super) fn seek(&self, actor: &ActorSender<Input>) {
+    pub(super) fn request_search(&self, actor: &ActorSender<Input>) {
         let now = TokioClock.now();
         let mut searched_at = self.searched_at.lock();
         if searched_at.is_none_or(|at| now >= at + SEARCH_INTERVAL_MIN) {

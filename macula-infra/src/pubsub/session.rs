@@ -81,7 +81,7 @@ impl PubSubLinkHandler {
         let message = wire::decode(frame.kind, body, limits);
         if !self.is_participant {
             let (action, name) = message.as_ref().map_or((Action::Publish, ""), audit_subject);
-            return self.shared.access.refused(link.node(), action, name, OTHER_REALM);
+            return self.shared.access.audit_denial(link.node(), action, name, OTHER_REALM);
         }
         match message {
             Ok(mut message) => {

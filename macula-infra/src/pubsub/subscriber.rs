@@ -94,7 +94,8 @@ impl SubscriberState {
         id: SubId,
         pattern: Pattern,
         options: &SubscribeOptions,
-        (announced, config): (Arc<str>, &Config),
+        announced: Arc<str>,
+        config: &Config,
     ) -> Self {
         let group = options.group.as_deref().map(Arc::from);
         let capacity =

@@ -16,7 +16,7 @@ use super::{Progress, RegisteredNames};
 use crate::actor_inbox::AttachGuard;
 
 /// Timeout of a directory operation.
-const WITHIN: Duration = Duration::from_secs(15);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Actor that runs the state machine.
 pub(crate) type AnnouncerActor = MachineActor<RegistrationSync, RegistrationEffects, TokioClock>;
@@ -71,7 +71,8 @@ impl Effects<RegistrationSync> for RegistrationEffects {
                 Output::Withdraw(_) => shared.directory.withdraw(&directory_name),
             };
             let late = |_elapsed| Err(NameStoreError::Unavailable("no response in time".into()));
-            let result = tokio::time::timeout(WITHIN, operation).await.unwrap_or_else(late);
+            let result =
+                tokio::time::timeout(OPERATION_TIMEOUT, operation).await.unwrap_or_else(late);
             if let Err(error) = &result {
                 match &output {
                     Output::Announce(_) => {

@@ -80,7 +80,7 @@ impl RelayEffects {
     /// Advertises this node as a relay in the DHT, until it ends.
     fn advertise(&mut self) {
         let (dht, access) = (self.relay.0.dht.clone(), &self.relay.0.access);
-        if let Verdict::Denied(reason) = access.judge(access.node(), Action::Advertise, SERVICE) {
+        if let Verdict::Denied(reason) = access.verdict(access.node(), Action::Advertise, SERVICE) {
             return tracing::warn!(
                 why = reason,
                 "the access rules forbid this node to be a relay, and others do not find it: allow it to advertise `macula.relay`"

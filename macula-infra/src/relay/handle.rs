@@ -161,7 +161,7 @@ impl Relay {
     pub(crate) fn on_announced(&self, peer: &PeerHandle) {
         let access = &self.0.access;
         if access.is_of_this_realm(peer)
-            && access.judge(peer.node, Action::Advertise, SERVICE) == Verdict::Allowed
+            && access.verdict(peer.node, Action::Advertise, SERVICE) == Verdict::Allowed
         {
             self.0.actor.send(Input::Offered(peer.node));
         }
@@ -350,7 +350,8 @@ impl Relay {
     /// Returns the relays that the access rules are known to allow.
     pub(super) fn known_entitled(&self, mut relays: Vec<NodeId>) -> Vec<NodeId> {
         let access = &self.0.access;
-        relays.retain(|relay| access.judge(*relay, Action::Advertise, SERVICE) == Verdict::Allowed);
+        relays
+            .retain(|relay| access.verdict(*relay, Action::Advertise, SERVICE) == Verdict::Allowed);
         relays
     }
 

@@ -88,7 +88,7 @@ impl RelayConnection {
     /// Handles the peer's request for a reservation.
     fn reserve(&self, link: &Arc<PeerConnection>, id: u64) {
         // A connection to a node with a reservation is in use, even without traffic.
-        drop(link.take_up_for_peer());
+        drop(link.acquire_for_peer());
         if is_overlay(link.peer().address) {
             // A relayed connection inside a relayed connection would wait for itself.
             return send(link, DENIED, id, &Denied { reason: ReservationRefused::Relayed });
@@ -107,7 +107,7 @@ impl RelayConnection {
 
     /// Forwards a datagram of the peer.
     fn forward(&self, link: &Arc<PeerConnection>, body: &Bytes) {
-        let _in_use = link.take_up_for_peer();
+        let _in_use = link.acquire_for_peer();
         let Some(datagram) = decode(body) else { return count_refused("malformed") };
         let (now, from, tenant) = (TokioClock.now(), link.node(), tenant(link));
         let (to, shared) = (datagram.node, &self.relay.0);
@@ -129,7 +129,7 @@ impl RelayConnection {
         count_refused(reason.as_str());
         if self.notices.lock().take(now, NOTICES, 1).is_ok() {
             if shared.reservations.lock().crosses((from, &tenant), to) {
-                shared.access.refused(from, "relay", &to.to_string(), OTHER_REALM);
+                shared.access.audit_denial(from, "relay", &to.to_string(), OTHER_REALM);
             }
             send(link, UNCARRIED, 0, &Uncarried { node: to, reason });
         }

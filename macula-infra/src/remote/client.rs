@@ -15,7 +15,7 @@ use super::node::Remote;
 use super::outbound::{OutboundCall, decode, encode};
 
 /// Default timeout of a call.
-pub(crate) const WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Remote {
     /// Returns a typed handle to the actor that the node serves under a name, with requests `Q` and
@@ -26,7 +26,7 @@ impl Remote {
             remote: self.clone(),
             name: name.into(),
             waits: false,
-            timeout: WITHIN,
+            timeout: DEFAULT_TIMEOUT,
             _types: PhantomData,
         }
     }
@@ -97,7 +97,7 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     /// If the future is dropped, the handler is notified that the caller no longer waits. The
     /// request may still be handled.
     pub async fn call(&self, request: &Q) -> Result<R, CallError> {
-        self.ask(true, request).await
+        self.send_request(true, request).await
     }
 
     /// Like [`call`](Self::call), but never waits for capacity. If the queue of the connection is
@@ -112,21 +112,21 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     ///
     /// As [`call`](Self::call).
     pub async fn try_call(&self, request: &Q) -> Result<R, CallError> {
-        self.ask(false, request).await
+        self.send_request(false, request).await
     }
 
-    async fn ask(&self, waits_for_capacity: bool, request: &Q) -> Result<R, CallError> {
+    async fn send_request(&self, waits_for_capacity: bool, request: &Q) -> Result<R, CallError> {
         let len_max = self.remote.calling.body_len_max();
         let body = encode(request, len_max)?;
         let call = OutboundCall {
             remote: self.remote.clone(),
             name: Arc::clone(&self.name),
             headers: Headers::default(),
-            within: self.timeout,
+            timeout: self.timeout,
             waits_for_capacity,
             waits: self.waits,
         };
-        decode(&call.ask(body).await?, len_max)
+        decode(&call.send(body).await?, len_max)
     }
 
     /// Monitors the current incarnation of the actor.
@@ -135,6 +135,6 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     ///
     /// [`CallError`] if the actor is not running or cannot be reached.
     pub async fn monitor(&self) -> Result<Monitor, CallError> {
-        Monitor::start(self.remote.clone(), Arc::clone(&self.name), WITHIN).await
+        Monitor::start(self.remote.clone(), Arc::clone(&self.name), DEFAULT_TIMEOUT).await
     }
 }

@@ -129,10 +129,10 @@ impl Context {
 
 /// Returns the timeout and headers of a call made by the current task. A nested call has at most
 /// the remaining time of the outer one, and belongs to its trace.
-pub(crate) fn inherited(within: Duration, headers: Headers) -> (Duration, Headers) {
+pub(crate) fn inherited(timeout: Duration, headers: Headers) -> (Duration, Headers) {
     match Context::current() {
-        Some(outer) => (within.min(outer.left()), headers.within_trace_of(&outer.headers)),
-        None => (within.min(WAIT_MAX), headers),
+        Some(outer) => (timeout.min(outer.left()), headers.within_trace_of(&outer.headers)),
+        None => (timeout.min(WAIT_MAX), headers),
     }
 }
 
@@ -169,8 +169,8 @@ mod tests {
             assert_eq!(inherited(short, Headers::default()).0, short);
             inherited(long, Headers::default())
         });
-        let (within, headers) = inner.await;
-        assert_eq!((within, headers.get(TRACEPARENT)), (Duration::from_secs(3), Some(parent)));
+        let (timeout, headers) = inner.await;
+        assert_eq!((timeout, headers.get(TRACEPARENT)), (Duration::from_secs(3), Some(parent)));
         assert_eq!(Context::current(), None);
     }
 }

@@ -22,7 +22,7 @@ const HOLD: &str = "responses to calls";
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Interval at which open calls are counted.
-const COUNT_EVERY: Duration = Duration::from_millis(5);
+const COUNT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns true if the peer has announced that it takes no new calls.
 pub(crate) fn is_peer_draining(link: &PeerConnection) -> bool {
@@ -64,7 +64,7 @@ impl CallContext {
         }
         self.notify_peers().await;
         while self.served.open_calls() > 0 {
-            tokio::time::sleep(COUNT_EVERY).await;
+            tokio::time::sleep(COUNT_INTERVAL).await;
         }
         // A mailbox that was empty once has no cast of another node any more.
         loop {
@@ -72,7 +72,7 @@ impl CallContext {
             if handlers.is_empty() {
                 break;
             }
-            tokio::time::sleep(COUNT_EVERY).await;
+            tokio::time::sleep(COUNT_INTERVAL).await;
         }
         self.notify_peers().await;
     }

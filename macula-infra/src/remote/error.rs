@@ -230,7 +230,7 @@ impl CallError {
     }
 
     /// Converts a failure from the wire. `within` is the timeout of the caller.
-    pub(crate) fn from_wire(failure: CallFailure, within: Duration) -> Self {
+    pub(crate) fn from_wire(failure: CallFailure, timeout: Duration) -> Self {
         let CallFailure { code, text, len, max } = failure;
         match code.as_str() {
             code::BUSY => Self::Refused(CallRefusal::Busy(text)),
@@ -239,7 +239,7 @@ impl CallError {
             code::FORBIDDEN => Self::Refused(CallRefusal::Forbidden(text)),
             code::NOT_SERVED => Self::Unavailable(Unavailability::NotServed(text)),
             code::ABSENT => Self::Unavailable(Unavailability::Absent(text)),
-            code::EXPIRED => Self::TimedOut { within },
+            code::EXPIRED => Self::TimedOut { within: timeout },
             code::PANIC => Self::RemotePanic,
             code::TOO_LARGE if text == "question" => Self::TooLarge { what: "question", len, max },
             code::TOO_LARGE => Self::TooLarge { what: "answer", len, max },
@@ -258,12 +258,12 @@ impl CallError {
             Self::Refused(CallRefusal::Forbidden(text)) => (code::FORBIDDEN, text.clone()),
             Self::Failed(text) => (code::FAILED, text.clone()),
             Self::Unavailable(Unavailability::NotServed(name)) => (code::NOT_SERVED, name.clone()),
-            Self::Unavailable(Unavailability::Absent(why)) => (code::ABSENT, why.clone()),
+            Self::Unavailable(Unavailability::Absent(reason)) => (code::ABSENT, reason.clone()),
             Self::Unavailable(other) => (code::ABSENT, other.to_string()),
             Self::TimedOut { .. } => (code::EXPIRED, String::new()),
             Self::RemotePanic => (code::PANIC, String::new()),
             Self::TooLarge { what, .. } => (code::TOO_LARGE, (*what).to_owned()),
-            Self::InvalidName(why) => (code::UNSUPPORTED, why.to_string()),
+            Self::InvalidName(reason) => (code::UNSUPPORTED, reason.to_string()),
             Self::Unsupported(text) => (code::UNSUPPORTED, text.clone()),
             Self::Interrupted(Interruption::Unsent) => (code::UNSENT, String::new()),
             Self::Interrupted(_) => (code::DROPPED, String::new()),
@@ -283,8 +283,8 @@ impl From<ConnectError> for CallError {
             ConnectError::NoAddress => Unavailability::NoAddress,
             ConnectError::BackingOff { retry_in } => Unavailability::BackingOff { retry_in },
             ConnectError::Full { live, high } => Unavailability::Full { live, high },
-            ConnectError::Failed { why } => Unavailability::Unreachable(why),
-            ConnectError::NotReady(why) => Unavailability::NotReady(why.to_owned()),
+            ConnectError::Failed { why: reason } => Unavailability::Unreachable(reason),
+            ConnectError::NotReady(reason) => Unavailability::NotReady(reason.to_owned()),
         })
     }
 }

@@ -78,20 +78,21 @@ impl InboundCalls {
             Ok(permit) => {
                 call.hold(permit);
                 let body = frame.body.slice_ref(request.body);
-                self.served.ask(request.to, InboundRequest::new(call, body, link.body_len_max()));
+                self.served
+                    .dispatch(request.to, InboundRequest::new(call, body, link.body_len_max()));
             }
             Err(over) => self.overloaded(&call, request.to, &over.to_string()),
         }
     }
 
     /// Refuses a request for which there is no memory.
-    fn overloaded(&self, call: &InboundCall, name: &str, why: &str) {
-        self.served.report_overload(call.caller(), name, why);
-        call.turn_down(&CallError::Refused(CallRefusal::Overloaded(why.to_owned())));
+    fn overloaded(&self, call: &InboundCall, name: &str, reason: &str) {
+        self.served.report_overload(call.caller(), name, reason);
+        call.refuse(&CallError::Refused(CallRefusal::Overloaded(reason.to_owned())));
     }
 
     /// Handles a request whose body follows. The body is read for as long as the caller waits.
-    pub(super) async fn called_long(
+    pub(super) async fn on_bulk_call(
         &self,
         link: Arc<PeerConnection>,
         about: Frame,
@@ -105,26 +106,28 @@ impl InboundCalls {
         let wait = call.context().left() / 2;
         let body = tokio::select! {
             biased;
-            () = call.over() => return call.turn_down(&call.timed_out()),
+            () = call.over() => return call.refuse(&call.timed_out()),
             body = body.read(len, link.memory(), (purpose, wait)) => body,
         };
         match body {
             Ok((body, permit)) => match hold_decoded(&call, permit, &body) {
-                Ok(()) => self.served.ask(request.to, InboundRequest::new(call, body, len_max)),
+                Ok(()) => {
+                    self.served.dispatch(request.to, InboundRequest::new(call, body, len_max));
+                }
                 Err(over) => self.overloaded(&call, request.to, &over.to_string()),
             },
-            Err(ReadError::Overloaded(why)) => self.overloaded(&call, request.to, &why),
+            Err(ReadError::Overloaded(reason)) => self.overloaded(&call, request.to, &reason),
             Err(ReadError::TooLong { len, max }) => {
-                call.turn_down(&CallError::TooLarge { what: "question", len, max });
+                call.refuse(&CallError::TooLarge { what: "question", len, max });
             }
             // A caller that has reset the stream needs no response.
             Err(ReadError::Reset) => {
                 call.cancel();
-                call.turn_down(&call.timed_out());
+                call.refuse(&call.timed_out());
             }
             Err(error) => {
-                let why = format!("cannot read the request: {error}");
-                call.turn_down(&CallError::Refused(CallRefusal::Busy(why)));
+                let reason = format!("cannot read the request: {error}");
+                call.refuse(&CallError::Refused(CallRefusal::Busy(reason)));
             }
         }
     }
@@ -154,7 +157,7 @@ impl InboundCalls {
     ) -> Result<Arc<InboundCall>, CallError> {
         self.served.authorize_call(link.peer(), request.to)?;
         let sink = self.me.upgrade().ok_or(CallError::Interrupted(Interruption::Dropped))?;
-        let busy = |why| Err(CallError::Refused(CallRefusal::Busy(why)));
+        let busy = |reason| Err(CallError::Refused(CallRefusal::Busy(reason)));
         let cancelled = CancellationToken::new();
         {
             let mut open = self.open.lock();
@@ -166,16 +169,16 @@ impl InboundCalls {
             if self.queue.is_high() {
                 return busy("too many responses are unread".to_owned());
             }
-            let guard = link.take_up_for_peer();
+            let guard = link.acquire_for_peer();
             open.insert(id, InboundCallEntry { cancelled: cancelled.clone(), _guard: guard });
         }
-        let within = Duration::from_millis(request.within_ms).min(WAIT_MAX);
+        let timeout = Duration::from_millis(request.within_ms).min(WAIT_MAX);
         Ok(Arc::new(InboundCall::new(InboundCallParts {
             id,
             caller: link.node(),
             peer: Some(Arc::clone(link.opener())),
-            within,
-            deadline: arrived + within,
+            timeout,
+            deadline: arrived + timeout,
             headers: request.headers.as_deref().cloned().unwrap_or_default(),
             depth: request.depth.unwrap_or(0),
             cancelled,

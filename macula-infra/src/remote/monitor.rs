@@ -101,15 +101,15 @@ impl Monitor {
     pub(super) fn start(
         remote: Remote,
         name: Arc<str>,
-        within: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Self, CallError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(Self::started(remote, name, within))
+        Box::pin(Self::started(remote, name, timeout))
     }
 
-    async fn started(remote: Remote, name: Arc<str>, within: Duration) -> Result<Self, CallError> {
-        let first = tokio::time::timeout(within, RemoteWatch::start(&remote, &name, None)).await;
-        let watch = first.unwrap_or(Err(CallError::TimedOut { within }))?;
+    async fn started(remote: Remote, name: Arc<str>, timeout: Duration) -> Result<Self, CallError> {
+        let first = tokio::time::timeout(timeout, RemoteWatch::start(&remote, &name, None)).await;
+        let watch = first.unwrap_or(Err(CallError::TimedOut { within: timeout }))?;
         let incarnation = watch.incarnation;
         let (sender, down) = oneshot::channel();
         let task = tokio::spawn(async move {
@@ -217,8 +217,8 @@ impl RemoteWatch {
         let link = Arc::clone(guard.link());
         let node_incarnation = link.peer().incarnation;
         if before.is_some_and(|(_actor, node)| node != node_incarnation) {
-            let why = "the node was restarted".to_owned();
-            return Err(CallError::Interrupted(Interruption::ConnectionLost(why)));
+            let reason = "the node was restarted".to_owned();
+            return Err(CallError::Interrupted(Interruption::ConnectionLost(reason)));
         }
         let unsupported = || CallError::Unsupported("monitors".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;

@@ -31,7 +31,7 @@ impl CallContext {
     }
 
     pub(crate) fn body_len_max(&self) -> usize {
-        self.pool.caps().body_len_max
+        self.pool.limits().body_len_max
     }
 
     pub(crate) async fn link(&self, node: NodeId) -> Result<ConnectionGuard, CallError> {

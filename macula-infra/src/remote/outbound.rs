@@ -42,7 +42,7 @@ pub(crate) struct OutboundCall {
     pub(crate) name: Arc<str>,
     pub(crate) headers: Headers,
     /// Timeout of the call.
-    pub(crate) within: Duration,
+    pub(crate) timeout: Duration,
     /// True if the call waits for capacity on the connection.
     pub(crate) waits_for_capacity: bool,
     /// True if the call waits until the node can be reached.
@@ -97,13 +97,13 @@ pub(crate) async fn send_frame<T: Serialize>(
 
 impl OutboundCall {
     /// Sends the request and waits for the response.
-    pub(crate) fn ask(self, body: Bytes) -> BoxFuture<'static, Result<Bytes, CallError>> {
+    pub(crate) fn send(self, body: Bytes) -> BoxFuture<'static, Result<Bytes, CallError>> {
         // Boxed, so that programs do not compile it again.
         Box::pin(self.exchange(body))
     }
 
     async fn exchange(mut self, body: Bytes) -> Result<Bytes, CallError> {
-        (self.within, self.headers) = inherited(self.within, self.headers);
+        (self.timeout, self.headers) = inherited(self.timeout, self.headers);
         let began = TokioClock.now();
         let span = tracing::debug_span!(
             "call",
@@ -116,7 +116,7 @@ impl OutboundCall {
             // A call whose headers have no space for the trace is not traced.
             self.headers = self.headers.clone().with(TRACEPARENT, trace).unwrap_or(self.headers);
         }
-        let response = pin!(self.call(body, began + self.within)).instrument(span.clone()).await;
+        let response = pin!(self.call(body, began + self.timeout)).instrument(span.clone()).await;
         let took = TokioClock.now().saturating_duration_since(began);
         let outcome = self.remote.calling.metrics.record(took, &response);
         span.in_scope(|| tracing::debug!(outcome, ?took, "called"));
@@ -127,7 +127,7 @@ impl OutboundCall {
         if self.remote.node == self.remote.calling.node() {
             let response = Box::pin(self.call_local(body, deadline));
             let response = tokio::time::timeout_at(deadline.into(), response);
-            return response.await.unwrap_or(Err(CallError::TimedOut { within: self.within }));
+            return response.await.unwrap_or(Err(CallError::TimedOut { within: self.timeout }));
         }
         let guard = match self.remote.calling.pool.try_acquire(self.remote.node) {
             Some(guard) => guard,
@@ -137,7 +137,7 @@ impl OutboundCall {
         let unsupported = || CallError::Unsupported("calls".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
         let (id, (sender, response)) = (calls.next_id(), oneshot::channel());
-        calls.expect(&link, id, ExpectedResponse::Reply(sender, self.within))?;
+        calls.expect(&link, id, ExpectedResponse::Reply(sender, self.timeout))?;
         let request = PendingRemoteRequest { call: self, guard, id, deadline, is_open: false };
         request.run(body, response).await
     }
@@ -153,15 +153,15 @@ impl OutboundCall {
         let connecting = async {
             loop {
                 match self.remote.calling.link(self.remote.node).await {
-                    Err(CallError::Unavailable(why)) if self.waits => match &why {
+                    Err(CallError::Unavailable(reason)) if self.waits => match &reason {
                         Unavailability::NoAddress | Unavailability::Stopped => {
-                            return Err(CallError::Unavailable(why));
+                            return Err(CallError::Unavailable(reason));
                         }
                         Unavailability::BackingOff { retry_in } => {
                             tokio::time::sleep(*retry_in).await;
                         }
                         _ => {
-                            last = Some(why);
+                            last = Some(reason);
                             tokio::time::sleep(RETRY_DELAY).await;
                         }
                     },
@@ -178,26 +178,26 @@ impl OutboundCall {
         let Remote { calling, node } = &self.remote;
         let addresses = calling.pool.book().addresses(*node);
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let last = last.map(|why| format!("; previous error: {why}")).unwrap_or_default();
+        let last = last.map(|reason| format!("; previous error: {reason}")).unwrap_or_default();
         CallError::Unavailable(Unavailability::Unreachable(format!(
             "no connection to {} at {} within {}{last}",
             node.short(),
             addresses.join(", "),
-            macula_core::clock::format_duration(self.within),
+            macula_core::clock::format_duration(self.timeout),
         )))
     }
 
     /// Calls an actor of this node without a network, with the same guarantees.
     async fn call_local(&self, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
         let context = &self.remote.calling;
-        context.served.may_i_ask(&self.name)?;
+        context.served.authorize_own_call(&self.name)?;
         let (sender, response) = oneshot::channel();
         let (cancelled, len_max) = (CancellationToken::new(), context.body_len_max());
         let call = Arc::new(InboundCall::new(InboundCallParts {
             id: 0,
             caller: context.node(),
             peer: None,
-            within: self.within,
+            timeout: self.timeout,
             deadline,
             headers: self.headers.clone(),
             depth: self.depth(),
@@ -206,7 +206,7 @@ impl OutboundCall {
         }));
         // Notifies the handler when the caller has gone.
         let _guard = cancelled.drop_guard();
-        context.served.ask(&self.name, InboundRequest::new(call, body, len_max));
+        context.served.dispatch(&self.name, InboundRequest::new(call, body, len_max));
         response.await.unwrap_or(Err(CallError::Interrupted(Interruption::Dropped)))
     }
 }
@@ -238,7 +238,7 @@ impl PendingRemoteRequest<'_> {
         self.is_open = true;
         let response =
             tokio::time::timeout_at(deadline, pin!(self.receive(body, stream, response))).await;
-        let timed_out = Err(CallError::TimedOut { within: self.call.within });
+        let timed_out = Err(CallError::TimedOut { within: self.call.timeout });
         let response = response.unwrap_or(timed_out);
         self.is_open = matches!(response, Err(CallError::TimedOut { .. }));
         response
@@ -318,8 +318,8 @@ impl PendingRemoteRequest<'_> {
     /// Returns the error for a connection without capacity. Nothing was sent.
     fn busy(&self) -> CallError {
         let node = self.guard.link().node().short();
-        let why = format!("the send queue to {node} is full, and nothing was sent");
-        CallError::Refused(CallRefusal::Busy(why))
+        let reason = format!("the send queue to {node} is full, and nothing was sent");
+        CallError::Refused(CallRefusal::Busy(reason))
     }
 }
 

@@ -94,7 +94,7 @@ pub(crate) struct InboundCallParts {
     /// Calling peer. `None` for this node.
     pub(crate) peer: Option<Arc<PeerHandle>>,
     /// Timeout of the caller.
-    pub(crate) within: Duration,
+    pub(crate) timeout: Duration,
     /// Time until which the caller waits.
     pub(crate) deadline: Instant,
     pub(crate) headers: Headers,
@@ -193,11 +193,11 @@ impl InboundCall {
     }
 
     pub(crate) const fn timed_out(&self) -> CallError {
-        CallError::TimedOut { within: self.parts.within }
+        CallError::TimedOut { within: self.parts.timeout }
     }
 
     /// Refuses the request, which no handler has accepted.
-    pub(crate) fn turn_down(&self, error: &CallError) {
+    pub(crate) fn refuse(&self, error: &CallError) {
         if self.begin_response() {
             ::metrics::counter!(metrics::QUESTIONS, "outcome" => error.kind()).increment(1);
             self.parts.sink.fail(self.parts.id, error);
@@ -330,9 +330,9 @@ impl<R> ReplyTo<R> {
 
     /// Reports that the handler failed, with the reason. A local caller sees that its request was
     /// dropped.
-    pub fn fail(mut self, why: impl Into<String>) {
+    pub fn fail(mut self, reason: impl Into<String>) {
         if let ResponseTarget::Remote(call) = std::mem::replace(&mut self.0, ResponseTarget::Done) {
-            let failed = CallError::Failed(why.into());
+            let failed = CallError::Failed(reason.into());
             call.fail(&if call.is_over() { call.timed_out() } else { failed });
         }
     }

@@ -104,8 +104,8 @@ fn resource(name: &str) -> ProtectedResource<'_> {
     as_procedure(name).map_or(ProtectedResource::Path(path), ProtectedResource::Dotted)
 }
 
-fn forbidden(why: Forbidden) -> CallError {
-    CallError::Refused(CallRefusal::Forbidden(why.to_string()))
+fn forbidden(reason: Forbidden) -> CallError {
+    CallError::Refused(CallRefusal::Forbidden(reason.to_string()))
 }
 
 fn not_served(name: &str) -> CallError {
@@ -156,7 +156,7 @@ impl InboundRequest {
 /// Handler of the requests for one name.
 pub(crate) trait CallHandler: Any + Send + Sync {
     /// Handles a request without waiting.
-    fn ask(&self, request: InboundRequest);
+    fn on_request(&self, request: InboundRequest);
 
     /// Returns the availability and the incarnation of the actor, if it can be monitored.
     fn availability(&self) -> (Availability, u64) {
@@ -205,13 +205,13 @@ struct ActorCallHandler<M> {
 }
 
 impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
-    fn ask(&self, request: InboundRequest) {
+    fn on_request(&self, request: InboundRequest) {
         let call = Arc::clone(&request.ticket);
         // User code runs here while the connection is read, and other requests wait for that.
         let result = catch_unwind(AssertUnwindSafe(|| {
             let message = match (self.to_message)(request) {
                 Ok(message) => message,
-                Err(error) => return call.turn_down(&error),
+                Err(error) => return call.refuse(&error),
             };
             if Arc::strong_count(&call) == 1 {
                 self.takes_casts.store(true, Ordering::SeqCst);
@@ -219,17 +219,17 @@ impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
             let Err(error) = self.handle.cast(message) else { return call.accepted() };
             // Reported before the message is dropped. The drop would report that a handler dropped
             // the request.
-            call.turn_down(&match &error {
+            call.refuse(&match &error {
                 SendError::Full { capacity, .. } => {
-                    let why = format!("the actor's queue of {capacity} messages is full");
-                    CallError::Refused(CallRefusal::Overloaded(why))
+                    let reason = format!("the actor's queue of {capacity} messages is full");
+                    CallError::Refused(CallRefusal::Overloaded(reason))
                 }
                 SendError::Unavailable { presence, .. } => absent(*presence),
                 _ => CallError::Unavailable(Unavailability::Absent(error.to_string())),
             });
         }));
         if result.is_err() {
-            call.turn_down(&CallError::RemotePanic);
+            call.refuse(&CallError::RemotePanic);
         }
     }
 
@@ -248,14 +248,14 @@ impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
 }
 
 fn absent(presence: Availability) -> CallError {
-    let why = match presence {
+    let reason = match presence {
         Availability::Unborn => "not started yet",
         Availability::Up => "queue full",
         Availability::Restarting => "being restarted",
         Availability::Down => "not running",
         Availability::Gone => "removed from its supervisor",
     };
-    CallError::Unavailable(Unavailability::Absent(why.to_owned()))
+    CallError::Unavailable(Unavailability::Absent(reason.to_owned()))
 }
 
 /// Entry of one served name.
@@ -384,8 +384,8 @@ impl ServiceRegistry {
     }
 
     /// Adds to the audit that a node has used up its memory here, unless the audit had an entry about it lately.
-    pub(super) fn report_overload(&self, node: NodeId, name: &str, why: &str) {
-        self.0.access.report(node, Action::Call, resource(name), why);
+    pub(super) fn report_overload(&self, node: NodeId, name: &str, reason: &str) {
+        self.0.access.report(node, Action::Call, resource(name), reason);
     }
 
     /// Checks whether this node may call the given name.
@@ -393,7 +393,7 @@ impl ServiceRegistry {
     /// # Errors
     ///
     /// [`CallRefusal::Forbidden`].
-    pub(crate) fn may_i_ask(&self, name: &str) -> Result<(), CallError> {
+    pub(crate) fn authorize_own_call(&self, name: &str) -> Result<(), CallError> {
         self.0.access.authorize_self(Action::Call, resource(name)).map_err(forbidden)
     }
 
@@ -404,7 +404,7 @@ impl ServiceRegistry {
     /// [`Unavailability::Unentitled`].
     pub(crate) fn may_serve(&self, peer: &PeerHandle, name: &str) -> Result<(), CallError> {
         let may = self.0.access.authorize(Principal::peer(peer), Action::Advertise, resource(name));
-        may.map_err(|why| CallError::Unavailable(Unavailability::Unentitled(why.to_string())))
+        may.map_err(|reason| CallError::Unavailable(Unavailability::Unentitled(reason.to_string())))
     }
 
     /// Sets the callback for each name that is served or withdrawn from now on. Only the first
@@ -541,7 +541,7 @@ impl ServiceRegistry {
             return Err(ServeError::Bootstrap);
         }
         let may = self.0.access.authorize_self(Action::Advertise, resource(&name));
-        may.map_err(|why| ServeError::Forbidden(why.to_string()))?;
+        may.map_err(|reason| ServeError::Forbidden(reason.to_string()))?;
         match self.0.entries.entry(Arc::clone(&name)) {
             Entry::Occupied(_) => return Err(ServeError::Taken(name.to_string())),
             Entry::Vacant(vacant) => {
@@ -599,10 +599,10 @@ impl ServiceRegistry {
     }
 
     /// Passes a request to the handler of a name.
-    pub(super) fn ask(&self, name: &str, request: InboundRequest) {
+    pub(super) fn dispatch(&self, name: &str, request: InboundRequest) {
         match self.admit(name, &request.ticket) {
-            Ok(handler) => handler.ask(request),
-            Err(error) => request.ticket.turn_down(&error),
+            Ok(handler) => handler.on_request(request),
+            Err(error) => request.ticket.refuse(&error),
         }
     }
 

@@ -112,7 +112,7 @@ impl Calls {
         self.outbound.lock().remove(&id)
     }
 
-    fn answered(&self, id: u64, response: Result<Bytes, CallError>) {
+    fn on_response(&self, id: u64, response: Result<Bytes, CallError>) {
         match self.take(id) {
             // The caller may no longer wait.
             Some(ExpectedResponse::Reply(caller, _)) => drop(caller.send(response)),
@@ -126,26 +126,28 @@ impl Calls {
 
     fn failed(&self, link: &PeerConnection, frame: &Frame) {
         let failure: Result<CallFailure, _> = from_body(&frame.body, link.limits());
-        let within = match self.outbound.lock().get(&frame.id) {
-            Some(ExpectedResponse::Reply(_, within)) => *within,
+        let timeout = match self.outbound.lock().get(&frame.id) {
+            Some(ExpectedResponse::Reply(_, timeout)) => *timeout,
             Some(ExpectedResponse::Monitor(..)) | None => Duration::ZERO,
         };
         let error = match failure {
-            Ok(failure) => CallError::from_wire(failure, within),
+            Ok(failure) => CallError::from_wire(failure, timeout),
             Err(error) => CallError::NotUnderstood(error.to_string()),
         };
-        self.answered(frame.id, Err(error));
+        self.on_response(frame.id, Err(error));
     }
 
     /// Reads a response on a stream of its own, for as long as its caller waits.
-    async fn answered_long(&self, link: &PeerConnection, about: &Frame, body: BodyReader) {
-        let Some(ExpectedResponse::Reply(mut caller, within)) = self.take(about.id) else { return };
+    async fn on_bulk_response(&self, link: &PeerConnection, about: &Frame, body: BodyReader) {
+        let Some(ExpectedResponse::Reply(mut caller, timeout)) = self.take(about.id) else {
+            return;
+        };
         let response = match from_body::<BulkReply>(&about.body, link.limits()) {
             Ok(BulkReply { bulk_len }) => tokio::select! {
                 body = body.read(
                     (bulk_len, link.body_len_max()),
                     link.memory(),
-                    (MemoryPurpose::Answer, within),
+                    (MemoryPurpose::Response, timeout),
                 ) => body.map(|(body, permit)| permit.attach(body)),
                 () = caller.closed() => return,
             },
@@ -173,7 +175,7 @@ impl Calls {
     }
 
     /// Handles a drain notice of the peer.
-    fn drain_noticed(&self, link: &Arc<PeerConnection>, frame: &Frame) {
+    fn on_drain_notice(&self, link: &Arc<PeerConnection>, frame: &Frame) {
         if let Ok(DrainNotice { is_draining }) = from_body(&frame.body, link.limits()) {
             self.is_peer_draining.store(is_draining, Ordering::Relaxed);
         }
@@ -191,7 +193,7 @@ impl Calls {
         self.inbound.put(link, (MONITORING, HeaderFlags::default(), id), &confirmation, false);
         let Some(me) = self.me.upgrade() else { return };
         let mut monitors = self.monitors.lock();
-        let (peer, guard) = (Arc::clone(link), link.take_up_for_peer());
+        let (peer, guard) = (Arc::clone(link), link.acquire_for_peer());
         let task = tokio::spawn(async move {
             let notification = MonitorNotification::new(incarnation, ended.await.as_ref());
             me.inbound.put(&peer, (DOWN, HeaderFlags::default(), id), &notification, false);
@@ -211,8 +213,8 @@ impl Calls {
             CallError::Unsupported(format!("malformed monitor request: {error}"))
         })?;
         if self.monitors.lock().len() >= MONITORS_MAX {
-            let why = format!("the maximum of {MONITORS_MAX} monitors of one node is reached");
-            return Err(CallError::Refused(CallRefusal::Busy(why)));
+            let reason = format!("the maximum of {MONITORS_MAX} monitors of one node is reached");
+            return Err(CallError::Refused(CallRefusal::Busy(reason)));
         }
         self.served.authorize_call(link.peer(), &request.to)?;
         self.served.watch(&request.to, request.incarnation)
@@ -252,7 +254,7 @@ impl ConnectionHandler for Calls {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
         match frame.kind {
             CALL => self.inbound.called(link, &frame),
-            REPLY => self.answered(frame.id, Ok(frame.body)),
+            REPLY => self.on_response(frame.id, Ok(frame.body)),
             FAILURE => self.failed(link, &frame),
             CANCEL => self.inbound.cancel(frame.id),
             MONITOR => self.monitor(link, &frame),
@@ -264,7 +266,7 @@ impl ConnectionHandler for Calls {
                 }
             }
             DOWN => self.down(link, &frame),
-            DRAIN => self.drain_noticed(link, &frame),
+            DRAIN => self.on_drain_notice(link, &frame),
             _ => unsupported(link, &frame),
         }
     }
@@ -277,8 +279,8 @@ impl ConnectionHandler for Calls {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             match about.kind {
-                CALL => self.inbound.called_long(link, about, body).await,
-                REPLY => self.answered_long(&link, &about, body).await,
+                CALL => self.inbound.on_bulk_call(link, about, body).await,
+                REPLY => self.on_bulk_response(&link, &about, body).await,
                 _ => unsupported(&link, &about),
             }
         })
@@ -287,7 +289,7 @@ impl ConnectionHandler for Calls {
     fn unsupported(&self, _link: &Arc<PeerConnection>, kind: MessageKind, id: u64) {
         // Other frames have ids of the peer, or of requests that have ended.
         if matches!(kind, CALL | MONITOR | DRAIN) {
-            self.answered(id, Err(CallError::Unsupported("calls of this kind".to_owned())));
+            self.on_response(id, Err(CallError::Unsupported("calls of this kind".to_owned())));
         }
     }
 

@@ -37,7 +37,7 @@ impl<R> Broadcast<R> {
         let found = names.known_providers(&target.name);
         let found = tokio::time::timeout_at(target.deadline.into(), found).await;
         let (providers, lookup_error) =
-            found.map_err(|_elapsed| CallError::TimedOut { within: target.within })?;
+            found.map_err(|_elapsed| CallError::TimedOut { within: target.timeout })?;
         if providers.is_empty() {
             let not_found = lookup_error.map(|error| Unavailability::NotFound(error.to_string()));
             return Err(CallError::Unavailable(not_found.unwrap_or_else(|| target.no_provider())));
@@ -49,7 +49,7 @@ impl<R> Broadcast<R> {
             Box::pin(async move {
                 let request =
                     NamedRequest { name: &name, headers: &headers, body: &body, deadline };
-                (node, names.ask(node, 1, &request).await)
+                (node, names.call_node(node, 1, &request).await)
             })
         };
         let responses = providers.into_iter().map(|provider| call(provider.node)).collect();

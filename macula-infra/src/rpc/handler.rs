@@ -68,10 +68,10 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
         let (decision, ended) =
             self.0.limits.lock().entry(level).or_insert_with(new).enter(caller, task, is_over);
         for task in ended {
-            task.call().turn_down(&task.call().timed_out());
+            task.call().refuse(&task.call().timed_out());
         }
-        let overloaded = |task: &T, why: &str| {
-            task.call().turn_down(&CallError::Refused(CallRefusal::Overloaded(why.to_owned())));
+        let overloaded = |task: &T, reason: &str| {
+            task.call().refuse(&CallError::Refused(CallRefusal::Overloaded(reason.to_owned())));
         };
         match decision {
             ConcurrencyDecision::Runs(task) => self.run(caller, level, task),
@@ -95,7 +95,7 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
         drop(runtime.spawn(async move {
             let (pool, call) = (&permit.pool.0, Arc::clone(task.call()));
             if call.is_over() {
-                return call.turn_down(&call.timed_out());
+                return call.refuse(&call.timed_out());
             }
             match pool.tasks.spawn((pool.run)(task)).await {
                 // A killed task has not notified the caller.
@@ -104,7 +104,7 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
                         call.fail(&CallError::Interrupted(Interruption::Dropped));
                     }
                 }
-                Err(error) => call.turn_down(&not_started(&error)),
+                Err(error) => call.refuse(&not_started(&error)),
             }
         }));
     }
@@ -142,7 +142,7 @@ impl<T: ProcedureTask> Drop for ProcedurePermit<T> {
 }
 
 impl CallHandler for ProcedureTaskPool<InboundRequest> {
-    fn ask(&self, request: InboundRequest) {
+    fn on_request(&self, request: InboundRequest) {
         self.submit(request);
     }
 }
@@ -168,7 +168,7 @@ where
             let call = request.into_call();
             match body {
                 Ok(body) => respond(&call, |context| function(body, context)).await,
-                Err(error) => call.turn_down(&error),
+                Err(error) => call.refuse(&error),
             }
         })
     };

@@ -43,7 +43,7 @@ use crate::names::{CallPolicy, CallTarget, NamedCall, Resolver};
 use crate::remote::{
     CallError, CallHandler, CallRefusal, Context, decode, nested_depth, respond, send_frame,
 };
-use endpoint::{ItemSendError, StreamEndpoint, StreamTransport};
+use endpoint::{ItemSendError, StreamEndpoint, StreamTimeouts, StreamTransport};
 pub(crate) use session::StreamService;
 use session::{ConnectionStreams, InboundStreamRequest, OutboundStreamGuard};
 use wire::{FIRST_KIND, OPEN, StreamOpenRequest};
@@ -180,7 +180,7 @@ impl<T: Serialize + Sync> StreamSender<T> {
         let result = match endpoint.encode(item, &mut self.buffer) {
             Ok(()) => match endpoint.try_send(&self.buffer) {
                 Ok(()) => Ok(()),
-                Err(ItemSendError::Ended(why)) => Err(why),
+                Err(ItemSendError::Ended(reason)) => Err(reason),
                 Err(ItemSendError::NoCredit | ItemSendError::NoCapacity) => {
                     endpoint.send(&self.buffer).await
                 }
@@ -282,12 +282,13 @@ async fn open_at(
         let requesting = request(names, target, node, left);
         let requested = tokio::time::timeout_at(target.deadline.into(), requesting).await;
         let (sender, receiver) = requested.unwrap_or_else(|_elapsed| {
-            let why = format!("the send queue to {} is full, and nothing was sent", node.short());
-            Err(CallError::Refused(CallRefusal::Busy(why)))
+            let reason =
+                format!("the send queue to {} is full, and nothing was sent", node.short());
+            Err(CallError::Refused(CallRefusal::Busy(reason)))
         })?;
         let endpoint = &sender.half.endpoint;
         let accepted = tokio::time::timeout_at(target.deadline.into(), endpoint.accepted()).await;
-        accepted.unwrap_or(Err(CallError::TimedOut { within: target.within }))?;
+        accepted.unwrap_or(Err(CallError::TimedOut { within: target.timeout }))?;
         drop(tokio::spawn(Arc::clone(endpoint).enforce_limits()));
         Ok((sender, receiver))
     };
@@ -303,10 +304,12 @@ async fn request(
 ) -> Result<UntypedHalves, CallError> {
     let deadline =
         Context::current().map_or_else(|| TokioClock.now() + WAIT_MAX, |outer| outer.deadline());
-    let (context, times, depth) = (names.calling(), (deadline, target.within), nested_depth());
+    let timeouts = StreamTimeouts { deadline, idle: target.timeout };
+    let context = names.calling();
+    let depth = nested_depth();
     if node == context.node() {
-        context.served.may_i_ask(&target.name)?;
-        let [opener, acceptor] = StreamEndpoint::pair(times);
+        context.served.authorize_own_call(&target.name)?;
+        let [opener, acceptor] = StreamEndpoint::pair(timeouts);
         InboundStreamRequest::new(acceptor, node, target.headers.clone(), depth, None)
             .submit(&context.served, &target.name);
         return Ok(halves(&opener, None));
@@ -317,13 +320,13 @@ async fn request(
     let unsupported = || CallError::Unsupported("streams".to_owned());
     let streams = link.session::<ConnectionStreams>(FIRST_KIND).ok_or_else(unsupported)?;
     let (id, transport) = (streams.next_id(), StreamTransport::Link(guard));
-    let endpoint = StreamEndpoint::new(id, None, transport, times);
+    let endpoint = StreamEndpoint::new(id, None, transport, timeouts);
     let halves = halves(&endpoint, Some(streams.add(&link, &endpoint)?));
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let request = StreamOpenRequest {
         to: &target.name,
         within_ms: millis(deadline.saturating_duration_since(TokioClock.now())),
-        idle_ms: Some(millis(target.within)),
+        idle_ms: Some(millis(target.timeout)),
         depth: (depth > 0).then_some(depth),
         credit: WINDOW.into(),
         headers: (!target.headers.is_empty()).then_some(Cow::Borrowed(&target.headers)),

@@ -39,7 +39,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
             let verifies = !membership.runs_first_release(contact.node);
             pool.book().set_verified(contact.node, verifies.then_some(&contact.addresses));
             pool.add_member(contact.node, &contact.addresses);
-            dht.heard(vec![contact.without_relayed()]);
+            dht.add_members(vec![contact.without_relayed()]);
             relay.on_mesh_change();
             nat.forget_failures(contact.node);
             if matches!(event, Event::Returned { .. }) {
@@ -106,14 +106,14 @@ pub(super) fn build(
     };
     let pubsub_parts = pubsub::PubSubParts {
         pubsub: pubsub.clone(),
-        post: frames,
+        frames,
         incarnation,
         is_alone: Arc::new(move || is_first && members.members().is_empty()),
     };
     let is_client = discovery.role == MemberRole::Client;
     let dht_parts = dht::DhtParts {
         dht: dht.clone(),
-        post: FrameSender::paced(pool.clone()),
+        frames: FrameSender::paced(pool.clone()),
         own: own.without_relayed(),
         mode: if is_client { DhtMode::Client } else { DhtMode::Server },
         config: discovery.dht,

@@ -125,7 +125,7 @@ impl Elections {
     /// [`Error::Name`].
     pub fn observe(&self, name: &str) -> Result<Observation, Error> {
         name::check(name)?;
-        Ok(Observation::new(self.0.context.kv.apart(), name::key(name)))
+        Ok(Observation::new(self.0.context.kv.for_other_user(), name::key(name)))
     }
 
     /// Returns the elections that have a leader, ordered by name, beginning after the name `after`.

@@ -41,7 +41,7 @@ pub(super) async fn drive(
     stop: watch::Receiver<bool>,
 ) -> bool {
     // Each candidacy has its own notification that the cluster was replaced.
-    let context = CandidacyContext { kv: context.kv.apart(), ..context };
+    let context = CandidacyContext { kv: context.kv.for_other_user(), ..context };
     let watcher = KeyWatcher::new(context.kv.clone(), name::key(&candidacy.name));
     let mut task = CandidacyTask {
         intent: candidacy.intent.subscribe(),

@@ -48,7 +48,7 @@ use session::{InFlightCommand, KvSessionPool, OPENING};
 
 /// Time that a request leaves to the call within which it is made, so that the caller gets the reason of a failure.
 /// Short calls leave a quarter of their time.
-const REPORT_WITHIN: Duration = Duration::from_millis(500);
+const REPORT_MARGIN: Duration = Duration::from_millis(500);
 
 /// Client of the key-value store. Clones are cheap and share their state.
 ///
@@ -78,7 +78,7 @@ const REPORT_WITHIN: Duration = Duration::from_millis(500);
 pub struct Kv {
     pub(super) inner: Arc<Inner>,
     /// Total timeout of a request.
-    within: Duration,
+    timeout: Duration,
     /// Cluster that the users of this handle have used. They are notified when another one replaces
     /// it.
     used_cluster: Arc<Mutex<Option<MemberId>>>,
@@ -139,9 +139,9 @@ impl Kv {
         config.check()?;
         let router = VoterRouter::new(parts, founder, Duration::from_millis(config.attempt_ms));
         let sessions = KvSessionPool::new(config.sessions_max);
-        let within = Duration::from_millis(config.within_ms);
+        let timeout = Duration::from_millis(config.within_ms);
         let inner = Arc::new(Inner { router, config, sessions });
-        Ok(Self { inner, within, used_cluster: Arc::default(), drain: DrainSignal::default() })
+        Ok(Self { inner, timeout, used_cluster: Arc::default(), drain: DrainSignal::default() })
     }
 
     /// Returns the same client as a part of the node with this signal.
@@ -157,12 +157,12 @@ impl Kv {
     /// Returns the same client with another total timeout of a request, instead of [`Config::within_ms`].
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
-        Self { within: timeout, ..self.clone() }
+        Self { timeout, ..self.clone() }
     }
 
     /// Returns the same client for another user, who is notified separately when the cluster is
     /// replaced.
-    pub(crate) fn apart(&self) -> Self {
+    pub(crate) fn for_other_user(&self) -> Self {
         let used_cluster = Arc::new(Mutex::new(self.used_cluster()));
         Self { used_cluster, ..self.clone() }
     }
@@ -265,11 +265,11 @@ impl Kv {
         ttl: Duration,
         is_for_key: bool,
     ) -> Result<LeaseGrant, Error> {
-        let asked = timer::now();
+        let requested_at = timer::now();
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let ttl = Duration::from_millis(ttl_ms);
         let result = self.apply_marked(Command::Grant { ttl_ms }, is_for_key).await?;
-        expected!(result, KvCommandResult::Granted(lease) => LeaseGrant { lease, ttl, until: asked + ttl })
+        expected!(result, KvCommandResult::Granted(lease) => LeaseGrant { lease, ttl, until: requested_at + ttl })
     }
 
     /// Renews a lease: it lasts at least for its TTL from the time of this call.
@@ -280,12 +280,12 @@ impl Kv {
     /// lease may or may not be renewed.
     pub async fn keep_alive(&self, lease: LeaseId) -> Result<LeaseGrant, Error> {
         // The TTL counts from the first attempt, though maybe only the last one arrived.
-        let asked = timer::now();
+        let requested_at = timer::now();
         let ask = KvRequest::KeepAlive(lease);
         let answered = self.ask(&ask, KvRequestTarget::Leader, self.until()).await?;
         let ttl_ms = expected!(answered.reply, KvResponse::Kept { ttl_ms, .. } => ttl_ms)?;
         let ttl = Duration::from_millis(ttl_ms);
-        Ok(LeaseGrant { lease, ttl, until: asked + ttl })
+        Ok(LeaseGrant { lease, ttl, until: requested_at + ttl })
     }
 
     /// Ends a lease, and deletes its keys. Returns their number.
@@ -316,8 +316,8 @@ impl Kv {
     /// Returns the time until which a request that is made now may take.
     pub(super) fn until(&self) -> Instant {
         let left = self.inner.router.voters.parts.call.time_left();
-        let within = left.map_or(self.within, |left| left - REPORT_WITHIN.min(left / 4));
-        deadline_after(timer::now(), within.min(self.within))
+        let timeout = left.map_or(self.timeout, |left| left - REPORT_MARGIN.min(left / 4));
+        deadline_after(timer::now(), timeout.min(self.timeout))
     }
 
     /// Sends a request that concerns a cluster's data.
@@ -382,22 +382,23 @@ impl Kv {
     ) -> Result<KvCommandResult, Error> {
         validate::command(&command)?;
         let until = self.until();
-        let draw = || self.inner.router.voters.random.lock().next_u64();
-        let new_id = || u128::from(draw()) << 64 | u128::from(draw() | 1);
+        let random = || self.inner.router.voters.random.lock().next_u64();
+        let new_id = || u128::from(random()) << 64 | u128::from(random() | 1);
         loop {
             let sessions = &self.inner.sessions;
             let begun = async { (sessions.reserve(&command).await, sessions.begin(new_id).await) };
-            let Ok((_values, flight)) = tokio::time::timeout_at(until.into(), begun).await else {
+            let Ok((_values, in_flight)) = tokio::time::timeout_at(until.into(), begun).await
+            else {
                 return Err(Error::NotDone("too many commands are in flight".to_owned()));
             };
-            let opened = self.open(&flight, until).await?;
+            let opened = self.open(&in_flight, until).await?;
             let (session, serial, done_below) =
-                (flight.session.id, flight.serial, flight.done_below);
+                (in_flight.session.id, in_flight.serial, in_flight.done_below);
             let command = command.clone();
             let once = KvSessionRequest { session, opened, serial, done_below, command };
             match self.apply_once(Apply::new(once, is_for_key), until).await? {
                 (KvCommandResult::Refused(KvRejection::Forgotten), was_tried) => {
-                    self.inner.sessions.forget(&flight.session);
+                    self.inner.sessions.forget(&in_flight.session);
                     if was_tried {
                         return Err(Error::Unknown(KvRejection::Forgotten.to_string()));
                     }
@@ -409,9 +410,9 @@ impl Kv {
     }
 
     /// Opens a session, unless it is open. Returns the index at which it was opened.
-    async fn open(&self, flight: &InFlightCommand<'_>, until: Instant) -> Result<u64, Error> {
+    async fn open(&self, in_flight: &InFlightCommand<'_>, until: Instant) -> Result<u64, Error> {
         let open = || async {
-            let (session, serial, command) = (flight.session.id, OPENING, Command::Open);
+            let (session, serial, command) = (in_flight.session.id, OPENING, Command::Open);
             let once =
                 KvSessionRequest { session, opened: 0, serial, done_below: OPENING, command };
             // An unused session has no visible effect.
@@ -419,13 +420,13 @@ impl Kv {
                 KvCommandResult::Opened { at } => Ok(at),
                 // The id is in use. The next session has another one.
                 KvCommandResult::Refused(KvRejection::Forgotten) => {
-                    self.inner.sessions.forget(&flight.session);
+                    self.inner.sessions.forget(&in_flight.session);
                     Err(Error::NotDone("the session id belongs to another client".to_owned()))
                 }
                 other => Err(Error::unexpected(&other)),
             }
         };
-        flight.session.opened.get_or_try_init(open).await.copied()
+        in_flight.session.opened.get_or_try_init(open).await.copied()
     }
 
     /// Sends a command to the leader. Returns its result, and whether an earlier attempt may have been applied.
@@ -437,7 +438,8 @@ impl Kv {
         let ask = KvRequest::Apply(apply);
         let answered = self.ask(&ask, KvRequestTarget::Leader, until).await?;
         let result = wire::read(&expected!(answered.reply, KvResponse::Applied(result) => result)?);
-        let result = result.map_err(|why| Error::Unknown(format!("invalid response: {why}")))?;
+        let result =
+            result.map_err(|reason| Error::Unknown(format!("invalid response: {reason}")))?;
         Ok((result, answered.was_tried))
     }
 }

@@ -263,7 +263,7 @@ impl DhtEntry<'_> {
     }
 
     fn step_timeout(self) -> Duration {
-        self.timeout.unwrap_or(self.dht.0.within)
+        self.timeout.unwrap_or(self.dht.0.timeout)
     }
 
     fn checked_ttl(self, max: Duration) -> Result<Duration, Error> {

@@ -28,7 +28,7 @@ const NACK_WAIT_MAX: Duration = Duration::from_secs(10);
 impl Swim {
     /// Returns the time within which nearly all direct responses of a member arrive.
     pub(super) fn response_timeout(&self, node: NodeId) -> Duration {
-        let of_all = self.round_trip.within(4).unwrap_or(RTT_UNKNOWN);
+        let of_all = self.round_trip.upper_bound(4).unwrap_or(RTT_UNKNOWN);
         let own = self.members.get(&node).map_or(Duration::ZERO, |member| member.round_trip);
         let timeout = of_all.max(own.saturating_mul(ROUND_TRIPS));
         timeout.clamp(self.config.timeout_min, self.config.timeout_max)

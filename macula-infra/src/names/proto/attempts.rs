@@ -100,7 +100,7 @@ pub(crate) struct CallAttempts {
     attempts: usize,
     /// Reason of the next attempt. `None` while no provider has taken the request.
     next_reason: Option<AttemptReason>,
-    under_way: BTreeMap<NodeId, Pick>,
+    in_flight: BTreeMap<NodeId, Pick>,
     /// Time of the next hedged request, or of the next check for silent providers.
     hedge_at: Option<Instant>,
     /// True if a second provider may be tried while the first is under way.
@@ -120,7 +120,7 @@ impl CallAttempts {
     /// Starts the call.
     pub(crate) fn start(&mut self, now: Instant, balancer: &mut LoadBalancer) -> CallStep {
         let reason = self.next_reason.unwrap_or(AttemptReason::First);
-        match self.ask(now, balancer, reason, self.may_have_run) {
+        match self.start_attempt(now, balancer, reason, self.may_have_run) {
             Ok(node) => {
                 let is_idempotent = self.plan.candidates.iter().all(|one| one.is_idempotent);
                 self.may_hedge = self.plan.hedges && is_idempotent;
@@ -172,7 +172,7 @@ impl CallAttempts {
         node: NodeId,
         result: AttemptResult,
     ) -> CallStep {
-        let Some(pick) = self.under_way.remove(&node) else { return CallStep::Wait };
+        let Some(pick) = self.in_flight.remove(&node) else { return CallStep::Wait };
         let (mut outcome, may_have_run) = result.outcome();
         let is_unreached = result == AttemptResult::Lost { may_have_run: false };
         let is_missing = is_unreached || result == AttemptResult::Skipped { is_temporary: true };
@@ -200,7 +200,7 @@ impl CallAttempts {
         let is_refused = matches!(result, AttemptResult::Failed { is_fault: false, .. });
         self.is_final |=
             result == AttemptResult::Final || (is_refused && self.plan.balance == Balance::First);
-        if !self.under_way.is_empty() {
+        if !self.in_flight.is_empty() {
             self.hedge_at.take_if(|_| self.is_final);
             return CallStep::Wait;
         }
@@ -215,7 +215,7 @@ impl CallAttempts {
             return CallStep::Return;
         }
         let Some(reason) = self.next_reason else { return self.start(now, balancer) };
-        let next = self.ask(now, balancer, reason, only_idempotent);
+        let next = self.start_attempt(now, balancer, reason, only_idempotent);
         self.schedule_check(now, balancer);
         next.map_or(CallStep::Return, CallStep::Ask)
     }
@@ -227,12 +227,12 @@ impl CallAttempts {
             return CallStep::Wait;
         }
         let hedge = match std::mem::replace(&mut self.is_hedged, true) {
-            false => self.ask(now, balancer, AttemptReason::Hedge, true),
+            false => self.start_attempt(now, balancer, AttemptReason::Hedge, true),
             true => Err(SelectError::NoProvider),
         };
         let is_silent = self.silent_at(balancer).is_none_or(|at| at <= now);
         let asked = match hedge {
-            Err(_none) if is_silent => self.ask(now, balancer, AttemptReason::Move, true),
+            Err(_none) if is_silent => self.start_attempt(now, balancer, AttemptReason::Move, true),
             hedge => hedge,
         };
         self.schedule_check(now, balancer);
@@ -241,7 +241,7 @@ impl CallAttempts {
 
     /// Schedules the next check for silent providers, if another one may be tried.
     fn schedule_check(&mut self, now: Instant, balancer: &LoadBalancer) {
-        let is_another = !self.under_way.is_empty() && self.attempts < self.plan.attempts_max;
+        let is_another = !self.in_flight.is_empty() && self.attempts < self.plan.attempts_max;
         let silent_at = self.silent_at(balancer).filter(|at| *at > now);
         self.hedge_at =
             (self.may_hedge && is_another).then(|| silent_at.unwrap_or(now + RETRY_DELAY));
@@ -254,7 +254,7 @@ impl CallAttempts {
 
     /// Time at which all providers under way count as silent, unless one answers before.
     fn silent_at(&self, balancer: &LoadBalancer) -> Option<Instant> {
-        let asked = self.under_way.keys();
+        let asked = self.in_flight.keys();
         asked.filter_map(|node| balancer.silent_at(&self.plan.procedure, *node)).max()
     }
 
@@ -265,7 +265,7 @@ impl CallAttempts {
 
     fn end_all(&mut self, now: Instant, balancer: &mut LoadBalancer, outcome: CallOutcome) {
         self.hedge_at = None;
-        for pick in std::mem::take(&mut self.under_way).into_values() {
+        for pick in std::mem::take(&mut self.in_flight).into_values() {
             balancer.ended(now, &self.plan.procedure, &pick, outcome);
         }
     }
@@ -275,7 +275,7 @@ impl CallAttempts {
     pub(crate) fn left(&self) -> usize {
         let untried = self.plan.candidates.iter().filter(|one| !self.tried.contains(&one.node));
         let attempts = self.plan.attempts_max.saturating_sub(self.attempts);
-        untried.count().min(attempts) + self.under_way.len()
+        untried.count().min(attempts) + self.in_flight.len()
     }
 
     /// Returns true if a request that this provider may have handled may be repeated.
@@ -283,7 +283,7 @@ impl CallAttempts {
         self.plan.candidates.iter().any(|one| one.node == node && one.is_idempotent)
     }
 
-    fn ask(
+    fn start_attempt(
         &mut self,
         now: Instant,
         balancer: &mut LoadBalancer,
@@ -302,7 +302,7 @@ impl CallAttempts {
         let pick = balancer.choose(now, procedure, balance, &untried, reason)?;
         self.tried.insert(pick.node);
         self.attempts += 1;
-        self.under_way.insert(pick.node, pick);
+        self.in_flight.insert(pick.node, pick);
         Ok(pick.node)
     }
 }

@@ -191,10 +191,10 @@ impl LoadBalancer {
         candidates: &[CandidateProvider],
         reason: AttemptReason,
     ) -> Result<Pick, SelectError> {
-        let asks_open = planted!(self.bug, super::bug::BalancerDefect::AsksTheOpen);
+        let ignores_open_circuit = planted!(self.bug, super::bug::BalancerDefect::AsksTheOpen);
         let is_free = planted!(self.bug, super::bug::BalancerDefect::SpendsNothing);
         self.sweep(now);
-        make_room(&mut self.procedures, PROCEDURES_MAX, procedure, |entry| entry.used);
+        evict_if_full(&mut self.procedures, PROCEDURES_MAX, procedure, |entry| entry.used);
         let entry = self.procedures.entry(Arc::clone(procedure)).or_insert_with(|| Procedure {
             providers: BTreeMap::new(),
             latencies: Latencies::default(),
@@ -211,7 +211,7 @@ impl LoadBalancer {
                 _ if *balance == Balance::First => false,
                 CircuitDecision::Free => false,
                 CircuitDecision::Probe => true,
-                CircuitDecision::Closed(_) if asks_open => false,
+                CircuitDecision::Closed(_) if ignores_open_circuit => false,
                 CircuitDecision::Closed(until) => {
                     error = error.or_open(until);
                     continue;
@@ -221,8 +221,8 @@ impl LoadBalancer {
                 error = SelectError::NoBudget;
                 continue;
             }
-            let is_here = candidate.node == self.node;
-            let floor = if is_here { Some(Duration::ZERO) } else { provider.latency.floor() };
+            let is_local = candidate.node == self.node;
+            let floor = if is_local { Some(Duration::ZERO) } else { provider.latency.floor() };
             // Other callers have not seen the crashes, and all have to agree on the provider.
             let crashes = match balance {
                 Balance::Sticky(_) | Balance::First => CircuitDecision::Free,
@@ -352,7 +352,7 @@ impl LoadBalancer {
 }
 
 /// Removes the least recently used entry if a full table has to take another key.
-fn make_room<K: Ord + Clone, V>(
+fn evict_if_full<K: Ord + Clone, V>(
     table: &mut BTreeMap<K, V>,
     len_max: usize,
     key: &K,
@@ -370,7 +370,7 @@ impl Procedure {
     }
 
     fn provider(&mut self, now: Instant, node: NodeId) -> &mut ProviderHealth {
-        make_room(&mut self.providers, PROVIDERS_MAX, &node, |provider| provider.used);
+        evict_if_full(&mut self.providers, PROVIDERS_MAX, &node, |provider| provider.used);
         self.providers.entry(node).or_insert_with(|| ProviderHealth::new(now))
     }
 }
@@ -447,14 +447,14 @@ mod tests {
 
     use macula_core::clock::{Clock as _, TokioClock};
 
-    use super::{UNUSED_AFTER, make_room};
+    use super::{UNUSED_AFTER, evict_if_full};
 
     #[test]
     fn load_balancer_evicts_least_recently_used_entry_only_for_new_key_in_full_table() {
         let now = TokioClock.now();
         for (len_max, key, left) in [(3, 'c', "ab"), (2, 'a', "ab"), (2, 'c', "a")] {
             let mut table = BTreeMap::from([('a', now + UNUSED_AFTER), ('b', now)]);
-            make_room(&mut table, len_max, &key, |used| *used);
+            evict_if_full(&mut table, len_max, &key, |used| *used);
             assert_eq!(table.keys().collect::<String>(), left, "{len_max} {key}");
         }
     }

@@ -95,7 +95,7 @@ async fn unreadable_response_ends_its_call() {
     peer.send_long(REPLY, id, &"text", &[1]).await;
     assert_eq!(second.await.unwrap(), CallError::Interrupted(Interruption::Dropped));
     let link = node.infra.mesh.links().pop().unwrap();
-    let _taken = link.memory().try_take(MemoryPurpose::Answer, 128 * MIB).unwrap();
+    let _taken = link.memory().try_take(MemoryPurpose::Response, 128 * MIB).unwrap();
     let (third, id) = (call(), next(&mut requests, CALL).await.id);
     peer.send_long(REPLY, id, &BulkReply { bulk_len: 1 }, &[1]).await;
     assert_eq!(third.await.unwrap(), CallError::Interrupted(Interruption::NoMemory));

@@ -57,6 +57,15 @@ pub(super) enum ItemSendError {
     Ended(CallError),
 }
 
+/// Time limits of a stream.
+#[derive(Clone, Copy)]
+pub(super) struct StreamTimeouts {
+    /// Latest end of the whole stream.
+    pub(super) deadline: Instant,
+    /// Time without progress after which the opener ends the stream.
+    pub(super) idle: Duration,
+}
+
 /// Endpoint of a stream.
 pub(super) struct StreamEndpoint {
     pub(super) id: u64,
@@ -68,10 +77,7 @@ pub(super) struct StreamEndpoint {
     transport: StreamTransport,
     /// Memory of the stream and its unread items. Changed only while `side` is locked.
     memory: Option<Mutex<MemoryPermit>>,
-    /// Latest end of the whole stream.
-    pub(super) deadline: Instant,
-    /// Idle limit: the time without progress after which the opener ends the stream.
-    pub(super) within: Duration,
+    pub(super) timeouts: StreamTimeouts,
     /// True if the stream has made progress since the last check.
     has_progress: AtomicBool,
     /// Cancelled when the stream has ended on this side.
@@ -93,9 +99,9 @@ impl StreamEndpoint {
         id: u64,
         credit: Option<CreditGrant>,
         transport: StreamTransport,
-        (deadline, within): (Instant, Duration),
+        timeouts: StreamTimeouts,
     ) -> Arc<Self> {
-        let purpose = if credit.is_none() { MemoryPurpose::Answer } else { MemoryPurpose::Call };
+        let purpose = if credit.is_none() { MemoryPurpose::Response } else { MemoryPurpose::Call };
         let memory = match &transport {
             StreamTransport::Link(guard) => Some(guard.link().memory().empty_permit(purpose)),
             StreamTransport::Local(_) => None,
@@ -107,8 +113,7 @@ impl StreamEndpoint {
             changed: Notify::new(),
             transport,
             memory: memory.map(Mutex::new),
-            deadline,
-            within,
+            timeouts,
             has_progress: AtomicBool::new(false),
             ended: CancellationToken::new(),
             cancelled: CancellationToken::new(),
@@ -116,9 +121,9 @@ impl StreamEndpoint {
     }
 
     /// Creates both endpoints of a stream on this node: first that of the opener.
-    pub(super) fn pair(times: (Instant, Duration)) -> [Arc<Self>; 2] {
+    pub(super) fn pair(timeouts: StreamTimeouts) -> [Arc<Self>; 2] {
         let ends = [None, Some(WINDOW)]
-            .map(|credit| Self::new(0, credit, StreamTransport::Local(OnceLock::new()), times));
+            .map(|credit| Self::new(0, credit, StreamTransport::Local(OnceLock::new()), timeouts));
         for (from, to) in ends.iter().zip(ends.iter().rev()) {
             if let StreamTransport::Local(other) = &from.transport {
                 drop(other.set(Arc::downgrade(to)));
@@ -147,12 +152,12 @@ impl StreamEndpoint {
     /// Ends a stream for whose unread items there is no memory. Both sides get the reason.
     fn end_over_budget(self: &Arc<Self>, over: OverBudget) {
         // A handler may already work on the first items, so this is no refusal.
-        let why = CallError::Failed(format!("no memory for the unread items: {over}"));
+        let reason = CallError::Failed(format!("no memory for the unread items: {over}"));
         if self.is_opener {
-            return self.cancel(why);
+            return self.cancel(reason);
         }
-        let failure = Some(why.to_wire());
-        if self.end(Err(why)) {
+        let failure = Some(reason.to_wire());
+        if self.end(Err(reason)) {
             self.send_frame(END, &StreamEnd { failure });
             self.cancelled.cancel();
         }
@@ -254,8 +259,8 @@ impl StreamEndpoint {
             END => {
                 let end = match from_body::<StreamEnd>(body, &limits) {
                     Ok(StreamEnd { failure: None }) => Ok(()),
-                    Ok(StreamEnd { failure: Some(why) }) => {
-                        Err(CallError::from_wire(why, self.within))
+                    Ok(StreamEnd { failure: Some(reason) }) => {
+                        Err(CallError::from_wire(reason, self.timeouts.idle))
                     }
                     Err(error) => Err(CallError::NotUnderstood(error.to_string())),
                 };
@@ -263,7 +268,7 @@ impl StreamEndpoint {
                 true
             }
             RESET => {
-                self.end(Err(CallError::TimedOut { within: self.within }));
+                self.end(Err(CallError::TimedOut { within: self.timeouts.idle }));
                 self.cancelled.cancel();
                 true
             }
@@ -301,7 +306,7 @@ impl StreamEndpoint {
 
     /// Waits for the next check, and returns true if the stream has made progress since the last one.
     async fn check_progress(&self) -> bool {
-        tokio::time::sleep((self.within / IDLE_CHECKS).max(IDLE_CHECK_INTERVAL_MIN)).await;
+        tokio::time::sleep((self.timeouts.idle / IDLE_CHECKS).max(IDLE_CHECK_INTERVAL_MIN)).await;
         self.has_progress.swap(false, Ordering::Relaxed)
     }
 
@@ -325,16 +330,16 @@ impl StreamEndpoint {
                 idle_checks = if self.check_progress().await { 0 } else { idle_checks + 1 };
             }
         };
-        let limit = tokio::time::timeout_at(self.deadline.into(), idle);
+        let limit = tokio::time::timeout_at(self.timeouts.deadline.into(), idle);
         if self.ended.run_until_cancelled(limit).await.is_some() {
-            self.cancel(CallError::TimedOut { within: self.within });
+            self.cancel(CallError::TimedOut { within: self.timeouts.idle });
         }
     }
 
     /// Waits until the other endpoint has accepted the stream.
     pub(super) async fn accepted(self: &Arc<Self>) -> Result<(), CallError> {
         self.wait_for(|side| match (side.end(), side.is_accepted()) {
-            (Some(Err(why)), _) => Some(Err(why.clone())),
+            (Some(Err(reason)), _) => Some(Err(reason.clone())),
             (Some(Ok(())), _) | (None, true) => Some(Ok(())),
             (None, false) => None,
         })
@@ -358,7 +363,7 @@ impl StreamEndpoint {
     pub(super) fn try_send(&self, item: &[u8]) -> Result<(), ItemSendError> {
         self.side.lock().send(item.len()).map_err(|error| match error {
             StreamSendError::NotNow => ItemSendError::NoCredit,
-            StreamSendError::Over(Err(why)) => ItemSendError::Ended(why),
+            StreamSendError::Over(Err(reason)) => ItemSendError::Ended(reason),
             StreamSendError::Over(Ok(())) => {
                 ItemSendError::Ended(CallError::Interrupted(Interruption::Ended))
             }
@@ -383,7 +388,7 @@ impl StreamEndpoint {
             loop {
                 match self.try_send(item) {
                     Ok(()) => return Ok(()),
-                    Err(ItemSendError::Ended(why)) => return Err(why),
+                    Err(ItemSendError::Ended(reason)) => return Err(reason),
                     Err(ItemSendError::NoCredit) => {
                         self.wait_for(|side| side.may_send().then_some(Ok(()))).await?;
                     }
@@ -470,8 +475,8 @@ impl StreamEndpoint {
         }
     }
 
-    fn cancel(self: &Arc<Self>, why: CallError) {
-        if self.end(Err(why)) && self.is_opener {
+    fn cancel(self: &Arc<Self>, reason: CallError) {
+        if self.end(Err(reason)) && self.is_opener {
             self.send_frame(RESET, &());
         }
     }

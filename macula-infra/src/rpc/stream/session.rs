@@ -13,7 +13,7 @@ use macula_core::supervision::Tasks;
 use macula_core::wire::{Frame, MessageKind, from_body, to_body};
 use parking_lot::Mutex;
 
-use super::endpoint::{StreamEndpoint, StreamTransport};
+use super::endpoint::{StreamEndpoint, StreamTimeouts, StreamTransport};
 use super::wire::{BACK, END, FIRST_KIND, ITEM, OPEN, StreamEnd, StreamOpenRequest};
 use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
 use crate::remote::{
@@ -68,8 +68,8 @@ impl InboundStreamRequest {
             id: endpoint.id,
             caller,
             peer: link.map(|link| Arc::clone(link.opener())),
-            within: endpoint.within,
-            deadline: endpoint.deadline,
+            timeout: endpoint.timeouts.idle,
+            deadline: endpoint.timeouts.deadline,
             headers,
             depth,
             cancelled: endpoint.cancelled.clone(),
@@ -88,7 +88,7 @@ impl InboundStreamRequest {
         });
         match handler {
             Ok(handler) => handler.submit(self),
-            Err(error) => self.call.turn_down(&error),
+            Err(error) => self.call.refuse(&error),
         }
     }
 }
@@ -103,9 +103,9 @@ impl ProcedureTask for InboundStreamRequest {
 pub(super) type ProcedureStreamHandler = ProcedureTaskPool<InboundStreamRequest>;
 
 impl CallHandler for ProcedureStreamHandler {
-    fn ask(&self, request: InboundRequest) {
-        let why = "the procedure accepts streams, not requests";
-        request.ticket.turn_down(&CallError::Unsupported(why.to_owned()));
+    fn on_request(&self, request: InboundRequest) {
+        let reason = "the procedure accepts streams, not requests";
+        request.ticket.refuse(&CallError::Unsupported(reason.to_owned()));
     }
 }
 
@@ -201,21 +201,21 @@ impl ConnectionStreams {
                 CallError::Unsupported(format!("malformed stream request: {error}"))
             })?;
         self.served.authorize_call(link.peer(), request.to)?;
-        let within = Duration::from_millis(request.within_ms).min(WAIT_MAX);
-        let transport = StreamTransport::Link(link.take_up_for_peer());
-        let idle_max = request.idle_ms.map_or(within, Duration::from_millis).min(within);
-        let times = (TokioClock.now() + within, idle_max);
+        let timeout = Duration::from_millis(request.within_ms).min(WAIT_MAX);
+        let transport = StreamTransport::Link(link.acquire_for_peer());
+        let idle = request.idle_ms.map_or(timeout, Duration::from_millis).min(timeout);
+        let timeouts = StreamTimeouts { deadline: TokioClock.now() + timeout, idle };
         let credit = Some(request.credit.into());
-        let endpoint = StreamEndpoint::new(frame.id, credit, transport, times);
+        let endpoint = StreamEndpoint::new(frame.id, credit, transport, timeouts);
         endpoint
             .resize_memory(0)
             .map_err(|over| CallError::Refused(CallRefusal::Overloaded(over.to_string())))?;
         {
             let mut accepted = self.accepted.lock();
             if accepted.len() >= STREAMS_MAX || accepted.contains_key(&frame.id) {
-                let why =
+                let reason =
                     format!("the maximum of {STREAMS_MAX} open streams of one node is reached");
-                return Err(CallError::Refused(CallRefusal::Busy(why)));
+                return Err(CallError::Refused(CallRefusal::Busy(reason)));
             }
             accepted.insert(frame.id, Arc::clone(&endpoint));
         }
@@ -240,8 +240,8 @@ impl ConnectionHandler for ConnectionStreams {
         more: &mut dyn Iterator<Item = Frame>,
     ) {
         if frame.kind == OPEN {
-            if let Err(why) = self.accept(link, &frame) {
-                let end = StreamEnd { failure: Some(why.to_wire()) };
+            if let Err(reason) = self.accept(link, &frame) {
+                let end = StreamEnd { failure: Some(reason.to_wire()) };
                 // If the lane is full, the caller waits until its timeout.
                 if let Ok(body) = to_body(&end, link.limits().frame_len_max) {
                     drop(link.lane(Lane::Rpc).send_raw((END, BACK, frame.id), &body));

@@ -144,7 +144,7 @@ async fn stream_is_reset_when_opener_has_no_memory_for_items() {
     let (node, mut peer) = with_peer().await;
     let (mut sender, _receiver, mut frames) = open(&node, &mut peer).await;
     let link = node.infra.mesh.links().pop().unwrap();
-    let _taken = link.memory().try_take(MemoryPurpose::Answer, 128 * MIB).unwrap();
+    let _taken = link.memory().try_take(MemoryPurpose::Response, 128 * MIB).unwrap();
     peer.rpc.send((ITEM, BACK, 1), &7).unwrap();
     assert_eq!(next(&mut frames, RESET).await.id, 1);
     let error = sender.send(&1).await.unwrap_err().to_string();

@@ -387,11 +387,11 @@ impl Credentials {
 
     fn audit_refusal(&self, refusal: &PeerVerifyError, peer: &impl Display) {
         let reason = format!("{}: {refusal}", refusal.kind());
-        self.put_into_audit(None, "connect", &peer.to_string(), &reason);
+        self.audit_denial(None, "connect", &peer.to_string(), &reason);
     }
 
     /// Records in the audit which action was refused, to which node, and why.
-    pub(crate) fn put_into_audit(
+    pub(crate) fn audit_denial(
         &self,
         node: Option<NodeId>,
         action: &'static str,

@@ -40,7 +40,7 @@ async fn client_reports_cluster_replacement_once_when_only_voter_lost_its_files(
     let mut watch = other.watch("a", Some(first)).await.unwrap();
     kv.put("a", "2").await.unwrap();
     assert_eq!(watch.next().await.unwrap().item.unwrap().value, "2");
-    let holder = kv.apart();
+    let holder = kv.for_other_user();
     let used = cluster(&world, 1);
     let told = tokio::spawn(async move { watch.next().await });
     world.lose(1).await;

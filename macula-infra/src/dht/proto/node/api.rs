@@ -167,11 +167,11 @@ pub enum Input {
         fault: DhtOutboundFailure,
     },
     /// A connection exists to a peer that can be dialled.
-    Met(Contact),
+    Connected(Contact),
     /// A peer has restarted, and its store is empty.
-    Begun(Contact),
+    Restarted(Contact),
     /// Members of the mesh that are new, or have new addresses.
-    Heard(Vec<Contact>),
+    MembersAdded(Vec<Contact>),
     /// The node was paused for so long that others may have dropped its providers.
     Resumed,
     /// A connection to a peer has ended, perhaps with pending requests.
@@ -246,11 +246,11 @@ pub enum Output {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RecordRole {
     /// The node was to store it.
-    Keeper,
+    Replica,
     /// The node had requested it.
     Reader,
     /// The node stores it, and was to return it.
-    Shown,
+    Server,
 }
 
 /// Result of a command.

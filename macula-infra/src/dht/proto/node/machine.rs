@@ -126,9 +126,9 @@ impl Machine for Kademlia {
                 self.requests.on_response(now, from, id, results);
             }
             Input::Undelivered { id, fault } => self.requests.on_undelivered(now, id, fault),
-            Input::Met(contact) => self.on_contact(now, &contact.into(), false),
-            Input::Begun(contact) => self.on_contact(now, &contact.into(), true),
-            Input::Heard(contacts) => {
+            Input::Connected(contact) => self.on_contact(now, &contact.into(), false),
+            Input::Restarted(contact) => self.on_contact(now, &contact.into(), true),
+            Input::MembersAdded(contacts) => {
                 for contact in contacts {
                     self.set_member(now, contact.node, true);
                     self.table.add_candidate(now, &contact.into());

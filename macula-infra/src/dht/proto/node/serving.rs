@@ -135,7 +135,7 @@ impl Kademlia {
             refusal.into()
         });
         if let OpResult::Refused(refusal) = &result {
-            self.refuse(from, RecordRole::Keeper, refusal.clone());
+            self.refuse(from, RecordRole::Replica, refusal.clone());
         }
         result
     }
@@ -145,7 +145,7 @@ impl Kademlia {
     fn report_foreign(&mut self, now: Instant, from: NodeId, key: &KademliaId) {
         let is_here = self.records.get(now, key).is_some() || self.providers.count(now, key) > 0;
         if is_here {
-            self.refuse(from, RecordRole::Shown, DhtRejectReason::OtherRealm);
+            self.refuse(from, RecordRole::Server, DhtRejectReason::OtherRealm);
         }
     }
 

@@ -88,17 +88,18 @@ impl Rto {
     /// that suits most of `all`, and at most the initial one.
     pub(super) fn timeout(&self, all: &Self, config: &Config) -> Duration {
         let unmeasured = || {
-            let usual = all.measured.within(4).map(|usual| usual.saturating_mul(2));
+            let usual = all.measured.upper_bound(4).map(|usual| usual.saturating_mul(2));
             usual.map_or(config.timeout_initial, |usual| usual.min(config.timeout_initial))
         };
-        let timeout = self.measured.within(4).unwrap_or_else(unmeasured).max(config.timeout_min);
+        let timeout =
+            self.measured.upper_bound(4).unwrap_or_else(unmeasured).max(config.timeout_min);
         exponential_delay(timeout, config.timeout_max, self.missing + 1)
     }
 
     /// Returns the time that about 95 % of responses stay below. For a normal distribution the mean
     /// deviation is 0.8 of the standard deviation, of which 1.64 cover 95 %.
     pub(super) fn slow_after(&self) -> Option<Duration> {
-        self.measured.within(2)
+        self.measured.upper_bound(2)
     }
 }
 

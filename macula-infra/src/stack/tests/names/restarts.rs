@@ -31,7 +31,7 @@ async fn restarted_provider_stays_known_when_earlier_incarnation_is_reported_gon
     };
     known(1).await;
     let report = |life| {
-        mesh.calling.pool.are_gone(BTreeSet::from([node]));
+        mesh.calling.pool.set_dead(BTreeSet::from([node]));
         on_members(mesh)(&Event::Gone { node, life, how: DepartureKind::Crashed }, None);
     };
     report(1);

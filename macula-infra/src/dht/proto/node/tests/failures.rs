@@ -23,14 +23,14 @@ fn request(ops: Option<Vec<KademliaRpc>>) -> Input {
 #[test]
 fn restarted_peer_is_routed_to_and_gets_records_after_late_departure_of_earlier_incarnation() {
     let mut node = ScriptedNode::new();
-    node.input(Input::Heard(vec![contact(PEER)]));
+    node.input(Input::MembersAdded(vec![contact(PEER)]));
     node.input(Input::Renew(signed("a")));
     node.respond(&KEPT);
-    node.input(Input::Begun(contact(PEER)));
+    node.input(Input::Restarted(contact(PEER)));
     // The first handoff does not arrive. The membership then reports both incarnations.
     node.outputs.clear();
     node.input(Input::Gone(contact(PEER).node));
-    node.input(Input::Heard(vec![contact(PEER)]));
+    node.input(Input::MembersAdded(vec![contact(PEER)]));
     assert!(node.respond(&KEPT).contains(&KademliaRpc::store(signed("a"))));
     assert!(node.dht.table().contains(&contact(PEER).into()));
 }
@@ -134,7 +134,7 @@ fn provider_is_issued_for_an_hour_when_store_or_handoff_is_refused_as_too_lastin
         node.command(provide("a"));
         if is_handoff {
             node.respond(&KEPT);
-            node.input(Input::Begun(contact(PEER)));
+            node.input(Input::Restarted(contact(PEER)));
         }
         node.respond(&OpResult::Refused(DhtRejectReason::LivesTooLong));
         node.wait(secs(1));

@@ -116,7 +116,7 @@ fn few_nodes_return_all_of_many_providers_or_say_that_there_are_more() {
     mesh.sim.crash(Address(1));
     mesh.run(SECOND);
     mesh.sim.start(Address(1));
-    mesh.sim.input(Address(1), |_| Input::Met(contact(Address(0))));
+    mesh.sim.input(Address(1), |_| Input::Connected(contact(Address(0))));
     let all = list(&mut mesh, Address(1), 1_000);
     assert_eq!((all.providers.len(), all.is_complete, all.answered), (90, true, 1));
     let some = list(&mut mesh, Address(1), 50);
@@ -146,7 +146,8 @@ fn invalid_provider_and_replaced_record_do_not_count_as_publications() {
 #[test]
 fn failed_peer_leaves_routing_table_unless_it_is_a_member() {
     let mut mesh = Mesh::new(5, 4, Faults::NONE);
-    mesh.sim.input(Address(0), |_| Input::Heard(vec![contact(Address(1)), contact(Address(2))]));
+    mesh.sim
+        .input(Address(0), |_| Input::MembersAdded(vec![contact(Address(1)), contact(Address(2))]));
     mesh.sim.crash(Address(2));
     mesh.sim.crash(Address(3));
     mesh.command(Address(0), Command::Lookup { key: key("anything") });

@@ -175,7 +175,7 @@ fn stored(lie: &Lie) {
     mesh.sim.input(replica, |_| Input::Request { from, is_foreign: false, id: 77, ops: Some(ops) });
     mesh.run(Duration::from_millis(100));
     let liar = contact(liar).node;
-    assert_eq!(mesh.refused, [(replica, liar, RecordRole::Keeper, lie.refusal.clone())]);
+    assert_eq!(mesh.refused, [(replica, liar, RecordRole::Replica, lie.refusal.clone())]);
     let blamed: Vec<DhtPenaltyReason> =
         mesh.blamed.iter().filter(|(at, ..)| *at == replica).map(|(.., what)| *what).collect();
     assert_eq!(blamed, lie.stored.into_iter().collect::<Vec<_>>(), "{:?}", lie.refusal);
@@ -299,7 +299,7 @@ fn search_prefers_members_to_providers_that_one_node_invents() {
         mesh.ask(of, Command::Provide { provider, ttl, quorum }).unwrap();
     }
     let members = (0..12).map(|number| contact(Address(number))).collect();
-    mesh.sim.input(READER, |_| Input::Heard(members));
+    mesh.sim.input(READER, |_| Input::MembersAdded(members));
     let now = mesh.since_epoch();
     let invented = (100..120).map(|seed: u8| {
         let keypair = Keypair::from_seed([seed; 32]);
@@ -345,7 +345,7 @@ fn store_reports_silent_node_before_deadline() {
     let mut node =
         Kademlia::new(at, contact(Address(0)), DhtMode::Server, Arc::new(rules), config, entropy);
     for peer in 1..20 {
-        node.handle(now, Input::Met(contact(Address(peer))));
+        node.handle(now, Input::Connected(contact(Address(peer))));
     }
     let (id, deadline) = (CommandId(1), now + COMMAND_TIMEOUT);
     let command = Command::Put { record, condition: RecordCondition::Any, quorum: Quorum::All };

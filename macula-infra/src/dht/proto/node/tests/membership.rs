@@ -21,7 +21,7 @@ fn key_of(node: Address) -> KademliaId {
 }
 
 fn members(count: u32) -> Input {
-    Input::Heard((1..=count).map(Address).map(contact).collect())
+    Input::MembersAdded((1..=count).map(Address).map(contact).collect())
 }
 
 /// Returns a name with this number of the peers 1 to 4 closer than `OWN`, and the peers by distance.
@@ -37,15 +37,15 @@ fn name_with_closer_peers(closer: usize) -> (String, [Address; 4]) {
 }
 
 fn handoff(node: &mut ScriptedNode, restarted: Address) -> Vec<KademliaRpc> {
-    node.input(Input::Begun(contact(restarted)));
+    node.input(Input::Restarted(contact(restarted)));
     node.respond(&KEPT)
 }
 
 #[test]
 fn node_looks_up_own_key_only_with_its_first_peer() {
     let mut node = ScriptedNode::among(0, |_| {});
-    node.input(Input::Met(contact(PEER)));
-    node.input(Input::Met(contact(OTHER)));
+    node.input(Input::Connected(contact(PEER)));
+    node.input(Input::Connected(contact(OTHER)));
     assert_eq!(node.pending(), [(PEER, KademliaRpc::FindNode { target: key_of(OWN) })]);
 }
 

@@ -189,7 +189,7 @@ impl Mesh {
             } else {
                 // A server does not discover nodes that only send requests.
                 let server = contact(Address(address.0 % SERVERS_MAX));
-                mesh.sim.input(address, |_| Input::Met(server));
+                mesh.sim.input(address, |_| Input::Connected(server));
                 mesh.run(Duration::from_millis(10));
             }
         }
@@ -199,8 +199,8 @@ impl Mesh {
 
     /// Connects two nodes.
     pub(crate) fn meet(&mut self, one: Address, other: Address) {
-        self.sim.input(one, |_| Input::Met(contact(other)));
-        self.sim.input(other, |_| Input::Met(contact(one)));
+        self.sim.input(one, |_| Input::Connected(contact(other)));
+        self.sim.input(other, |_| Input::Connected(contact(one)));
     }
 
     /// Makes a node return a false result for a key.
@@ -211,7 +211,7 @@ impl Mesh {
     /// Notifies all other nodes that a node has restarted.
     pub(crate) fn begun(&mut self, one: Address) {
         for other in self.sim.addresses().into_iter().filter(|other| *other != one) {
-            self.sim.input(other, |_| Input::Begun(contact(one)));
+            self.sim.input(other, |_| Input::Restarted(contact(one)));
         }
     }
 

@@ -152,7 +152,7 @@ fn abandoned_command_ends_without_result_while_others_continue() {
 #[test]
 fn find_ends_once_it_has_enough_members() {
     let mut node = ScriptedNode::among(4, |_| {});
-    node.input(Input::Heard(vec![contact(PEER), contact(OTHER)]));
+    node.input(Input::MembersAdded(vec![contact(PEER), contact(OTHER)]));
     node.command(find(2));
     node.reply(PEER, providers(&[1, 8, 9], 3));
     assert_eq!(node.answers, []);

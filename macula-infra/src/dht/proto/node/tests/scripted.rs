@@ -95,7 +95,7 @@ impl ScriptedNode {
         let mut config = Config::default();
         change(&mut config);
         let mut node = Self::alone(config);
-        node.input(Input::Begun(contact(PEER)));
+        node.input(Input::Restarted(contact(PEER)));
         node.respond(&OpResult::Pong);
         node
     }
@@ -107,7 +107,7 @@ impl ScriptedNode {
         config.requests.window = 64;
         change(&mut config);
         let mut node = Self::alone(config);
-        (1..=peers).for_each(|peer| node.input(Input::Met(contact(Address(peer)))));
+        (1..=peers).for_each(|peer| node.input(Input::Connected(contact(Address(peer)))));
         node.wait(Duration::ZERO);
         node.route();
         node.dht.estimator = Estimator::default();

@@ -43,7 +43,7 @@ fn peer_of_another_realm_neither_reads_nor_stores_entries() {
         assert_eq!(node.serve_as(true, op.clone()), OpResult::Refused(DhtRejectReason::OtherRealm));
         assert_eq!(
             node.refusals.pop(),
-            Some((PEER, RecordRole::Keeper, DhtRejectReason::OtherRealm))
+            Some((PEER, RecordRole::Replica, DhtRejectReason::OtherRealm))
         );
         assert_eq!(node.serve(op), KEPT);
     }
@@ -51,7 +51,7 @@ fn peer_of_another_realm_neither_reads_nor_stores_entries() {
     for (name, reports) in [("record", 2), ("provider", 2), ("absent", 0)] {
         assert_eq!(node.serve_as(true, KademliaRpc::FindValue { key: key(name) }), NO_NODES);
         assert_eq!(node.serve_as(true, find_providers(name)), none);
-        let report = (PEER, RecordRole::Shown, DhtRejectReason::OtherRealm);
+        let report = (PEER, RecordRole::Server, DhtRejectReason::OtherRealm);
         assert_eq!(std::mem::take(&mut node.refusals), vec![report; reports], "{name}");
     }
     assert_eq!(node.dht.stats().refused, 6);
@@ -126,7 +126,7 @@ fn provider_displaces_relayed_non_member_only_if_it_comes_from_its_author_or_a_m
         (OWN, vec![], KEPT),
     ] {
         let mut node = ScriptedNode::among(2, |config| config.providers.key_count_max = 1);
-        node.input(Input::Heard(members));
+        node.input(Input::MembersAdded(members));
         assert_eq!(node.serve(store_provider(Address(3), "a")), KEPT);
         assert_eq!(node.serve(store_provider(author, "a")), result, "{author:?}");
         assert_eq!(node.dht.stats().crowded_out, 1);

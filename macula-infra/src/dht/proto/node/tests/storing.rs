@@ -168,7 +168,7 @@ fn provider_is_reissued_after_clock_jumps_by_a_second() {
 fn provider_is_reissued_when_a_node_that_stores_it_departs() {
     for (departed, is_reissued) in [(OTHER, true), (Address(9), false)] {
         let mut node = client_after(provide("a"), &[KEPT; 4]);
-        node.input(Input::Heard(vec![contact(departed)]));
+        node.input(Input::MembersAdded(vec![contact(departed)]));
         node.respond(&KEPT);
         node.input(Input::Gone(contact(departed).node));
         assert_eq!(node.republishes_within(secs(150)), is_reissued);

@@ -17,7 +17,7 @@ fn mesh_of_members() -> Mesh {
     for address in mesh.sim.addresses() {
         let members =
             (0..NODES).map(Address).filter(|other| *other != address).map(contact).collect();
-        mesh.sim.input(address, |_| Input::Heard(members));
+        mesh.sim.input(address, |_| Input::MembersAdded(members));
     }
     mesh.run(MINUTE);
     mesh
@@ -84,7 +84,7 @@ fn provider_outlasts_its_crashed_node_by_five_minutes() {
 fn node_that_was_taken_for_crashed_provides_again_after_a_pause_or_a_partition() {
     let other = || contact(Address(1));
     let returns =
-        [vec![Input::Resumed], vec![Input::Gone(other().node), Input::Heard(vec![other()])]];
+        [vec![Input::Resumed], vec![Input::Gone(other().node), Input::MembersAdded(vec![other()])]];
     for inputs in returns {
         let mut mesh = mesh_of_members();
         provide(&mut mesh, HOUR);

@@ -54,6 +54,7 @@ impl ChildId {
     }
 
     /// Returns the id that a dynamic supervisor gives to a child without one.
+    #[doc(hidden)]
     #[must_use]
     pub fn numbered(number: u64) -> Self {
         Self(format!("#{number}").into())
@@ -121,6 +122,7 @@ pub struct Path(Arc<str>);
 
 impl Path {
     /// Returns the root of a tree.
+    #[doc(hidden)]
     #[must_use]
     pub fn root() -> Self {
         Self::default()
@@ -140,6 +142,7 @@ impl Path {
     /// # Errors
     ///
     /// As [`parse`](Self::parse).
+    #[doc(hidden)]
     pub fn parse_pattern(text: &str) -> Result<Self, InvalidId> {
         Self::parse_with(text, |part| part == ANY)
     }
@@ -156,12 +159,14 @@ impl Path {
     }
 
     /// Returns the number of `*` in a [pattern](Self::parse_pattern).
+    #[doc(hidden)]
     #[must_use]
     pub fn wildcards(&self) -> usize {
         self.0.matches(ANY).count()
     }
 
     /// Returns `true` if `path` is the same, or fits this [pattern](Self::parse_pattern).
+    #[doc(hidden)]
     #[must_use]
     pub fn matches(&self, path: &Self) -> bool {
         let mut ids = path.0.split('/');
@@ -188,6 +193,7 @@ impl Path {
     }
 
     /// Returns `true` if `other` is the same path or below it.
+    #[doc(hidden)]
     #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
         self.0.is_empty()

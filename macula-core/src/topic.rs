@@ -125,6 +125,7 @@ impl Topic {
     }
 
     /// Returns the topic and its ancestors, the shortest first: `a`, `a.b`, `a.b.c`.
+    #[doc(hidden)]
     pub fn prefixes(&self) -> impl Iterator<Item = &str> {
         let ends = self.0.match_indices(SEPARATOR).map(|(at, _)| at);
         ends.chain([self.0.len()]).filter_map(|end| self.0.get(..end))
@@ -148,11 +149,13 @@ impl Pattern {
     }
 
     /// Returns the segments.
+    #[doc(hidden)]
     pub fn segments(&self) -> impl Iterator<Item = Segment<'_>> {
         self.0.split(SEPARATOR).map(Segment::from)
     }
 
     /// Returns the common prefix of all matching topics: the segments before the first wildcard.
+    #[doc(hidden)]
     #[must_use]
     pub fn prefix(&self) -> &str {
         match self.0.find('*') {
@@ -162,6 +165,7 @@ impl Pattern {
     }
 
     /// Returns `true` if the pattern is a single topic.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_exact(&self) -> bool {
         !self.0.contains('*')
@@ -174,12 +178,14 @@ impl Pattern {
     }
 
     /// Returns `true` if the pattern matches each topic that `other` matches.
+    #[doc(hidden)]
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.covers_all(other.segments())
     }
 
     /// As [`covers`](Self::covers), for a pattern or a name that is given by its segments.
+    #[doc(hidden)]
     pub fn covers_all<'a>(&self, mut others: impl Iterator<Item = Segment<'a>>) -> bool {
         for segment in self.segments() {
             match (segment, others.next()) {
@@ -194,6 +200,7 @@ impl Pattern {
 
     /// Returns `true` if a topic exists that matches both this pattern and the one with these
     /// segments.
+    #[doc(hidden)]
     pub fn meets<'a>(&self, mut others: impl Iterator<Item = Segment<'a>>) -> bool {
         for segment in self.segments() {
             match (segment, others.next()) {

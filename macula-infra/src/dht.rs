@@ -25,6 +25,7 @@ pub mod validation;
 pub mod wire;
 
 pub(crate) use actor::{DhtParts, worker};
+#[expect(clippy::module_name_repetitions, reason = "`Entry` is that of a map of the store")]
 pub use client::{Dht, DhtEntry};
 pub use error::{Error, MembersUnknown};
 pub(crate) use session::DhtService;

@@ -74,12 +74,14 @@ impl Drop for ShutdownGuard {
 
 impl Mesh {
     /// Returns the guard to drop when the node has ended.
+    #[doc(hidden)]
     #[must_use]
     pub fn ending(&self) -> ShutdownGuard {
         ShutdownGuard(self.clone())
     }
 
     /// Returns the id of this node.
+    #[doc(hidden)]
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.calling.pool.node()
@@ -92,6 +94,7 @@ impl Mesh {
     }
 
     /// Returns a handle to the actors of another node, which need not be connected, or even run.
+    #[doc(hidden)]
     #[must_use]
     pub fn remote(&self, node: NodeId) -> Remote {
         Remote { calling: self.calling.clone(), node }
@@ -100,6 +103,7 @@ impl Mesh {
     /// Serves an actor of this node under a name. Await the result to begin.
     ///
     /// Other nodes send requests `Q` and get responses `R`. `message` converts a request into the actor's own message.
+    #[doc(hidden)]
     pub fn register<M, Q, R>(
         &self,
         name: &str,
@@ -123,6 +127,7 @@ impl Mesh {
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
+    #[doc(hidden)]
     pub async fn resolve(&self, name: &str) -> Result<Remote, LocateError> {
         self.names.locate(name).await
     }
@@ -139,23 +144,27 @@ impl Mesh {
 
     /// Returns a typed handle to the actor that any node serves under a name. The handle is valid
     /// before the actor exists.
+    #[doc(hidden)]
     #[must_use]
     pub fn named<Q, R>(&self, name: &str) -> NamedHandle<Q, R> {
         self.names.handle(name)
     }
 
     /// Begins to describe an actor that takes several types of request under a name.
+    #[doc(hidden)]
     pub fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M> {
         ActorService::new(self.calling.served.clone(), name)
     }
 
     /// Returns the client of the [service](Self::service) with a name.
+    #[doc(hidden)]
     #[must_use]
     pub fn client(&self, name: &str) -> ServiceClient {
         ServiceClient::new(&self.names, name)
     }
 
     /// Returns the names of served actors and procedures, with the numbers of their calls.
+    #[doc(hidden)]
     #[must_use]
     pub fn served(&self) -> Vec<ServedName> {
         self.calling.served.counted()
@@ -163,40 +172,47 @@ impl Mesh {
 
     /// Stops accepting calls, and withdraws the names of actors and procedures from the directory. Callers
     /// then use other nodes. Open calls are finished.
+    #[doc(hidden)]
     pub fn drain(&self) {
         self.calling.drain();
     }
 
     /// Accepts calls again after a [drain](Self::drain), and publishes the names again.
+    #[doc(hidden)]
     pub fn cancel_drain(&self) {
         self.calling.cancel_drain();
     }
 
     /// Returns the signal by which the subsystems of the node take part in a drain.
+    #[doc(hidden)]
     #[must_use]
     pub fn drain_signal(&self) -> &DrainSignal {
         self.calling.served.drain_signal()
     }
 
     /// Returns true while the node is [drained](Self::drain).
+    #[doc(hidden)]
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.calling.served.is_draining()
     }
 
     /// Returns the number of unfinished calls and streams of this node's actors and procedures.
+    #[doc(hidden)]
     #[must_use]
     pub fn open_calls(&self) -> u64 {
         self.calling.served.open_calls()
     }
 
     /// Returns the number of calls of other nodes that this node has refused for lack of capacity.
+    #[doc(hidden)]
     #[must_use]
     pub fn overloaded_calls(&self) -> u64 {
         self.calling.served.overloaded_calls()
     }
 
     /// Returns the number of served names and subscribed prefixes that are not in the directory yet.
+    #[doc(hidden)]
     #[must_use]
     pub fn unannounced(&self) -> usize {
         self.names.announced_names().unannounced() + self.pubsub.announced_prefixes().unannounced()
@@ -209,6 +225,7 @@ impl Mesh {
     }
 
     /// Returns the procedures of the mesh, on all nodes.
+    #[doc(hidden)]
     #[must_use]
     pub const fn rpc(&self) -> &Rpc {
         &self.rpc
@@ -260,6 +277,7 @@ impl Mesh {
 
     /// Returns the directory of the mesh's own services. It names only nodes that may `advertise` a
     /// service by the access rules of this node.
+    #[doc(hidden)]
     #[must_use]
     pub fn directory(&self) -> Arc<dyn NameStore> {
         Arc::new(EntitledDirectory {
@@ -270,6 +288,7 @@ impl Mesh {
     }
 
     /// Returns the relays of this node, and its load as a relay.
+    #[doc(hidden)]
     #[must_use]
     pub const fn relay(&self) -> &Relay {
         &self.relay
@@ -303,12 +322,14 @@ impl Mesh {
     }
 
     /// Returns publish and subscribe.
+    #[doc(hidden)]
     #[must_use]
     pub const fn pubsub(&self) -> &PubSub {
         &self.pubsub
     }
 
     /// Returns the live connections.
+    #[doc(hidden)]
     #[must_use]
     pub fn links(&self) -> Vec<Arc<PeerConnection>> {
         self.calling.pool.links()
@@ -322,6 +343,7 @@ impl Mesh {
 
     /// Closes the sockets of a stopped node and waits until their ports are free. The node's
     /// subscriptions end.
+    #[doc(hidden)]
     pub async fn close_sockets(&self) {
         self.pubsub.end();
         self.sockets.release().await;

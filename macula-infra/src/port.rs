@@ -42,6 +42,7 @@ impl Debug for RemotePortClient {
 
 impl Mesh {
     /// Returns a client of a named port on other nodes.
+    #[doc(hidden)]
     #[must_use]
     pub fn port_client(&self, name: &str) -> RemotePortClient {
         RemotePortClient { calling: self.calling.clone(), name: port(name), path: name.into() }
@@ -52,6 +53,7 @@ impl Mesh {
     /// # Errors
     ///
     /// [`ServeError`] if the name is invalid or taken; nothing changed.
+    #[doc(hidden)]
     pub fn serve_port(
         &self,
         name: &str,

@@ -58,6 +58,7 @@ pub use self::CrdtUpdate as Deed;
 pub use compat::{Request, ask, follow};
 
 /// Name of the socket in the folder of a node's identity.
+#[doc(hidden)]
 pub const SOCKET: &str = "admin.sock";
 
 /// Maximum length of a socket's file name in bytes, if its path is too long for the system.

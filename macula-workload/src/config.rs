@@ -48,6 +48,7 @@ mod tree;
 mod tests;
 
 pub use crate::identity::Tls;
+#[doc(hidden)]
 pub use crate::setting::Setting;
 #[doc(hidden)]
 pub use address::{dialled, listened};

@@ -26,17 +26,22 @@ pub use macula_core::identity::{Keypair, SpkiPin};
 pub use self::TrustMode as Mode;
 
 /// The file of a node's key.
+#[doc(hidden)]
 pub const NODE_KEY: &str = "node.key";
 /// The file that a running node has locked. NFS and SMB lock only files that are open for writing, so the key does not
 /// suffice; it is locked as well, since earlier releases lock nothing else.
 const NODE_LOCK: &str = "node.lock";
 /// The file of a node's certificate.
+#[doc(hidden)]
 pub const NODE_CERTIFICATE: &str = "node.pem";
 /// The file of the certificates of the realm's authorities.
+#[doc(hidden)]
 pub const REALM_CERTIFICATES: &str = "realm.pem";
 /// The file of the key of the realm's authority: only where certificates are issued.
+#[doc(hidden)]
 pub const REALM_KEY: &str = "realm.key";
 /// The file of the realm's revocation lists, if there is one.
+#[doc(hidden)]
 pub const REVOKED: &str = "revoked.pem";
 
 /// Validity of generated certificates.
@@ -130,6 +135,7 @@ pub enum Error {
 
 /// Lock against other processes on this machine that run as the same node.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Lock {
     files: Vec<File>,
 }
@@ -239,6 +245,7 @@ impl Tls {
     /// # Errors
     ///
     /// [`Error`].
+    #[doc(hidden)]
     pub fn credentials(&self) -> Result<Credentials, Error> {
         if self.directory.is_none() && self.trust == TrustMode::Realm {
             return ephemeral();
@@ -258,6 +265,7 @@ impl Tls {
     /// # Errors
     ///
     /// [`Error`]; the credentials in use are unchanged.
+    #[doc(hidden)]
     pub fn reload(&self, credentials: &Credentials) -> Result<(), Error> {
         if let Some(folder) = &self.directory {
             let identity = read_identity(folder)?;
@@ -274,6 +282,7 @@ impl Tls {
     /// # Errors
     ///
     /// [`Error::InUse`].
+    #[doc(hidden)]
     pub fn lock(&self) -> Result<Option<Lock>, Error> {
         let Some(folder) = &self.directory else { return Ok(None) };
         let mut locked = Lock { files: Vec::new() };
@@ -309,6 +318,7 @@ impl Tls {
     /// # Errors
     ///
     /// [`Error`].
+    #[doc(hidden)]
     pub fn realm_name(&self) -> Result<Option<String>, Error> {
         let Some(folder) = &self.directory else { return Ok(None) };
         let path = folder.join(REALM_CERTIFICATES);

@@ -121,10 +121,8 @@ impl Builder {
         operation::prepare_data_folder(&config)?;
         let stored = || config.counters_file().map_or_else(Counters::in_memory, Counters::open);
         let counters = counters.unwrap_or_else(stored);
-        let incarnation = match &simulation {
-            Some(simulation) => simulation.incarnation,
-            None => next_incarnation(&counters, &credentials),
-        };
+        let simulated = simulation.as_ref().map(|simulation| simulation.incarnation);
+        let incarnation = simulated.unwrap_or_else(|| next_incarnation(&counters, &credentials));
         let seed = simulation.as_ref().map(|simulation| simulation.seed);
         let started_at = TokioClock.now();
         let admin = AdminInterfaces::new(&config);
@@ -143,22 +141,21 @@ impl Builder {
         };
         let TierTree { root, infrastructure, platform, entities, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
-        connect_audit(&config, infrastructure.mesh.access().audit(), &platform);
-        let context =
-            admin.connect(&config, &infrastructure.mesh, &platform, &entities, started_at);
+        let mesh = &infrastructure.mesh;
+        connect_audit(&config, mesh.access().audit(), &platform);
+        let context = admin.connect(&config, mesh, &platform, &entities, started_at);
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let (overrides, awaited) =
             config.overrides_here(&ChildSpec::from(root.clone()), tree_spec)??;
         let entropy = seed.map(SeededRng::from_seed);
-        let environment = tree_environment(&infrastructure.mesh, lease.as_deref())?;
+        let environment = tree_environment(mesh, lease.as_deref())?;
         let root = root.start_in(TreeOptions { overrides, entropy }, environment).await?;
         let runtime = NodeRuntime::new(lease.as_ref());
-        let ending = (infrastructure.mesh.ending(), entities::Closer(entities.clone()));
+        let ending = (mesh.ending(), entities::Closer(entities.clone()));
         let guards = NodeGuards { _ending: ending, _detector: detector, _lease: lease };
         tokio::spawn(end(root.events(), guards));
         AdminInterfaces::observe(&context, &root);
-        notices::start(&config, infrastructure.mesh.access(), awaited, || root.events());
-        let mesh = &infrastructure.mesh;
+        notices::start(&config, mesh.access(), awaited, || root.events());
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
         let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates));
         let (health, crdts) = (context.health, &context.crdts);

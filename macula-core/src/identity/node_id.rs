@@ -120,6 +120,7 @@ impl NodeId {
     }
 
     /// Returns the [short](Self::short) form of an id of which only the first bytes are known.
+    #[doc(hidden)]
     #[must_use]
     pub fn short_of(first: [u8; 8]) -> String {
         BASE32.encode(&first).chars().take(SHORT_LEN).collect()
@@ -131,6 +132,7 @@ impl NodeId {
     /// # Errors
     ///
     /// [`BadSignature`] if the signature is invalid.
+    #[doc(hidden)]
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), BadSignature> {
         let key = VerifyingKey::from_bytes(&self.0).map_err(|_key| BadSignature)?;
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);

@@ -57,12 +57,14 @@ impl ChildSpec {
     }
 
     /// Returns the policy, before overrides from the configuration.
+    #[doc(hidden)]
     #[must_use]
     pub const fn policy(&self) -> &ChildPolicy {
         &self.policy
     }
 
     /// Sets the policy.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_policy(self, policy: ChildPolicy) -> Self {
         Self { policy, ..self }
@@ -70,6 +72,7 @@ impl ChildSpec {
 
     /// Adds a condition that is checked before each start and restart. An error of `condition` is the
     /// reason of a failed start. `condition` must not block.
+    #[doc(hidden)]
     #[must_use]
     pub fn start_if(
         self,
@@ -88,12 +91,14 @@ impl ChildSpec {
     }
 
     /// Returns the specs of the children, if this is a supervisor with a list.
+    #[doc(hidden)]
     #[must_use]
     pub fn children(&self) -> &[Self] {
         self.launcher.children()
     }
 
     /// Returns the flags of a supervisor, and whether it is a dynamic one. `None` for a worker.
+    #[doc(hidden)]
     #[must_use]
     pub fn supervisor(&self) -> Option<(SupervisorFlags, bool)> {
         self.launcher.supervisor()

@@ -119,6 +119,7 @@ impl ExitReason {
     }
 
     /// Returns a short name for the kind of reason: a label that has few values.
+    #[doc(hidden)]
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -167,6 +168,7 @@ impl ExitReason {
     /// `shutdown` and `shutdown: info` are shutdowns, and `killed` is a kill. ractor's own texts
     /// for a drained and for a cancelled actor are recognized. Any other text is an error, because
     /// OTP counts every other term as abnormal.
+    #[doc(hidden)]
     #[must_use]
     pub fn from_stop(text: Option<&str>) -> Self {
         match text {

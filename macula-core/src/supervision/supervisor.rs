@@ -225,6 +225,7 @@ impl Supervisor {
     /// # Errors
     ///
     /// The first error in the flags or the specs.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), AdminError> {
         let (root, overrides) = (Path::root(), Overrides::default());
         let specs = self.list.iter().map(|child| child.resolve(&root, &overrides)).collect();

@@ -74,6 +74,7 @@ impl Authorizer {
 
     /// Returns true if an access rule or the realm restricts a [reserved operation](crate::access#reserved-operations).
     /// Otherwise any node may do it.
+    #[doc(hidden)]
     #[must_use]
     pub fn restricts(&self, operation: &str) -> bool {
         self.0.credentials.reserves_operations()
@@ -85,6 +86,7 @@ impl Authorizer {
     /// # Errors
     ///
     /// The reason of the denial, which is not audited.
+    #[doc(hidden)]
     pub fn check_roles(&self, roles: &[String], action: Action, name: &str) -> Result<(), String> {
         let decided =
             self.0.rules.load().decide_for_roles(roles, action, ProtectedResource::Dotted(name));
@@ -92,6 +94,7 @@ impl Authorizer {
     }
 
     /// Returns true if a rule names a [part of a service](crate::access#parts-of-a-service), such as `macula.kv`.
+    #[doc(hidden)]
     #[must_use]
     pub fn has_part_rules(&self, service: &str) -> bool {
         self.names_part_of(ProtectedResource::Dotted(service))
@@ -102,6 +105,7 @@ impl Authorizer {
     }
 
     /// Returns true if only authenticated peers can connect. With `tls.enforcement = "report"` any node can.
+    #[doc(hidden)]
     #[must_use]
     pub fn requires_authentication(&self) -> bool {
         self.0.credentials.enforces()

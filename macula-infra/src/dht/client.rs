@@ -273,18 +273,21 @@ impl Dht {
 
 impl Dht {
     /// Returns a recent snapshot of the routing table, to save in a file.
+    #[doc(hidden)]
     #[must_use]
     pub fn saved(&self) -> RoutingSnapshot {
         self.0.saved.lock().clone()
     }
 
     /// Returns the current statistics.
+    #[doc(hidden)]
     #[must_use]
     pub fn stats(&self) -> Stats {
         *self.0.stats.lock()
     }
 
     /// Returns the key of a name.
+    #[doc(hidden)]
     #[must_use]
     pub fn key(&self, space: &str, name: &[u8]) -> KademliaId {
         KademliaId::of_name(self.0.rules.realm, space, name)
@@ -295,6 +298,7 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error::TooLong`] and [`Error::UnknownSpace`].
+    #[doc(hidden)]
     pub fn checked_key(&self, space: &str, name: &[u8]) -> Result<KademliaId, Error> {
         let RecordPolicy { limits, validators, .. } = &*self.0.rules;
         Oversized::check(Part::Space, space.len(), limits.space_len_max)
@@ -317,6 +321,7 @@ impl Dht {
     ///
     /// If the future is dropped, the command is abandoned. Steps that have begun may still
     /// complete.
+    #[doc(hidden)]
     pub async fn ask(&self, timeout: Duration, command: Command) -> Result<DhtQueryResult, Error> {
         let (label, began) = (label(&command), TokioClock.now());
         let response = self.execute(began, timeout, command).await;
@@ -351,6 +356,7 @@ impl Dht {
     }
 
     /// Returns a warning for each node whose wall clock differs by more than records may.
+    #[doc(hidden)]
     #[must_use]
     pub fn clock_warnings(&self) -> Vec<String> {
         self.0.skew.warnings()
@@ -361,6 +367,7 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error`].
+    #[doc(hidden)]
     pub async fn lookup(&self, key: KademliaId) -> Result<lookup::DhtLookupOutcome, Error> {
         match self.ask(self.0.timeout, Command::Lookup { key }).await? {
             DhtQueryResult::Nodes(outcome) => Ok(outcome),
@@ -387,6 +394,7 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error`].
+    #[doc(hidden)]
     pub async fn put_signed(
         &self,
         record: record::SignedRecordEnvelope,

@@ -72,7 +72,7 @@ impl NameStore for Dht {
         name: &'a str,
     ) -> BoxedFuture<'a, Result<Option<NameStoreEntry>, NameStoreError>> {
         Box::pin(async move {
-            let got = self.entry(self.space(), name.as_bytes()).fresh().get().await?;
+            let got = self.entry(self.space(), name).fresh().get().await?;
             Ok(got.record.map(|record| {
                 let record = record.record();
                 NameStoreEntry {
@@ -127,7 +127,7 @@ impl NameStore for Dht {
         max: usize,
     ) -> BoxedFuture<'a, Result<Vec<AnnouncedProvider>, NameStoreError>> {
         Box::pin(async move {
-            let found = self.entry(self.space(), name.as_bytes()).providers(max).await?;
+            let found = self.entry(self.space(), name).providers(max).await?;
             Ok(found.providers.iter().map(announced).collect())
         })
     }

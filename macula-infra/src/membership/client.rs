@@ -150,6 +150,7 @@ impl Membership {
 
     /// Returns the names of this node, of the members, and of some departed ones. Two nodes may use
     /// one name.
+    #[doc(hidden)]
     #[must_use]
     pub fn names(&self) -> BTreeMap<NodeId, Arc<str>> {
         self.0.names.iter().map(|entry| (*entry.key(), Arc::clone(entry.value()))).collect()
@@ -173,6 +174,7 @@ impl Membership {
     }
 
     /// Returns the features that a member or this node announces. `None` for a node that is no member.
+    #[doc(hidden)]
     #[must_use]
     pub fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
         if node == self.0.credentials.node() {
@@ -204,12 +206,14 @@ impl Membership {
 
     /// Returns true if this node has `membership.members_max` members, and takes no further ones.
     /// [`members`](Self::members) may then lack nodes of the mesh.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.0.members.len() >= self.0.members_max
     }
 
     /// Subscribes to the set of members that run workloads, without this node.
+    #[doc(hidden)]
     #[must_use]
     pub fn peers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.0.peers.subscribe()
@@ -219,6 +223,7 @@ impl Membership {
     ///
     /// A node that has just started does not know them until a member has sent its view. A node
     /// that has no other node as a seed is the first member.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_known(&self) -> watch::Receiver<bool> {
         self.0.is_known.subscribe()
@@ -285,6 +290,7 @@ impl Membership {
     }
 
     /// Returns the numbers of rejected messages.
+    #[doc(hidden)]
     #[must_use]
     pub fn refused(&self) -> RejectedMessages {
         self.0.limits.lock().rejected()

@@ -137,8 +137,8 @@ fn ttl(dht: &Dht) -> Duration {
 /// Puts the record of this node's relays, again and again until enough nodes store it.
 async fn put_record(dht: &Dht, own: NodeId, record: &Bytes) {
     for failures in 1.. {
-        let key = (space::NODE, own.as_bytes().as_slice());
-        let put = dht.entry(key.0, key.1).ttl(ttl(dht)).put(record.clone());
+        let put =
+            dht.entry(space::NODE, own.as_bytes().as_slice()).ttl(ttl(dht)).put(record.clone());
         match put.await {
             Ok((_, stored)) if stored.is_reached() => return,
             Ok((_, stored)) => {

@@ -158,6 +158,7 @@ impl Crdts {
     /// # Cancel safety
     ///
     /// The operation continues if the future is dropped.
+    #[doc(hidden)]
     pub async fn release_unused(&self, bucket: &str) -> Result<bool, Error> {
         let (store, bucket) = (self.0.clone(), Arc::from(bucket));
         let leaving = async move { store.leave_unused(&bucket).await };
@@ -188,6 +189,7 @@ impl Crdts {
     /// # Errors
     ///
     /// [`Error::NoBucket`], [`Error::BucketTooLong`]; [`UpdateRefused::KeyTooLong`] as [`Error::Failed`].
+    #[doc(hidden)]
     pub fn check(&self, key: &str) -> Result<(), Error> {
         let Some((bucket, _)) = key.split_once('/') else {
             return Err(Error::NoBucket { key: key.into() });
@@ -287,6 +289,7 @@ impl Crdts {
 
     /// Returns the number of outgoing frames that were lost, including those that the receiver did
     /// not accept.
+    #[doc(hidden)]
     #[must_use]
     pub fn lost_frames(&self) -> u64 {
         self.0.outputs().lost()

@@ -79,6 +79,7 @@ pub(super) struct Inner {
 
 impl Elections {
     /// Creates the client of all elections.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(parts: CandidateParts) -> Self {
         // Alerts need the series before a candidate is blocked.

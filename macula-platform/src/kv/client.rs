@@ -122,6 +122,7 @@ impl Kv {
     /// # Errors
     ///
     /// [`InvalidStoreConfig`].
+    #[doc(hidden)]
     pub fn new(config: Config, parts: StoreClientParts) -> Result<Self, InvalidStoreConfig> {
         Self::with_founder(config, parts, None)
     }
@@ -169,6 +170,7 @@ impl Kv {
 
     /// Returns the same client for a new user, who relies on nothing that was read or written before. So the first
     /// call does not return [`Error::ClusterReplaced`].
+    #[doc(hidden)]
     #[must_use]
     pub fn for_new_user(&self) -> Self {
         Self { used_cluster: Arc::default(), ..self.clone() }

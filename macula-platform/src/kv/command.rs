@@ -130,6 +130,7 @@ pub enum TxnOp {
 
 impl TxnOp {
     /// Returns the key of the operation.
+    #[doc(hidden)]
     #[must_use]
     pub const fn key(&self) -> &Bytes {
         match self {

@@ -29,6 +29,7 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Error of a request to a running node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum Error {
     /// No process listens at the socket.
     #[error("{}: no node listens on this socket ({source}): start the node", path.display())]

@@ -28,13 +28,13 @@ pub use macula_platform::crdt::{
 #[doc(no_inline)]
 pub use macula_platform::crdt::{Crdt, ReplicationConfig, UpdateFailure};
 #[doc(no_inline)]
-pub use macula_platform::crdt::{proto::UpdateOutcome, traits::Delta, write::MutationContext};
+pub use macula_platform::crdt::{
+    DeltaBuilder, proto::UpdateOutcome, traits::Delta, write::MutationContext,
+};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::crdt::{
-    DeltaBuilder, Replicator, dot, kind, replication, state, store, traits,
-};
+pub use macula_platform::crdt::{Replicator, dot, kind, replication, state, store, traits};
 
 // Names of release 546fc10.
 #[doc(hidden)]

@@ -36,6 +36,7 @@ impl Config {
     ///
     /// [`Error`] if a path is not in the tree, or if a key has no meaning for the child there. Also
     /// if an override conflicts with the policy in the code.
+    #[doc(hidden)]
     pub fn overrides(&self, root: &ChildSpec) -> Result<Overrides, Error> {
         overrides(&self.supervision, &self.sources, root, None)
     }

@@ -144,8 +144,13 @@ async fn put(incarnation: Incarnation<Observation>) {
         (incarnation.node.mesh().dht().clone(), u8::try_from(incarnation.index).unwrap());
     drop(dht.entry(space::ANY, PROVIDED).ttl(TTL).quorum(Quorum::One).provide(Bytes::new()).await);
     loop {
-        let key = (space::ANY, &[index][..]);
-        drop(dht.entry(key.0, key.1).ttl(TTL).quorum(Quorum::One).put(Bytes::new()).await);
+        drop(
+            dht.entry(space::ANY, &[index][..])
+                .ttl(TTL)
+                .quorum(Quorum::One)
+                .put(Bytes::new())
+                .await,
+        );
         tokio::time::sleep(ROUND).await;
     }
 }

@@ -129,7 +129,7 @@ async fn prefix_is_announced_in_each_shard_down_to_its_depth() {
 }
 
 #[test]
-fn drop_reason_words_are_stable() {
+fn drop_reason_names_are_stable() {
     let reasons = [DropReason::OutOfReach, DropReason::Restarted, DropReason::Undecodable];
     assert_eq!(reasons.map(DropReason::name), ["out_of_reach", "restarted", "undecodable"]);
 }

@@ -32,6 +32,7 @@ impl ConsistencyLevel {
     }
 
     /// Returns how many of `members` the level needs.
+    #[doc(hidden)]
     #[must_use]
     pub const fn wanted(self, members: usize) -> usize {
         match self {

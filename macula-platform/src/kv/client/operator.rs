@@ -118,6 +118,7 @@ impl ClusterAdmin {
     }
 
     /// Returns whether this node uses a feature of the store, or which voters it waits for. Sends no request.
+    #[doc(hidden)]
     #[must_use]
     pub fn rollout(&self, feature: Feature) -> Rollout {
         self.voters().rollout(feature)
@@ -162,6 +163,7 @@ impl ClusterAdmin {
 
     /// Returns the status of each member, requested from all at once. `None` for each that does not
     /// answer within a second.
+    #[doc(hidden)]
     pub async fn status_all(
         &self,
         members: &ClusterMembers,

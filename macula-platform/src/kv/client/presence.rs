@@ -62,6 +62,7 @@ impl Kv {
     /// # Errors
     ///
     /// [`Error`].
+    #[doc(hidden)]
     pub async fn presence(&self, name: &str) -> Result<Presence, Error> {
         Ok(Presence { keys: self.map(prefix(name)).live().await? })
     }
@@ -83,6 +84,7 @@ impl Kv {
     ///
     /// [`InvalidId`] if the name cannot be part of the worker's id, which is `presence:NAME` with a colon for each
     /// slash.
+    #[doc(hidden)]
     pub fn presence_worker(&self, name: &str, ttl: Duration) -> Result<ChildSpec, InvalidId> {
         let id = format!("presence:{}", name.replace('/', ":"));
         let node = self.inner.router.voters.parts.node;

@@ -125,13 +125,12 @@ impl Handler for DhtPut {
             Some(sequence) => RecordCondition::Sequence(sequence),
         };
         let quorum = parse_quorum(&self.quorum)?;
-        let name = (self.space.as_str(), self.name.as_bytes());
         let ttl = Duration::from_secs(self.ttl_s);
         let (sequence, stored) = call
             .node
             .mesh
             .dht()
-            .entry(name.0, name.1)
+            .entry(self.space.as_str(), self.name.as_bytes())
             .ttl(ttl)
             .condition(condition)
             .quorum(quorum)

@@ -59,9 +59,8 @@ fn deploy_by_new_identities_loses_no_entry_and_leaves_no_stale_provider() -> Res
         let author = servers.first().context("no server runs")?.mesh().dht().clone();
         let names: Vec<String> = (0..ENTRIES).map(|number| number.to_string()).collect();
         for name in &names {
-            let name = ("any", name.as_bytes());
             author
-                .entry(name.0, name.1)
+                .entry("any", name.as_bytes())
                 .ttl(HOUR)
                 .condition(RecordCondition::Absent)
                 .quorum(Quorum::All)
@@ -70,7 +69,7 @@ fn deploy_by_new_identities_loses_no_entry_and_leaves_no_stale_provider() -> Res
             client
                 .mesh()
                 .dht()
-                .entry(name.0, name.1)
+                .entry("any", name.as_bytes())
                 .ttl(HOUR)
                 .quorum(Quorum::All)
                 .provide(Bytes::new())

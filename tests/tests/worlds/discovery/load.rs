@@ -216,9 +216,8 @@ impl Client {
             Operation::Put { key, condition } => {
                 let value = Bytes::from(op.0.to_string());
                 let name = [key];
-                let key_name = (space::ANY, &name[..]);
                 let (sequence, stored) = dht
-                    .entry(key_name.0, key_name.1)
+                    .entry(space::ANY, &name[..])
                     .ttl(VALUE_TTL)
                     .condition(condition)
                     .quorum(quorum)

@@ -65,11 +65,10 @@ async fn node_without_role_cannot_replace_record_under_reserved_name() {
     let thief = ruled(2, &[], Some(&bank), RuleSet::default()).await;
     let client = ruled(3, &[], Some(&bank), rules).await;
     meet([&bank, &thief, &client]).await;
-    let name = (space::ANY, &b"bank.rates"[..]);
     let put = |node: &Node, value: &'static str| {
         let dht = node.infra.mesh.dht().clone();
         let (value, quorum) = (Bytes::from_static(value.as_bytes()), Quorum::Majority);
-        async move { dht.entry(name.0, name.1).ttl(TTL).quorum(quorum).put(value).await }
+        async move { dht.entry(space::ANY, "bank.rates").ttl(TTL).quorum(quorum).put(value).await }
     };
     assert!(put(&bank, "2 %").await.unwrap().1.is_reached());
     let (_, stolen) = put(&thief, "9 %").await.unwrap();
@@ -77,7 +76,7 @@ async fn node_without_role_cannot_replace_record_under_reserved_name() {
         matches!(status, DhtStoreStatus::Refused(DhtRejectReason::Forbidden { .. }))
     };
     assert_eq!(stolen.nodes.iter().filter(is_forbidden).count(), 2, "{stolen:?}");
-    let got = client.infra.mesh.dht().entry(name.0, name.1).fresh().get().await.unwrap();
+    let got = client.infra.mesh.dht().entry(space::ANY, "bank.rates").fresh().get().await.unwrap();
     assert_eq!(got.record.unwrap().record().value, "2 %");
     assert!(!refused(&client, Some(&thief), "store").is_empty());
     assert!(put(&client, "0 %").await.is_err(), "its own rules forbid it");

@@ -131,7 +131,9 @@ async fn once(dht: &Dht, operation: DhtOperation, name: &[u8], turn: u64) -> any
             anyhow::ensure!(stored.is_reached(), "a put did not reach its quorum");
         }
         DhtOperation::Get | DhtOperation::GetCached => {
-            let got = dht.get(space::ANY, name, operation == DhtOperation::Get).await?;
+            let entry = dht.entry(space::ANY, name);
+            let got =
+                if operation == DhtOperation::Get { entry.fresh() } else { entry }.get().await?;
             anyhow::ensure!(got.record.is_some(), "a stored record was not found");
         }
         DhtOperation::Lookup => {

@@ -89,8 +89,7 @@ async fn prepare(cluster: &DhtTestbed) -> anyhow::Result<()> {
         for caller in 0..CALLERS {
             let server = server.clone();
             providing.spawn(async move {
-                let name = (space::ANY, &name(caller)[..]);
-                server.entry(name.0, name.1).ttl(TTL).provide(Bytes::new()).await
+                server.entry(space::ANY, &name(caller)[..]).ttl(TTL).provide(Bytes::new()).await
             });
         }
     }

@@ -102,13 +102,13 @@ pub struct NodeStart<M> {
     /// Address of the machine.
     pub address: Address,
     /// Incarnation at this address, from 1.
-    pub incarnation: u64,
+    pub life: u64,
     /// Time of the start.
     pub moment: NodeTime,
     /// Random number generator for the machine.
     pub entropy: SeededRng,
     /// Machine of the previous incarnation, as it was when it crashed.
-    pub previous: Option<M>,
+    pub remains: Option<M>,
 }
 
 /// Traffic so far, lost messages included.
@@ -357,7 +357,13 @@ impl<N: MachineAdapter> Sim<N> {
         slot.incarnation += 1;
         let (incarnation, previous) = (slot.incarnation, slot.previous.take());
         let moment = self.moment(address);
-        let machine = (self.make)(NodeStart { address, incarnation, moment, entropy, previous });
+        let machine = (self.make)(NodeStart {
+            address,
+            life: incarnation,
+            moment,
+            entropy,
+            remains: previous,
+        });
         if let Some(slot) = self.slot_mut(address) {
             slot.machine = Some(machine);
         }

@@ -161,7 +161,7 @@ impl DropReason {
 
 impl Mesh {
     #[doc(hidden)]
-    #[deprecated(note = "use `register(..).scoped()`")]
+    #[deprecated(note = "use `Node::register(..).scoped()`")]
     pub fn serve<M, Q, R>(
         &self,
         name: &str,
@@ -194,7 +194,7 @@ impl Mesh {
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `resolve`")]
+    #[deprecated(note = "use `Node::resolve`")]
     pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
         self.resolve(name).await
     }
@@ -228,13 +228,13 @@ impl PubSub {
     #[doc(hidden)]
     #[deprecated(note = "use `flush_topic`")]
     pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
-        self.flush_topic(topic).await
+        self.flush_topic(topic).await.unwrap_or_default()
     }
 
     #[doc(hidden)]
     #[deprecated(note = "use `flush_topic`")]
     pub async fn flush(&self, topic: &Topic) -> DeliveryReport {
-        self.flush_topic(topic).await
+        self.flush_topic(topic).await.unwrap_or_default()
     }
 
     #[doc(hidden)]
@@ -247,7 +247,7 @@ impl PubSub {
     #[deprecated(note = "use `delivery_report_of`")]
     #[must_use]
     pub fn delivery_report(&self, topic: &Topic) -> DeliveryReport {
-        self.delivery_report_of(topic)
+        self.delivery_report_of(topic).unwrap_or_default()
     }
 
     #[doc(hidden)]

@@ -38,7 +38,7 @@ macula_core::error_codes! {
     pubsub::PublishError + may_have_run {
         Self::InvalidTopic(_) | Self::Encode { .. } | Self::TooLarge { .. } => Invalid,
         Self::Forbidden { .. } => Forbidden,
-        Self::Expired { .. } => Overloaded,
+        Self::Expired { .. } | Self::TimedOut { .. } => Overloaded,
         Self::TooManyTopics { .. } => Full,
         Self::SubscribersUnknown(_) => Unavailable,
     }

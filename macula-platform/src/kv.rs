@@ -10,8 +10,8 @@
 //! [session](command::KvSessionRequest) stores it (Ongaro, *Consensus: Bridging Theory and Practice*, 2014,
 //! section 6.3).
 //!
-//! [`Kv`] is the interface for all other code: `get`, `get_at`, `range`, `prefix`, `put`, `put_with_lease`,
-//! `put_with_ttl`, `delete`, `delete_prefix`, `compare_and_set`, `txn`, `grant`, `keep_alive`, `revoke`, `leases`,
+//! [`Kv`] is the interface for all other code: `get`, `range`, `prefix`, `put`,
+//! `delete`, `delete_prefix`, `compare_and_set`, `txn`, `grant`, `keep_alive`, `revoke`, `leases`,
 //! `compact`, `watch`, `backup`, `restore`, and `operator` for the cluster itself. [`Map`] has the keys with
 //! a prefix as values of one type, and [`Presence`] the nodes that take part in something. Requests go to the leader's
 //! [`StoreServer`], or to any voter's where that suffices. Guarantees:

@@ -5,7 +5,7 @@
 //! `consensus`. State that any node may write at any time, and that converges, is below
 //! `replicator`. [`tier::spec`] builds the tier as one child of a root.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::TellsTheLate)`.
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
 ///
 /// Only test builds contain the bugs and their types.
 macro_rules! planted {

@@ -58,11 +58,16 @@ impl MachineAdapter for Counting {
 }
 
 fn sim(faults: Faults, eager: bool) -> Sim<Counting> {
-    Sim::new(1, 2, faults, move |NodeStart { address, incarnation, moment, previous, .. }| {
-        let due = (address == Address(0)).then(|| moment.now + Duration::from_secs(1));
-        let heard = previous.map(|previous: Counter| previous.heard).unwrap_or_default();
-        Counter { incarnation, due, heard, outputs: VecDeque::new(), eager }
-    })
+    Sim::new(
+        1,
+        2,
+        faults,
+        move |NodeStart { address, life: incarnation, moment, remains: previous, .. }| {
+            let due = (address == Address(0)).then(|| moment.now + Duration::from_secs(1));
+            let heard = previous.map(|previous: Counter| previous.heard).unwrap_or_default();
+            Counter { incarnation, due, heard, outputs: VecDeque::new(), eager }
+        },
+    )
 }
 
 fn heard(sim: &Sim<Counting>) -> Vec<u64> {

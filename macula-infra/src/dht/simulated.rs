@@ -164,7 +164,7 @@ impl DhtSimMesh {
         let sim = Sim::new(plan.seed, plan.nodes, plan.faults, move |mut node_start| {
             let at = usize::try_from(node_start.address.0).unwrap_or(usize::MAX);
             // A node that starts after a crash has a new id.
-            let first = (node_start.incarnation == 1).then(|| peers.get(at).cloned()).flatten();
+            let first = (node_start.life == 1).then(|| peers.get(at).cloned()).flatten();
             let own = first.unwrap_or_else(|| peer_at(&mut node_start.entropy, node_start.address));
             let behaviour = match (hostile_nodes.contains(&node_start.address), at % 4) {
                 (false, _) => Behaviour::Honest,

@@ -206,7 +206,6 @@ impl Membership {
 
     /// Returns true if this node has `membership.members_max` members, and takes no further ones.
     /// [`members`](Self::members) may then lack nodes of the mesh.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.0.members.len() >= self.0.members_max

@@ -41,14 +41,14 @@ impl PubSub {
     pub fn send<T: Serialize + ?Sized>(&self, topic: &str, payload: &T) -> PublishBuilder<'_> {
         let message = Topic::new(topic).map_err(PublishError::from);
         let message = message.and_then(|topic| Ok((topic, to_body(payload, PAYLOAD_LEN_MAX)?)));
-        PublishBuilder { pubsub: self, message, options: PublishOptions::default() }
+        PublishBuilder { pubsub: self, message, options: PublishOptions::default(), timeout: None }
     }
 
     /// Publishes bytes without encoding them. Otherwise the same as [`send`](Self::send).
     pub fn send_bytes(&self, topic: &str, payload: impl Into<Bytes>) -> PublishBuilder<'_> {
         let message =
             Topic::new(topic).map(|topic| (topic, payload.into())).map_err(PublishError::from);
-        PublishBuilder { pubsub: self, message, options: PublishOptions::default() }
+        PublishBuilder { pubsub: self, message, options: PublishOptions::default(), timeout: None }
     }
 
     /// Subscribes to all topics that a pattern matches. Await the result to subscribe.
@@ -88,6 +88,7 @@ pub struct PublishBuilder<'a> {
     pubsub: &'a PubSub,
     message: Result<(Topic, Bytes), PublishError>,
     options: PublishOptions,
+    timeout: Option<Duration>,
 }
 
 impl PublishBuilder<'_> {
@@ -112,6 +113,12 @@ impl PublishBuilder<'_> {
     /// Sets the priority over other messages. Default: normal.
     pub const fn priority(mut self, priority: Priority) -> Self {
         self.options.priority = priority;
+        self
+    }
+
+    /// Limits the wait for subscribers and capacity. After that time, the message is not published. Default: none.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
         self
     }
 
@@ -143,7 +150,7 @@ impl PublishBuilder<'_> {
     ///
     /// The future waits until the subscribers are known. An at-least-once message also waits until the queues to all
     /// nodes with subscribers have capacity. Any other message waits until one of the nodes would be idle, and is dropped
-    /// for the nodes without capacity. An expiry limits the wait.
+    /// for the nodes without capacity. An expiry or a timeout limits the wait.
     ///
     /// The result is [`PublishOutcome::WouldBlock`] if no subscriber is known and the search stays incomplete for some
     /// seconds. Examples are a node that has found no other yet, or an announced subscriber that does not answer.
@@ -157,7 +164,7 @@ impl PublishBuilder<'_> {
     /// If the future is dropped before it is ready, the message is not delivered.
     pub async fn outcome(self) -> Result<PublishOutcome, PublishError> {
         let (topic, payload) = self.message?;
-        self.pubsub.publish_waiting(&topic, payload, self.options).await
+        with_timeout(self.timeout, self.pubsub.publish_waiting(&topic, payload, self.options)).await
     }
 
     /// Publishes the message if its subscribers are known and the queue has capacity, without waiting.
@@ -176,10 +183,11 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { pubsub, message, options } = self;
+        let Self { pubsub, message, options, timeout } = self;
         Box::pin(async move {
             let (topic, payload) = message?;
-            let uncertainty = match pubsub.publish_waiting(&topic, payload, options).await? {
+            let publish = pubsub.publish_waiting(&topic, payload, options);
+            let uncertainty = match with_timeout(timeout, publish).await? {
                 _ if options.qos == Qos::AtMostOnce => None,
                 PublishOutcome::Accepted { .. } => None,
                 PublishOutcome::NoSubscribers => pubsub.uncertainty(&topic),
@@ -191,6 +199,14 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
                 .map_or(Ok(()), |uncertainty| Err(PublishError::SubscribersUnknown(uncertainty)))
         })
     }
+}
+
+async fn with_timeout(
+    timeout: Option<Duration>,
+    publish: impl Future<Output = Result<PublishOutcome, PublishError>>,
+) -> Result<PublishOutcome, PublishError> {
+    let Some(timeout) = timeout else { return publish.await };
+    tokio::time::timeout(timeout, publish).await.unwrap_or(Err(PublishError::TimedOut { timeout }))
 }
 
 /// Subscription that begins when this is awaited. See [`PubSub::receive`].

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::network::NameStore;
-use macula_core::topic::{Pattern, Topic};
+use macula_core::topic::{InvalidTopic, Pattern, Topic};
 use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
@@ -343,24 +343,31 @@ impl PubSub {
 
     /// Returns the delivery report of a topic that this node publishes to. The reports of the last
     /// 65,536 topics are stored. The report of any other topic is empty.
-    #[must_use]
-    pub fn delivery_report_of(&self, topic: &str) -> DeliveryReport {
-        Topic::new(topic).map(|topic| self.0.publishers.report(&topic)).unwrap_or_default()
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidTopic`], for a pattern too.
+    pub fn delivery_report_of(&self, topic: &str) -> Result<DeliveryReport, InvalidTopic> {
+        Ok(self.0.publishers.report(&Topic::new(topic)?))
     }
 
     /// Waits until all deliveries of a topic have ended, and returns the delivery report. While
     /// more is published, or while a subscriber does not read its at-least-once messages, the future
     /// may never complete.
     ///
+    /// # Errors
+    ///
+    /// [`InvalidTopic`], for a pattern too.
+    ///
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
-    pub async fn flush_topic(&self, topic: &str) -> DeliveryReport {
+    pub async fn flush_topic(&self, topic: &str) -> Result<DeliveryReport, InvalidTopic> {
         loop {
             let turn = self.0.publishers.turn.notified();
-            let report = self.delivery_report_of(topic);
+            let report = self.delivery_report_of(topic)?;
             if report.pending() == 0 {
-                return report;
+                return Ok(report);
             }
             turn.await;
         }

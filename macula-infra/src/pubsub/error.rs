@@ -32,6 +32,12 @@ pub enum PublishError {
         /// Expiry of the message.
         within: Duration,
     },
+    /// The time limit of the call has passed before the message was accepted.
+    #[error("the message was not published within {}: the queue is full, or the subscribers are not known", macula_core::clock::format_duration(*.timeout))]
+    TimedOut {
+        /// Time limit of the call.
+        timeout: Duration,
+    },
     /// Maximum number of published topics reached.
     #[error("the maximum of {max} published topics is reached")]
     TooManyTopics {

@@ -2,6 +2,7 @@
 
 use std::future::{Ready, ready};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 
 use futures_util::FutureExt as _;
 use macula_core::supervision::{Handle, SendError};
@@ -43,7 +44,14 @@ async fn forward<M: Send + 'static>(
     handle: Handle<M>,
     message: impl Fn(Event) -> M,
 ) {
-    while let Some(event) = subscription.next_unacknowledged().await {
+    let mut ended = pin!(wait_final_end(&handle));
+    loop {
+        let event = tokio::select! {
+            biased;
+            () = &mut ended => None,
+            event = subscription.next_unacknowledged() => event,
+        };
+        let Some(event) = event else { return };
         // The closure is user code and may panic.
         match catch_unwind(AssertUnwindSafe(|| message(event))) {
             Ok(message) => {
@@ -57,6 +65,14 @@ async fn forward<M: Send + 'static>(
                 subscription.reject();
             }
         }
+    }
+}
+
+/// Waits until an actor has ended, and is not restarted.
+async fn wait_final_end<M: Send + 'static>(handle: &Handle<M>) {
+    let mut incarnation = 0;
+    while let Some(next) = handle.wait_restarted(incarnation).await {
+        incarnation = next;
     }
 }
 

@@ -22,7 +22,6 @@ use crate::access::{Action, Verdict};
 use crate::actor_inbox::AttachGuard;
 use crate::dht::Dht;
 use crate::dht::proto::node::Quorum;
-use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
 
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.

@@ -10,7 +10,7 @@
 //! Send larger data in parts, or in a call.
 //!
 //! A stream lasts as long as it makes progress. The caller ends it with [`CallError::TimedOut`] when neither side has
-//! sent or read an item for [`CallOptions::within`].
+//! sent or read an item for its [timeout](super::StreamBuilder::timeout).
 //!
 //! If the caller drops one of its halves too early, the stream is cancelled and its handler is
 //! dropped.

@@ -27,7 +27,7 @@ pub fn check_thread_limit(workers: usize) -> io::Result<()> {
         threads.map(|threads| threads.into_iter().for_each(|thread| drop(thread.join())))
     })
     .map_err(|error| {
-        let remedy = "raise the limit on threads (`ulimit -u`, TasksMax, pids.max), or lower TOKIO_WORKER_THREADS";
+        let remedy = "raise the limit on threads (`ulimit -u`, TasksMax, pids.max), use fewer workers (TOKIO_WORKER_THREADS), or set node.isolated = false";
         io::Error::new(error.kind(), format!("the system refuses {count} more threads ({error}): {remedy}"))
     })
 }

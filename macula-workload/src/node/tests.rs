@@ -108,7 +108,6 @@ async fn lasting_limit_of_buckets_is_a_warning() {
 #[test]
 fn full_dht_store_is_a_warning() -> crate::test::Result {
     use macula_infra::dht::proto::node::Quorum;
-    use macula_infra::dht::proto::records::RecordCondition;
 
     let mesh = crate::test::LocalMesh::loopback(2).config(|_, config| {
         let limits = "dht.records = { count_max = 16, author_count_max = 16 }";
@@ -119,7 +118,7 @@ fn full_dht_store_is_a_warning() -> crate::test::Result {
         let (author, count) = (mesh.node(1), std::cell::Cell::new(0_u32));
         warns(&mesh.node(0), FindingKind::DhtLimit, async || {
             let (dht, name) = (author.mesh().dht(), count.replace(count.get() + 1).to_be_bytes());
-            drop(dht.entry("any", &name).ttl(WITHIN).quorum(Quorum::One).put("a".into()).await);
+            drop(dht.entry("any", &name).ttl(WITHIN).quorum(Quorum::One).put("a").await);
         })
         .await;
         Ok(())

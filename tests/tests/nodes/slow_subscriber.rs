@@ -69,7 +69,7 @@ async fn has_subscribers(node: &Node, count: usize) {
 
 /// Returns the delivery report after all deliveries have ended.
 async fn ended(node: &Node) -> DeliveryReport {
-    let report = || node.mesh().pubsub().delivery_report_of(&topic());
+    let report = || node.mesh().pubsub().delivery_report_of(&topic()).unwrap();
     WAIT.until("all deliveries end", async || report().pending() == 0).await;
     report()
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::topic::{Pattern, Topic};
 use macula_infra::dht::proto::node::Quorum;
-use macula_infra::dht::proto::records::RecordCondition;
 use macula_infra::dht::validation::space;
 use macula_infra::membership::proto::MembershipDefect;
 use macula_infra::membership::update::MemberStatus;

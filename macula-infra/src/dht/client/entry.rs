@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 
 use super::{Dht, FULL, unexpected};
 use crate::dht::error::{Error, MembersUnknown};
@@ -122,17 +123,23 @@ impl DhtEntry<'_> {
     ///
     /// [`Error::Conflict`] if the condition does not hold; [`Error`].
     pub async fn put(self, value: impl Into<Bytes>) -> Result<(u64, PutRecordOk), Error> {
-        let put = self.put_with_retries(value.into());
+        let value = value.into();
+        let began = TokioClock.now();
+        let ttl = self.checked_ttl(self.dht.0.rules.limits.record_ttl_max)?;
+        self.dht.checked_key(self.space, self.name)?;
+        self.wait_for_members().await?;
+        let put = self.put_with_retries(value, ttl);
         let Some(timeout) = self.timeout else { return put.await };
-        let timed_out = Error::TimedOut { within: timeout };
-        tokio::time::timeout(timeout, put).await.unwrap_or(Err(timed_out))
+        let put = tokio::time::timeout_at(deadline_after(began, timeout).into(), put);
+        put.await.unwrap_or(Err(Error::TimedOut { within: timeout }))
     }
 
-    async fn put_with_retries(self, value: Bytes) -> Result<(u64, PutRecordOk), Error> {
+    async fn put_with_retries(
+        self,
+        value: Bytes,
+        ttl: Duration,
+    ) -> Result<(u64, PutRecordOk), Error> {
         let Self { dht, space, name, condition, quorum, .. } = self;
-        let ttl = self.checked_ttl(dht.0.rules.limits.record_ttl_max)?;
-        dht.checked_key(space, name)?;
-        self.wait_for_members().await?;
         let mut previous = match condition {
             RecordCondition::Sequence(sequence) => sequence,
             RecordCondition::Absent => 0,
@@ -168,6 +175,8 @@ impl DhtEntry<'_> {
     }
 
     /// Publishes this node as a provider of the name, until [`withdraw`](Self::withdraw).
+    ///
+    /// [`PutRecordOk::is_reached`] says whether the quorum has stored the provider. The node renews it in any case.
     ///
     /// # Errors
     ///

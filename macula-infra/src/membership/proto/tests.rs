@@ -199,7 +199,7 @@ impl Plan {
             Vec::new()
         };
         let make = move |birth: NodeStart<Swim>| {
-            let NodeStart { address, incarnation: life, moment, entropy, .. } = birth;
+            let NodeStart { address, life, moment, entropy, .. } = birth;
             self.births.borrow_mut().push((address, moment.now));
             let config = Config { bug: self.bug, ..self.config.clone() };
             let mut swim = machine(address, (self.numbered)(life), config, entropy);

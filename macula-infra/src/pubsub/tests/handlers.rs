@@ -60,7 +60,7 @@ async fn actor_subscription_waits_for_start_and_mailbox_and_rejects_on_panic() {
         Supervisor::new("root").unwrap().child(spec).start(TreeOptions::default()).await.unwrap();
     pass(10).await;
     assert_eq!(*numbers.lock(), [1, 2, 4, 5]);
-    let report = pubsub.delivery_report_of(&feed());
+    let report = pubsub.delivery_report_of(&feed()).unwrap();
     assert_eq!((report.delivered, report.dropped), (4, [(DropReason::Failed, 1)].into()));
     subscription.unsubscribe().await;
     assert_eq!(pubsub.subscriptions(), 0);
@@ -102,7 +102,10 @@ async fn message_fails_when_its_handler_cannot_be_started() {
     terminate(&node, "handlers").await;
     pubsub.send("feed", &7).at_least_once().await.unwrap();
     pass(60).await;
-    assert_eq!(pubsub.delivery_report_of(&feed()).dropped, [(DropReason::Failed, 1)].into());
+    assert_eq!(
+        pubsub.delivery_report_of(&feed()).unwrap().dropped,
+        [(DropReason::Failed, 1)].into()
+    );
     node.root.stop().await;
 }
 
@@ -114,7 +117,10 @@ async fn next_value_rejects_message_of_another_type() {
     pubsub.send("feed", &7).at_least_once().await.unwrap();
     assert_eq!(numbers.next_value().await, Some(7));
     pass(1).await;
-    assert_eq!(pubsub.delivery_report_of(&feed()).dropped, [(DropReason::Undecodable, 1)].into());
+    assert_eq!(
+        pubsub.delivery_report_of(&feed()).unwrap().dropped,
+        [(DropReason::Undecodable, 1)].into()
+    );
     node.root.stop().await;
 }
 

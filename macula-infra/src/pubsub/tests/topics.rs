@@ -17,11 +17,10 @@ async fn publisher_waits_while_actor_is_down() {
     assert_eq!(pubsub.subscriber_count(&feed()).await, Ok(1));
     terminate(&node, "pubsub").await;
     assert_eq!(pubsub.send("new", &1).try_send(), Ok(PublishOutcome::WouldBlock));
-    let new = "new".parse().unwrap();
     let (to_open, to_new, count, ()) = tokio::join!(
         pubsub.send("feed", &2).outcome(),
         pubsub.send("new", &2).outcome(),
-        pubsub.subscriber_count(&new),
+        pubsub.subscriber_count("new"),
         restart(&node, "pubsub"),
     );
     assert_eq!(count, Ok(1));
@@ -46,7 +45,7 @@ async fn restarted_actor_keeps_reports_and_reopens_only_retained_topics() {
     assert_eq!(closed.store(queue, <_>::default()), Err(TryPublishError::Busy));
     let open: Vec<_> = pubsub.topics(9).iter().map(|(topic, _)| topic.to_string()).collect();
     assert_eq!(open, ["price"]);
-    assert_eq!(pubsub.delivery_report_of(&feed()).delivered, 1);
+    assert_eq!(pubsub.delivery_report_of(&feed()).unwrap().delivered, 1);
     let mut price = pubsub.receive("price").retained().await.unwrap();
     pass(1).await;
     assert_eq!(price.len(), 1);

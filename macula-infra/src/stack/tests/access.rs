@@ -18,7 +18,6 @@ use super::{Ask, NOW, Node, authority, believing, credentials, credentials_with,
 use crate::access::{Action, PermissionRule, RuleEffect, RuleSet};
 use crate::dht::key::{KademliaId, RealmId};
 use crate::dht::proto::node::{Command, DhtQueryResult, Quorum};
-use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
 use crate::pubsub::proto::api::Input;
 use crate::pubsub::{Event, PublishOutcome, SubscribeOptions};
@@ -424,7 +423,7 @@ impl Realms {
         intruder.input(Input::Connected { node: one });
         put_down("subscribe", "game").await;
         assert!(heard.next().now_or_never().is_none());
-        let report = intruder.delivery_report_of(&door);
+        let report = intruder.delivery_report_of(&door).unwrap();
         assert_eq!(report.delivered, 0, "{report:?}");
     }
 }

@@ -15,7 +15,6 @@ use super::{Node, authority, credentials, node_of, node_with, transport};
 use crate::bootstrap::{self, Seed};
 use crate::dht::proto::lookup::DhtStopReason;
 use crate::dht::proto::node::{self as dht, Quorum};
-use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
 use crate::membership::Event;
 use crate::transport::tls::{Credentials, Enforcement, KeyAndChain, Trust};

@@ -137,7 +137,7 @@ async fn wildcard_subscriptions_work_over_three_nodes() {
     let all = topics.map(|(name, _)| name);
     assert_eq!(got(&mut rest), all);
     assert_eq!(got(&mut own), all);
-    let report = of(one).delivery_report_of("sensor.temp.room1");
+    let report = of(one).delivery_report_of("sensor.temp.room1").unwrap();
     assert_eq!((report.delivered, report.dropped()), (report.accepted, 0), "{report:?}");
     stop(nodes).await;
 }
@@ -202,7 +202,7 @@ async fn subscriptions_end_when_node_stops() {
     two.root.stop().await;
     has_subscribers(&one, &topic("chat"), 0).await;
     all_ended(&one).await;
-    let report = of(&one).delivery_report_of("chat");
+    let report = of(&one).delivery_report_of("chat").unwrap();
     let known = [DropReason::NodeGone, DropReason::NodeLost, DropReason::Unsubscribed];
     assert!(report.dropped.keys().all(|reason| known.contains(reason)), "{report:?}");
     assert!(report.delivered >= 1, "{report:?}");
@@ -226,7 +226,7 @@ async fn slow_subscriber_is_notified_of_gaps_and_delays_no_other_subscriber() {
     let feed = topic("feed");
     has_subscribers(one, &feed, 2).await;
     all_ended(one).await;
-    let before = of(one).delivery_report_of(&feed);
+    let before = of(one).delivery_report_of(&feed).unwrap();
     let total: u32 = if cfg!(debug_assertions) { 20_000 } else { 1_000_000 };
     let publisher = of(one).clone();
     let began = TokioClock.now();
@@ -253,7 +253,7 @@ async fn slow_subscriber_is_notified_of_gaps_and_delays_no_other_subscriber() {
     let took = TokioClock.now() - began;
     println!("{total} messages of 128 bytes in {took:?}, beside a slow subscriber");
     all_ended(one).await;
-    let report = of(one).delivery_report_of(&feed);
+    let report = of(one).delivery_report_of(&feed).unwrap();
     assert_eq!(report.accepted - before.accepted, u64::from(total) * 2);
     assert!(report.dropped[&DropReason::SlowSubscriber] >= u64::from(total) - 64, "{report:?}");
     assert_eq!(missed, 0, "the quick one has missed some");
@@ -385,7 +385,7 @@ async fn one_to_one() {
         );
     }
     all_ended(&one).await;
-    let report = of(&one).delivery_report_of("feed");
+    let report = of(&one).delivery_report_of("feed").unwrap();
     assert_eq!((report.dropped(), report.delivered), (0, report.accepted), "{report:?}");
     stop([one, two]).await;
 }

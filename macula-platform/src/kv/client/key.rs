@@ -2,6 +2,7 @@
 //!
 //! `get` and `put` were released as async functions. So their builders are futures themselves.
 
+use std::borrow::Cow;
 use std::fmt::Debug;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -23,7 +24,8 @@ impl Kv {
     ///
     /// [`Error`].
     pub fn get(&self, key: impl Into<Bytes>) -> GetBuilder<'_> {
-        GetBuilder { kv: self, key: key.into(), level: Consistency::Linearizable, running: None }
+        let level = Consistency::Linearizable;
+        GetBuilder { kv: Cow::Borrowed(self), key: key.into(), level, running: None }
     }
 
     /// Sets the value of a key, and returns the revision of the change. Await the result to write.
@@ -41,30 +43,21 @@ impl Kv {
     ///
     /// [`Error`].
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutBuilder<'_> {
-        PutBuilder { kv: self, key: key.into(), value: value.into(), running: None }
-    }
-
-    async fn read_key(&self, key: Bytes, level: Consistency) -> Result<Option<KeyValue>, Error> {
-        validate::key(&key)?;
-        let response = self.read(&KvRequest::Get { key, level, group: None }, level).await?;
-        expected!(response, KvResponse::Got { item, .. } => item)
-    }
-
-    async fn write_key(
-        &self,
-        key: Bytes,
-        value: Bytes,
-        lease: Option<LeaseId>,
-    ) -> Result<Revision, Error> {
-        let put = TxnOp::Put { key, value, lease };
-        Ok(self.txn(Txn { then: vec![put], ..Txn::default() }).await?.revision)
+        let (key, value) = (key.into(), value.into());
+        PutBuilder {
+            kv: Cow::Borrowed(self),
+            key,
+            value,
+            lease: KeyLease::Granted(None),
+            running: None,
+        }
     }
 }
 
 /// Read of a key, which begins when this is awaited. See [`Kv::get`].
 #[must_use = "a key is read when this is awaited"]
 pub struct GetBuilder<'a> {
-    kv: &'a Kv,
+    kv: Cow<'a, Kv>,
     key: Bytes,
     level: Consistency,
     running: Option<BoxFuture<'a, Result<Option<KeyValue>, Error>>>,
@@ -75,6 +68,11 @@ impl GetBuilder<'_> {
     pub fn consistency(self, level: Consistency) -> Self {
         Self { level, ..self }
     }
+
+    /// Sets the time limit of the read. Default: that of the [client](Kv::timeout).
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { kv: Cow::Owned(self.kv.timeout(timeout)), ..self }
+    }
 }
 
 impl Future for GetBuilder<'_> {
@@ -82,7 +80,7 @@ impl Future for GetBuilder<'_> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { kv, key, level, running } = self.get_mut();
-        let start = || Box::pin(kv.read_key(key.clone(), *level)) as _;
+        let start = || Box::pin(read_key(kv.clone(), key.clone(), *level)) as _;
         running.get_or_insert_with(start).as_mut().poll(context)
     }
 }
@@ -95,50 +93,88 @@ impl Debug for GetBuilder<'_> {
 
 /// Write of a key, which begins when this is awaited. See [`Kv::put`].
 ///
-/// A key has at most one lease, so [`ttl`](Self::ttl) and [`lease`](Self::lease) exclude each other. A put without either
-/// detaches the key from its lease.
+/// A key has at most one lease, so only one of [`ttl`](Self::ttl) and [`lease`](Self::lease) can be called. A put without
+/// either detaches the key from its lease.
 #[must_use = "a key is written when this is awaited"]
-pub struct PutBuilder<'a> {
-    kv: &'a Kv,
+pub struct PutBuilder<'a, const HAS_LEASE: bool = false> {
+    kv: Cow<'a, Kv>,
     key: Bytes,
     value: Bytes,
+    lease: KeyLease,
     running: Option<BoxFuture<'a, Result<Revision, Error>>>,
 }
 
-impl PutBuilder<'_> {
-    /// Writes a key that is deleted after `ttl`, unless it is put again.
+#[derive(Clone, Copy)]
+enum KeyLease {
+    Granted(Option<LeaseId>),
+    Ttl(Duration),
+}
+
+impl<'a> PutBuilder<'a> {
+    /// Deletes the key after `ttl`, unless it is put again.
     ///
     /// The key takes one lease, however often it is put. The lease ends when the key is deleted, or put without it.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn ttl(self, ttl: Duration) -> Result<Revision, Error> {
-        Ok(self.kv.put_with_ttl_if(self.key, self.value, ttl, None).await?.done.revision)
+    pub fn ttl(self, ttl: Duration) -> PutBuilder<'a, true> {
+        self.with_lease(KeyLease::Ttl(ttl))
     }
 
-    /// Writes a key that is deleted when a [granted](Kv::grant) lease ends. `None` is no lease.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn lease(self, lease: impl Into<Option<LeaseId>>) -> Result<Revision, Error> {
-        self.kv.write_key(self.key, self.value, lease.into()).await
+    /// Deletes the key when a [granted](Kv::grant) lease ends. `None` is no lease.
+    pub fn lease(self, lease: impl Into<Option<LeaseId>>) -> PutBuilder<'a, true> {
+        self.with_lease(KeyLease::Granted(lease.into()))
+    }
+
+    fn with_lease(self, lease: KeyLease) -> PutBuilder<'a, true> {
+        let Self { kv, key, value, running, .. } = self;
+        PutBuilder { kv, key, value, lease, running }
     }
 }
 
-impl Future for PutBuilder<'_> {
+impl<const HAS_LEASE: bool> PutBuilder<'_, HAS_LEASE> {
+    /// Sets the time limit of the write. Default: that of the [client](Kv::timeout).
+    ///
+    /// A write with a TTL consists of several requests, each with this limit.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { kv: Cow::Owned(self.kv.timeout(timeout)), ..self }
+    }
+}
+
+impl<const HAS_LEASE: bool> Future for PutBuilder<'_, HAS_LEASE> {
     type Output = Result<Revision, Error>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { kv, key, value, running } = self.get_mut();
-        let start = || Box::pin(kv.write_key(key.clone(), value.clone(), None)) as _;
+        let Self { kv, key, value, lease, running } = self.get_mut();
+        let start = || Box::pin(write_key(kv.clone(), key.clone(), value.clone(), *lease)) as _;
         running.get_or_insert_with(start).as_mut().poll(context)
     }
 }
 
-impl Debug for PutBuilder<'_> {
+impl<const HAS_LEASE: bool> Debug for PutBuilder<'_, HAS_LEASE> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PutBuilder").field("key", &self.key).finish_non_exhaustive()
     }
+}
+
+async fn read_key(
+    kv: Cow<'_, Kv>,
+    key: Bytes,
+    level: Consistency,
+) -> Result<Option<KeyValue>, Error> {
+    validate::key(&key)?;
+    let response = kv.read(&KvRequest::Get { key, level, group: None }, level).await?;
+    expected!(response, KvResponse::Got { item, .. } => item)
+}
+
+async fn write_key(
+    kv: Cow<'_, Kv>,
+    key: Bytes,
+    value: Bytes,
+    lease: KeyLease,
+) -> Result<Revision, Error> {
+    let response = match lease {
+        KeyLease::Ttl(ttl) => kv.put_with_ttl_if(key, value, ttl, None).await?.done,
+        KeyLease::Granted(lease) => {
+            kv.txn(Txn { then: vec![TxnOp::Put { key, value, lease }], ..Txn::default() }).await?
+        }
+    };
+    Ok(response.revision)
 }

@@ -70,7 +70,7 @@ pub(super) struct InitArgs {
     /// one, and two of none. The first node of a realm is always a voter.
     #[arg(long)]
     voter: bool,
-    /// Address to listen on [default: a free port of 127.0.0.1, which stays the same]. With port 0
+    /// Address to listen on [default: a free port of the loopback address, which stays the same]. With port 0
     /// the node uses another free port at each start, and cannot be a seed.
     #[arg(long, value_name = "ADDR", value_parser = listened)]
     listen: Option<SocketAddr>,

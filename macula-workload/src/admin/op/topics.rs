@@ -118,7 +118,7 @@ impl Handler for Publish {
         let (pubsub, topic) = (call.node.mesh.pubsub(), topic.parse()?);
         let deadline = TokioClock.now() + WITHIN_MAX;
         let uncertainty = await_subscribers(pubsub, &topic, at_least_once).await?;
-        let before = pubsub.delivery_report_of(&topic);
+        let before = pubsub.delivery_report_of(&topic).unwrap_or_default();
         let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
         let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
         let outcome = tokio::time::timeout(
@@ -136,7 +136,9 @@ impl Handler for Publish {
                 let settled =
                     tokio::time::timeout_at(deadline.into(), pubsub.flush_topic(&topic)).await;
                 let report = report_since(
-                    settled.unwrap_or_else(|_elapsed| pubsub.delivery_report_of(&topic)),
+                    settled
+                        .unwrap_or_else(|_elapsed| pubsub.delivery_report_of(&topic))
+                        .unwrap_or_default(),
                     &before,
                 );
                 check_delivery(&report, uncertainty)?;

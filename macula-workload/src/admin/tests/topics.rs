@@ -17,11 +17,11 @@ async fn publish(node: &Node, keep: bool) -> Answer {
 #[test]
 fn publish_is_counted_and_fails_once_its_subscriber_is_dead() -> test::Result {
     LocalMesh::simulated(2).run(async |mesh| {
-        let (node, topic) = (mesh.node(0), "news".parse()?);
+        let node = mesh.node(0);
         let mut news = mesh.node(1).pubsub().receive("news").await?;
         tokio::spawn(async move { while news.next().await.is_some() {} });
         mesh.until(
-            async || node.pubsub().subscriber_count(&topic).await.unwrap(),
+            async || node.pubsub().subscriber_count("news").await.unwrap(),
             |count| *count == 1,
         )
         .await?;
@@ -32,7 +32,7 @@ fn publish_is_counted_and_fails_once_its_subscriber_is_dead() -> test::Result {
         assert_eq!(ask(&node, "topics", json!({})).await.unwrap()["published"], counts);
         mesh.crash(1).await;
         let dead = Some(SubscriberUncertainty::Dead { node: mesh.id(1) });
-        mesh.until(async || node.pubsub().uncertainty(&topic), |reason| *reason == dead).await?;
+        mesh.until(async || node.pubsub().uncertainty("news"), |reason| *reason == dead).await?;
         assert_fails(
             publish(&node, false).await,
             ErrorCode::Unavailable,

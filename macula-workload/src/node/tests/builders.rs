@@ -3,6 +3,10 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
+use futures_util::future::BoxFuture;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::path::ChildId;
 use macula_core::supervision::{Handle, Worker};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
@@ -10,10 +14,10 @@ use tokio::time::sleep;
 
 use crate::kv::Consistency;
 use crate::names::LocateError;
-use crate::pubsub::{DeliveryReport, Event, PublishError};
+use crate::pubsub::{Event, PublishError};
 use crate::remote::{CallError, Context, ReplyTo, ServeError, Unavailability};
 use crate::rpc::{StreamReceiver, StreamSender};
-use crate::tests::{node_with, until};
+use crate::tests::{congest, node_with, until};
 use crate::{ErrorCode, Node};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -76,7 +80,7 @@ async fn registered_name_lasts_unless_it_is_scoped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscribed_actor_lasts_until_unsubscribe() {
+async fn subscription_of_actor_lasts_until_unsubscribe_or_end_of_actor() {
     let node = node_with("").await;
     let (pubsub, actor) = (node.pubsub(), executor(&node).await);
     let (sender, mut events) = mpsc::channel(8);
@@ -92,6 +96,13 @@ async fn subscribed_actor_lasts_until_unsubscribe() {
     assert!(
         matches!(events.recv().await, Some(Event::Message(message)) if message.decode() == Ok(1))
     );
+
+    actor.actor_ref().unwrap().kill();
+    assert_eq!(actor.wait_restarted(1).await, Some(2));
+    sleep(MINUTE).await;
+    assert_eq!(pubsub.subscriptions(), 1, "a restart ended the subscription");
+    node.workload().terminate_child(ChildId::new("executor").unwrap()).await.unwrap();
+    until(async || pubsub.subscriptions() == 0).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +142,7 @@ async fn headers_of_requests_and_streams_add_up_to_their_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_names_are_errors_or_have_empty_reports() {
+async fn invalid_names_are_errors() {
     let node = node_with("").await;
     let error = node.rpc().list_providers("a..b").await.unwrap_err();
     assert!(matches!(error, LocateError::InvalidName(_)), "{error}");
@@ -140,8 +151,8 @@ async fn invalid_names_are_errors_or_have_empty_reports() {
         node.pubsub().subscriber_count("a.*").await,
         Err(PublishError::InvalidTopic(_))
     ));
-    assert_eq!(node.pubsub().flush_topic("a.*").await, DeliveryReport::default());
-    assert_eq!(node.pubsub().uncertainty("a.*"), None);
+    node.pubsub().flush_topic("a.*").await.unwrap_err();
+    node.pubsub().delivery_report_of("").unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,7 +174,8 @@ async fn full_subscription_with_at_most_once_holds_up_no_publisher() {
     }
     tokio::time::timeout(MINUTE, node.pubsub().flush_topic("feed"))
         .await
-        .expect("the publisher waits");
+        .expect("the publisher waits")
+        .unwrap();
     assert!(feed.len() < 5, "the queue has {} events", feed.len());
 }
 
@@ -182,4 +194,33 @@ async fn reads_and_writes_of_keys_are_futures_that_begin_at_their_first_poll() {
     kv.put("b", "4").lease(lease).await.unwrap();
     until(async || kv.get("a").await == Ok(None)).await;
     assert_eq!(kv.get("b").await.unwrap().unwrap().lease, Some(lease));
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_ends_publish_that_waits_for_capacity() {
+    let node = node_with("").await;
+    let _unread = congest(&node, "feed").await;
+    let send = || node.pubsub().send("feed", &1).timeout(MINUTE).at_least_once();
+    let timed_out = PublishError::TimedOut { timeout: MINUTE };
+    assert_eq!(send().await, Err(timed_out.clone()));
+    assert_eq!(send().outcome().await, Err(timed_out.clone()));
+    assert!(!timed_out.may_have_run());
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_ends_reads_and_writes_of_keys_without_voters() {
+    let node = node_with("consensus.role = 'client'").await;
+    let (kv, timeout) = (node.kv(), Duration::from_secs(200));
+    let requests: [BoxFuture<'_, _>; 4] = [
+        Box::pin(kv.get("a").timeout(timeout).consistency(Consistency::Stale).map_ok(drop)),
+        Box::pin(kv.put("a", "1").timeout(timeout).map_ok(drop)),
+        Box::pin(kv.put("a", "1").timeout(timeout).lease(7).map_ok(drop)),
+        Box::pin(kv.put("a", "1").ttl(MINUTE).timeout(timeout).map_ok(drop)),
+    ];
+    for request in requests {
+        let began = TokioClock.now();
+        request.await.unwrap_err();
+        let took = TokioClock.now() - began;
+        assert!((timeout / 2..timeout * 2).contains(&took), "{took:?}");
+    }
 }

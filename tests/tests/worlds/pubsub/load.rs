@@ -303,7 +303,7 @@ impl Publisher {
         while before_deadline(&incarnation, load, self.round()).await.is_some() {
             let mut at_least_once = DeliveryReport::default();
             for topic in (0..TOPICS.len()).filter(|topic| is_at_least_once(*topic)) {
-                let report = self.pubsub().delivery_report_of(&name(topic));
+                let report = self.pubsub().delivery_report_of(&name(topic)).unwrap();
                 at_least_once.accepted += report.accepted;
                 at_least_once.delivered += report.delivered;
                 at_least_once.expired += report.expired;

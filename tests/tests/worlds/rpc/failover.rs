@@ -10,7 +10,7 @@ use macula_infra::rpc::{CallOptions, Options, Rpc};
 use macula_tests::seeds::FailedSeed;
 use macula_tests::world::{self, Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 
-use super::{POLL_INTERVAL, topic};
+use super::POLL_INTERVAL;
 
 /// Default number of seeds.
 const SEEDS: u64 = 2;

@@ -8,7 +8,7 @@ use macula_infra::remote::{CallError, Interruption};
 use macula_infra::rpc::{CallOptions, Options, Rpc};
 use macula_tests::world::{Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 
-use super::{POLL_INTERVAL, topic};
+use super::POLL_INTERVAL;
 
 /// The provider that is killed.
 const KILLED: usize = 0;

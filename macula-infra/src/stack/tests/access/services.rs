@@ -11,7 +11,6 @@ use super::super::{Node, authority, credentials_with, node_of};
 use super::{refused, rule, ruled, stop};
 use crate::access::{Action, ProtectedResource, RuleEffect, RuleSet};
 use crate::dht::proto::node::{DhtStoreStatus, Quorum};
-use crate::dht::proto::records::RecordCondition;
 use crate::dht::validation::space;
 use crate::dht::wire::DhtRejectReason;
 use crate::entitlement::may_provide;

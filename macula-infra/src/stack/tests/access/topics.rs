@@ -185,7 +185,7 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
             let told = pubsub.send_bytes(&feed, payload).at_least_once().outcome().await;
             assert_eq!(told, Ok(PublishOutcome::Accepted { subscribers: 2 }));
         }
-        tokio::time::timeout(WITHIN, pubsub.flush_topic(&feed)).await.expect("it arrives")
+        tokio::time::timeout(WITHIN, pubsub.flush_topic(&feed)).await.expect("it arrives").unwrap()
     };
     publish("it grows", 1).await;
     // The thief has learned the id of the broadcast, and makes its own node believe that it is a
@@ -287,12 +287,12 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
     let both = async { tokio::join!(publishing, hearing) };
     tokio::time::timeout(WITHIN, both).await.expect("one node stops all");
     let settling = async {
-        while pubsub.delivery_report_of(&feed).pending() > 0 {
+        while pubsub.delivery_report_of(&feed).unwrap().pending() > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(WITHIN, settling).await.expect("each copy ends");
-    let report = pubsub.delivery_report_of(&feed);
+    let report = pubsub.delivery_report_of(&feed).unwrap();
     assert_eq!(report.delivered, 1_500, "{report:?}");
     assert!(report.dropped.keys().all(|why| *why == DropReason::Forbidden), "{report:?}");
     assert!(!refused(&strict, Some(&publisher), "publish").is_empty());

@@ -8,7 +8,6 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 
 use super::super::discovery::WITHIN;
-use super::super::rpc::topic;
 use super::super::{Ask, Node, authority, credentials, node, node_of};
 use super::{stop, three};
 use crate::bootstrap::Seed;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::super::discovery::{WITHIN, finds, has_members, joined, joining};
-use super::super::rpc::topic;
 use super::super::{Ask, authority, credentials, node_of};
 use super::{serve, stop};
 use crate::membership::event::{DepartureKind, Event};

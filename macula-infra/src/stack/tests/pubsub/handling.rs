@@ -54,7 +54,7 @@ async fn next_job(subscription: &mut Subscription) -> u32 {
 
 async fn assert_all_delivered(node: &Node, count: u64) {
     all_ended(node).await;
-    let report = of(node).delivery_report_of("jobs");
+    let report = of(node).delivery_report_of("jobs").unwrap();
     assert_eq!((report.accepted, report.delivered), (count, count), "{report:?}");
 }
 
@@ -84,7 +84,7 @@ async fn rejected_job_comes_again_and_survives_restart_of_actor() {
     two.infra.pubsub.actor_ref().unwrap().kill();
     two.infra.pubsub.wait_restarted(life).await;
     until("the job is sent again", || !jobs.is_empty()).await;
-    assert_eq!(of(&one).delivery_report_of("jobs").delivered, 0);
+    assert_eq!(of(&one).delivery_report_of("jobs").unwrap().delivered, 0);
     assert_eq!(jobs.try_next(), None, "the duplicate of a handled job is delivered");
     assert_all_delivered(&one, 1).await;
     stop([one, two]).await;
@@ -112,7 +112,7 @@ async fn handler_that_fails_panics_or_hangs_ends_in_dead_letters() {
         handler.attempts(2).timeout(Duration::from_millis(50)).await.unwrap();
         publish(&one, 0..4).await;
         all_ended(&one).await;
-        let report = of(&one).delivery_report_of("jobs");
+        let report = of(&one).delivery_report_of("jobs").unwrap();
         assert_eq!((report.delivered, report.dropped), (1, [(DropReason::Failed, 3)].into()));
         assert_eq!(calls.load(Ordering::Relaxed), 7);
         let letters = of(&one).dead_letters();
@@ -266,7 +266,7 @@ async fn message_counts_when_queued_only_for_subscribe_without_next_message() {
     assert_eq!((next_job(&mut messages).await, next_job(&mut messages).await), (1, 2));
     drop(messages);
     all_ended(&one).await;
-    assert_eq!(of(&one).delivery_report_of("jobs").delivered, 2);
+    assert_eq!(of(&one).delivery_report_of("jobs").unwrap().delivered, 2);
     stop([one]).await;
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::Barrier;
 use super::super::discovery::WITHIN;
 use super::super::names::{stop, three};
 use super::super::{authority, node};
-use super::{announced, topic};
+use super::announced;
 use crate::remote::{CallError, Context, Headers};
 use crate::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
 

@@ -503,9 +503,9 @@ fn born(
     let node = number(birth.address);
     let mut dice = birth.entropy;
     let (backup, restores) =
-        birth.previous.as_ref().map_or((None, false), |host| (host.backup.clone(), host.restores));
+        birth.remains.as_ref().map_or((None, false), |host| (host.backup.clone(), host.restores));
     let on_disk = disk(node).then(|| {
-        let remains = birth.previous.and_then(|host| host.disk);
+        let remains = birth.remains.and_then(|host| host.disk);
         let restored = backup.clone().filter(|_| restores);
         restored.or(remains).unwrap_or_default()
     });
@@ -513,8 +513,8 @@ fn born(
     let written_as = match (bug, &on_disk) {
         (Some(ReplicationDefect::ReusedDots), _) => 1,
         // The number of a start is the time, as that of a node is.
-        (_, Some(_)) => wall_ms + birth.incarnation,
-        (_, None) => birth.incarnation,
+        (_, Some(_)) => wall_ms + birth.life,
+        (_, None) => birth.life,
     };
     let parts = ReplicaParts {
         config,
@@ -531,7 +531,7 @@ fn born(
     }
     let (busy, out, shift_ms) = (None, VecDeque::new(), 0);
     let calendar = birth.moment.since_epoch;
-    let life = birth.incarnation;
+    let life = birth.life;
     let disk = on_disk;
     let mut host = Host {
         replica,

@@ -90,7 +90,7 @@ pub(super) fn group(seed: u64, nodes: u32, config: Config) -> anyhow::Result<Sim
             config,
             kinds: Arc::new(Kinds::default()),
             node: number_of(start.address),
-            life: start.incarnation,
+            life: start.life,
             seed: start.entropy.next_u64(),
             saved: None,
         };

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::dht::Dht;
-use macula_workload::dht::proto::node::Quorum;
 use macula_workload::dht::proto::records::RecordCondition;
 use macula_workload::dht::rules::space;
 use macula_workload::remote::RemoteHandle;

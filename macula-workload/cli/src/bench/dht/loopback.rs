@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use macula_workload::dht::Dht;
-use macula_workload::dht::proto::node::Quorum;
 use macula_workload::dht::proto::records::RecordCondition;
 use macula_workload::dht::proto::requests;
 use macula_workload::dht::rules::space;

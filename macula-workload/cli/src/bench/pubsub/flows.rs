@@ -37,7 +37,7 @@ impl Feed {
         topic: &str,
         subscriptions: Vec<Subscription>,
     ) -> anyhow::Result<Self> {
-        let topic = topic.parse()?;
+        let topic: Topic = topic.parse()?;
         let known = async {
             while pubsub.subscriber_count(&topic).await? < subscriptions.len() {
                 tokio::time::sleep(POLL_INTERVAL).await;

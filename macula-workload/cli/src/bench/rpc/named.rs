@@ -48,8 +48,7 @@ pub(super) async fn provide(on: &Node, echoes: &EchoHandle, to: &Node) -> anyhow
 pub(super) async fn wait_for_providers(to: &Node, names: &[&str]) -> anyhow::Result<()> {
     let known = async {
         for name in names {
-            while to.rpc().list_providers(&name.parse()?).await.is_ok_and(|found| found.is_empty())
-            {
+            while to.rpc().list_providers(name).await.is_ok_and(|found| found.is_empty()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }

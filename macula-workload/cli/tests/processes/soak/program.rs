@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::dht::Quorum;
 use macula_workload::dht::validation::space;
-use macula_workload::dht::{Quorum, RecordCondition};
 use macula_workload::entity::{Entities, Entity, EntityContext, Request};
 use macula_workload::prelude::*;
 use macula_workload::rpc::{StreamReceiver, StreamSender};
@@ -123,7 +123,7 @@ async fn cycle(node: &Node, name: &str) -> anyhow::Result<()> {
     node.pubsub().send("jobs", name).at_least_once().await?;
 
     let (dht, record) = (node.mesh().dht(), (space::ANY, name.as_bytes()));
-    dht.entry(record.0, record.1).ttl(LIFETIME).quorum(Quorum::One).put("online".into()).await?;
+    dht.entry(record.0, record.1).ttl(LIFETIME).quorum(Quorum::One).put("online").await?;
     ensure!(
         dht.entry(record.0, record.1).fresh().get().await?.record.is_some(),
         "a record is lost"

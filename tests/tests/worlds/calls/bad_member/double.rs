@@ -14,7 +14,6 @@ use macula_core::wire::{HeaderFlags, MessageKind, to_body};
 use macula_infra::contact::Contact;
 use macula_infra::dht::key::RealmId;
 use macula_infra::dht::proto::node::Quorum;
-use macula_infra::dht::proto::records::RecordCondition;
 use macula_infra::dht::provider::DhtProviderRecord;
 use macula_infra::dht::record::Record;
 use macula_infra::dht::validation::space;

@@ -1,5 +1,7 @@
 //! Interface of the mesh for the tiers above.
 
+mod register;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -18,7 +20,7 @@ use crate::entitlement::EntitledDirectory;
 use crate::link::PeerConnection;
 use crate::membership::Membership;
 use crate::names::service::{ActorService, ServiceClient};
-use crate::names::{LocateError, NamedHandle, RegisterBuilder, Resolver};
+use crate::names::{LocateError, NamedHandle, Resolver};
 use crate::nat::{Nat, PeerPath};
 use crate::pool::{ConnectError, ProtectReason, Stats};
 use crate::pubsub::PubSub;
@@ -28,6 +30,8 @@ use crate::rpc::Rpc;
 use crate::transport::Sockets;
 use crate::transport::overlay::is_overlay;
 use crate::transport::tls::Credentials;
+
+pub use register::RegisterBuilder;
 
 /// Handle to the mesh, from one node. Clones share it.
 ///

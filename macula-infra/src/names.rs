@@ -13,7 +13,6 @@ mod found;
 mod handle;
 pub(crate) mod metrics;
 mod proto;
-mod register;
 #[expect(clippy::module_name_repetitions, reason = "programs import the types without the module")]
 pub mod service;
 
@@ -22,7 +21,6 @@ pub(crate) use description::Description;
 pub use error::{LocateError, NODES_MAX};
 pub use handle::NamedHandle;
 pub use proto::balance::Balance;
-pub use register::RegisterBuilder;
 
 use std::fmt::Debug;
 use std::sync::Arc;

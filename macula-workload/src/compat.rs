@@ -6,17 +6,11 @@ use serde::de::DeserializeOwned;
 use crate::crdt::Crdt;
 use crate::identity::{self, EphemeralRealm};
 use crate::names::LocateError;
-use crate::node::{self, Builder, StopError};
+use crate::node::{Builder, StopError};
 use crate::remote::{Remote, ReplyTo, ServeError, ServiceRegistration};
-use crate::supervision::{ChildSpec, ExitReason, Handle};
+use crate::supervision::{ExitReason, Handle};
 use crate::transport::tls::Credentials;
 use crate::{Config, Node};
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `tree_spec`")]
-pub fn declared_tree() -> Result<ChildSpec, node::Error> {
-    node::tree_spec()
-}
 
 impl Config {
     #[doc(hidden)]

@@ -38,9 +38,9 @@ use macula_core::supervision::{
 };
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
-use macula_infra::mesh::{Mesh, ShutdownGuard};
+use macula_infra::mesh::{Mesh, RegisterBuilder, ShutdownGuard};
 use macula_infra::names::service::{ActorService, ServiceClient};
-use macula_infra::names::{LocateError, NamedHandle, RegisterBuilder};
+use macula_infra::names::{LocateError, NamedHandle};
 use macula_infra::pool::AddressBook;
 use macula_infra::pubsub::PubSub;
 use macula_infra::remote::{Remote, ReplyTo};
@@ -67,9 +67,6 @@ use crate::config::{self, Config};
 use crate::drain::NodeDrain;
 use crate::health::{Health, HealthCheck};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "programs of release 0.1.0 call it")]
-pub use crate::compat::declared_tree;
 pub use crate::drain::{CancelDrainError, Drained};
 pub use builder::Builder;
 use error::BOOTSTRAP;
@@ -252,6 +249,12 @@ fn next_incarnation(counters: &Counters, credentials: &Credentials) -> u64 {
 #[doc(hidden)]
 pub fn tree_spec() -> Result<ChildSpec, Error> {
     declared_tree_with(Vec::new())
+}
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `tree_spec`")]
+pub fn declared_tree() -> Result<ChildSpec, Error> {
+    tree_spec()
 }
 
 /// Returns the tree that every node has, with these children in the workload tier.

@@ -274,9 +274,9 @@ pub(super) trait KnownNodes {
 }
 
 /// Receiver that verifies signatures only.
-struct SignatureVerifier<F>(F);
+struct KnownRecords<F>(F);
 
-impl<F: Fn(NodeId) -> Option<Arc<SignedNodeRecord>>> KnownNodes for SignatureVerifier<F> {
+impl<F: Fn(NodeId) -> Option<Arc<SignedNodeRecord>>> KnownNodes for KnownRecords<F> {
     fn record(&self, node: NodeId) -> Option<Arc<SignedNodeRecord>> {
         self.0(node)
     }
@@ -297,7 +297,7 @@ pub fn decode(
     limits: &Limits,
     known: impl Fn(NodeId) -> Option<Arc<SignedNodeRecord>>,
 ) -> Result<Message, InvalidMessage> {
-    decode_for(&SignatureVerifier(known), bytes, limits)
+    decode_for(&KnownRecords(known), bytes, limits)
 }
 
 /// Decodes a message, and checks whether the nodes whose records it has belong to the mesh.

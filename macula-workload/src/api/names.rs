@@ -11,12 +11,14 @@
 //! # }
 //! ```
 
+#[doc(inline)]
+pub use macula_infra::mesh::RegisterBuilder;
 #[doc(no_inline)]
 pub use macula_infra::names::NODES_MAX;
 #[doc(inline)]
 pub use macula_infra::names::service::{ActorService, ServiceClient, ServiceRequest};
 #[doc(inline)]
-pub use macula_infra::names::{LocateError, NamedHandle, RegisterBuilder};
+pub use macula_infra::names::{LocateError, NamedHandle};
 
 // Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]

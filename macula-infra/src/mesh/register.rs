@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::Resolver;
+use crate::names::Resolver;
 use crate::remote::{CallHandler, ServeError, ServiceRegistration};
 
 /// Name of an actor, which is served once this is awaited.
@@ -14,9 +14,9 @@ use crate::remote::{CallHandler, ServeError, ServiceRegistration};
 /// the directory is not available. The name is then published later.
 #[must_use = "the name is served when this is awaited"]
 pub struct RegisterBuilder<'a> {
-    pub(crate) names: &'a Resolver,
-    pub(crate) name: Arc<str>,
-    pub(crate) handler: Arc<dyn CallHandler>,
+    pub(super) names: &'a Resolver,
+    pub(super) name: Arc<str>,
+    pub(super) handler: Arc<dyn CallHandler>,
 }
 
 impl Debug for RegisterBuilder<'_> {

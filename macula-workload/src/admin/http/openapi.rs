@@ -15,13 +15,15 @@ const JSON: &str = "application/json";
 
 const DESCRIPTION: &str = "Reading needs no token on a loopback address. Changes need the token in the node's file \
     `admin.token`, or one of `admin.tokens` with the scope of the operation. A stream sends the event `begin`, then \
-    `message` for each item, and `failure` if it fails. `x-events` has their types. Clients ignore other events.";
+    `message` for each item, and `failure` if it fails. `x-events` has their types. The event `gap` says that items were \
+    missed, and `progress` that a watch has all items up to the revision in `after`. Clients ignore other events.";
 
 /// Statuses of failures, with their meanings.
-const FAILURES: [(&str, &str); 5] = [
+const FAILURES: [(&str, &str); 6] = [
     ("400", "The request is invalid. Nothing was changed."),
     ("401", "The token is missing or wrong."),
     ("403", "The token lacks a right, or the request comes from another site."),
+    ("413", "The body is too long. Nothing was changed."),
     ("429", "Too many concurrent requests."),
     (
         "503",

@@ -85,7 +85,12 @@ impl ApiRoute {
                     path.iter().find(|(of, _)| of == name).map(|(_, text)| parameter.parse(text))
                 }
                 ParameterLocation::Query => {
-                    query.iter().find(|(of, _)| of == name).map(|(_, text)| parameter.parse(text))
+                    let mut values = query.iter().filter(|(of, _)| of == name);
+                    let value = values.next().map(|(_, text)| parameter.parse(text));
+                    if values.next().is_some() {
+                        return Err(format!("{name} is given more than once"));
+                    }
+                    value
                 }
                 ParameterLocation::Body => body.remove(name).map(Ok),
             };

@@ -242,6 +242,14 @@ async fn page(
     Ok(([(http::header::ALLOW, "GET,HEAD")], other_method()).into_response())
 }
 
+/// Decodes the pairs of a query. Invalid UTF-8 is refused: its replacement would name another key.
+fn parse_query(query: &str) -> Result<Vec<(String, String)>, RequestFailure> {
+    if percent_encoding::percent_decode_str(query).decode_utf8().is_err() {
+        return Err(RequestFailure::invalid("the query is not valid UTF-8"));
+    }
+    Ok(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
+}
+
 /// Handles the request of an operation.
 async fn api(
     route: Arc<ApiRoute>,
@@ -263,9 +271,7 @@ async fn api(
     let _busy = connection.activity.busy();
     let body = read_body(body).await?;
     let path = path.map_err(|rejection| RequestFailure::invalid(rejection.body_text()))?;
-    let query: Vec<_> = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())
-        .into_owned()
-        .collect();
+    let query = parse_query(head.uri.query().unwrap_or_default())?;
     let mut fields = route
         .fields(&path.iter().collect::<Vec<_>>(), &query, body)
         .map_err(RequestFailure::invalid)?;

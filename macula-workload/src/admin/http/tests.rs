@@ -71,6 +71,11 @@ async fn endpoint_explains_requests_that_it_does_not_serve() {
         ("PUT /api/v1/kv/a", "[]", 400, "the body is not a JSON object"),
         ("PUT /api/v1/kv/a?value=1", "", 400, "does not belong in the query"),
         ("PUT /api/v1/kv/a", r#"{"key":"b"}"#, 400, "does not belong in the body"),
+        ("DELETE /api/v1/kv?prefix=a&prefix=b", "", 400, "prefix is given more than once"),
+        ("DELETE /api/v1/kv?prefix=a%FF", "", 400, "the query is not valid UTF-8"),
+        // These two are valid.
+        ("DELETE /api/v1/kv?prefix=a%EF%BF%BD", "", 503, "the node is starting"),
+        ("POST /api/v1/topics/a/messages", r#"{"value_hex":"ff"}"#, 503, "the node is starting"),
     ] {
         routes.expect(line, body, status, part).await;
     }

@@ -149,6 +149,11 @@ impl Handler for KvPut {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { key, value, value_hex, expected, lease, ttl_ms, within_ms } = self;
+        if lease.is_some() && ttl_ms.is_some() {
+            return Err(RequestFailure::invalid(
+                "a key has one lease: give either `lease` or a TTL",
+            ));
+        }
         let (kv, key) = (client(call.node, within_ms)?, Bytes::from(key));
         let value = value_bytes(value, value_hex.as_deref())?;
         let (done, lease) = if let Some(ttl) = ttl_ms.map(Duration::from_millis) {

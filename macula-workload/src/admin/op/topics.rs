@@ -81,6 +81,7 @@ pub struct Publish {
     /// The topic.
     pub topic: String,
     /// The message.
+    #[serde(default)]
     pub value: String,
     /// The message in hexadecimal, in place of `value`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

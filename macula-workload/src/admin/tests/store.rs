@@ -21,6 +21,15 @@ fn voter_and_client() -> MeshBuilder {
 }
 
 #[tokio::test]
+async fn kv_put_refuses_lease_together_with_ttl() {
+    let node = Node::start().await.unwrap();
+    let lease = node.kv().grant(Duration::from_secs(60)).await.unwrap().lease;
+    let put = json!({ "key": "a", "value": "1", "lease": lease, "ttl_ms": 60_000 });
+    assert_fails(ask(&node, "kv_put", put).await, ErrorCode::Invalid, "a key has one lease");
+    assert_eq!(node.kv().get("a").await, Ok(None));
+}
+
+#[tokio::test]
 async fn kv_txn_compares_existence_and_revisions() {
     let node = Node::start().await.unwrap();
     let created = node.kv().put("a", "1").await.unwrap();

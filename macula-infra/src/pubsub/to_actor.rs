@@ -18,8 +18,9 @@ impl SubscribeBuilder<'_> {
     /// Subscribes an actor. `message` creates the actor's message for each event.
     ///
     /// While the mailbox is full or the actor restarts, events wait in the queue of the subscription. A message counts
-    /// as delivered once it is in the mailbox. The subscription lasts until the actor has ended for good, or until
-    /// [`unsubscribe`](HandlerSubscription::unsubscribe).
+    /// as delivered once it is in the mailbox. The subscription lasts until
+    /// [`unsubscribe`](HandlerSubscription::unsubscribe), until the actor is removed from its supervisor, or until an event
+    /// finds the actor stopped.
     ///
     /// # Errors
     ///
@@ -44,11 +45,12 @@ async fn forward<M: Send + 'static>(
     handle: Handle<M>,
     message: impl Fn(Event) -> M,
 ) {
-    let mut ended = pin!(wait_final_end(&handle));
+    // No actor reaches this incarnation, so the wait ends when its supervisor has removed the actor.
+    let mut removed = pin!(handle.wait_exit(u64::MAX));
     loop {
         let event = tokio::select! {
             biased;
-            () = &mut ended => None,
+            _ = &mut removed => None,
             event = subscription.next_unacknowledged() => event,
         };
         let Some(event) = event else { return };
@@ -65,14 +67,6 @@ async fn forward<M: Send + 'static>(
                 subscription.reject();
             }
         }
-    }
-}
-
-/// Waits until an actor has ended, and is not restarted.
-async fn wait_final_end<M: Send + 'static>(handle: &Handle<M>) {
-    let mut incarnation = 0;
-    while let Some(next) = handle.wait_restarted(incarnation).await {
-        incarnation = next;
     }
 }
 

@@ -7,7 +7,7 @@ use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::ChildId;
-use macula_core::supervision::{Handle, Worker};
+use macula_core::supervision::{Handle, Supervisor, Worker};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -223,4 +223,18 @@ async fn timeout_ends_reads_and_writes_of_keys_without_voters() {
         let took = TokioClock.now() - began;
         assert!((timeout / 2..timeout * 2).contains(&took), "{took:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_of_actor_outlasts_its_stop_and_new_start() {
+    let node = node_with("").await;
+    let (child, actor) = Worker::new("executor", || (Executor, ())).unwrap().split();
+    let supervisor =
+        node.spawn_supervisor(Supervisor::new("static").unwrap().child(child)).await.unwrap();
+    node.pubsub().receive("feed").to_actor(&actor, |_| Box::new(|| ()) as Job).await.unwrap();
+    let id = ChildId::new("executor").unwrap();
+    supervisor.terminate_child(id.clone()).await.unwrap();
+    sleep(MINUTE).await;
+    supervisor.restart_child(id).await.unwrap();
+    assert_eq!(node.pubsub().subscriptions(), 1);
 }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use macula_core::supervision::{ExitReason, Supervisor, TreeOptions, Worker};
 use parking_lot::Mutex;
 use ractor::RpcReplyPort;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
-use super::super::Ask;
+use super::super::{Ask, Counter};
 use super::{Node, POLL_INTERVAL, WITHIN, all_ended, has_subscribers, mesh, of, stop, topic};
 use crate::pubsub::{
     DropReason, HandlerSubscription, Priority, PublishOptions, Qos, SubscribeOptions, Subscription,
@@ -193,12 +194,14 @@ async fn drain_waits_for_no_later_message_outside_of_groups() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn actor_that_has_ended_gives_back_its_jobs() {
-    let [one, two] = mesh::<2>().await;
-    let ended = two.counter.clone();
-    stop([two]).await;
+    let [one] = mesh::<1>().await;
+    let failing = Worker::<Counter>::with("failing", |_| Err(ExitReason::Shutdown)).unwrap();
+    let (spec, actor) = failing.split();
     let message = |_event| Ask::Add(1, RpcReplyPort::from(oneshot::channel().0).into());
-    of(&one).receive("jobs").group("workers").to_actor(&ended, message).await.unwrap();
+    of(&one).receive("jobs").group("workers").to_actor(&actor, message).await.unwrap();
+    // The jobs wait for the start of the actor.
     publish(&one, 0..20).await;
+    Supervisor::new("root").unwrap().child(spec).start(TreeOptions::default()).await.unwrap_err();
     until("the subscription ends", || of(&one).subscriptions() == 0).await;
     let handled = Handled::default();
     worker(&one, &handled).await;

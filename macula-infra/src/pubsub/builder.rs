@@ -245,7 +245,7 @@ impl SubscribeBuilder<'_> {
         self
     }
 
-    /// Never makes a publisher wait, even for an at-least-once message. A full queue then has a gap.
+    /// Takes at-least-once messages as at-most-once ones, which count as delivered when they are queued.
     pub const fn at_most_once(mut self) -> Self {
         self.options.qos = Qos::AtMostOnce;
         self

@@ -4,23 +4,17 @@
 //! [key-value store](crate::kv) for data that needs agreement.
 //!
 //! ```
-//! use macula_workload::Node;
-//!
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> macula_workload::Result<()> {
-//! let node = Node::start().await?;
+//! # use macula_workload::test::LocalMesh;
+//! # LocalMesh::simulated(2).run(async |mesh| {
+//! # let node = mesh.node(1);
 //! let report = node.mesh().dht().entry("any", "report.pdf");
-//! report.provide("pages 1 to 7").await?;
+//! # mesh.until_ok(async || report.get().await).await?;
+//! assert!(report.provide("pages 1 to 7").await?.is_reached());
 //! assert_eq!(report.providers(10).await?.providers.len(), 1);
-//! # node.shutdown().await?;
 //! # Ok(())
-//! # }
+//! # }).unwrap();
 //! ```
 
-#[doc(no_inline)]
-pub use macula_infra::dht::MembersUnknown;
-#[doc(hidden)]
-pub use macula_infra::dht::proto::node::GetProvidersOk;
 #[doc(inline)]
 pub use macula_infra::dht::proto::node::{GetRecordOk, ProviderList, PutRecordOk, Quorum};
 #[doc(inline)]

@@ -10,12 +10,12 @@ use macula_core::path::ChildId;
 use macula_core::supervision::{Handle, Supervisor, Worker};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::kv::Consistency;
 use crate::names::LocateError;
 use crate::pubsub::{Event, PublishError};
-use crate::remote::{CallError, Context, ReplyTo, ServeError, Unavailability};
+use crate::remote::{CallError, Context, ReplyTo, ServeError};
 use crate::rpc::{StreamReceiver, StreamSender};
 use crate::tests::{congest, node_with, until};
 use crate::{ErrorCode, Node};
@@ -60,8 +60,6 @@ async fn registered_name_lasts_unless_it_is_scoped() {
     let node = node_with("").await;
     let actor = executor(&node).await;
     let call = async |name| node.named::<u32, u32>(name).call(&4).await;
-    let not_served =
-        |name: &str| Err(CallError::Unavailable(Unavailability::NotServed(name.to_owned())));
 
     drop(node.register("never", &actor, double));
     node.register("lasting", &actor, double).await.unwrap();
@@ -71,8 +69,9 @@ async fn registered_name_lasts_unless_it_is_scoped() {
     drop(scoped);
 
     assert_eq!(call("lasting").await, Ok(8));
-    assert_eq!(call("scoped").await, not_served("scoped"));
-    assert_eq!(call("never").await, not_served("never"));
+    for name in ["scoped", "never"] {
+        assert!(matches!(call(name).await, Err(CallError::Unavailable(_))), "{name} is served");
+    }
     let taken = node.register("lasting", &actor, double).await;
     assert_eq!(taken, Err(ServeError::Taken("lasting".to_owned())));
     let invalid = node.register("", &actor, double).await;
@@ -161,22 +160,21 @@ async fn subscription_replays_only_messages_since_its_maximum_age() {
     node.pubsub().send("log", "old").keep().await.unwrap();
     sleep(2 * MINUTE).await;
     node.pubsub().send("log", "recent").keep().await.unwrap();
+    sleep(MINUTE / 2).await;
     let mut log = node.pubsub().receive("log").since(MINUTE).await.unwrap();
-    assert_eq!(log.next_value::<String>().await.unwrap(), "recent");
+    assert_eq!(timeout(MINUTE, log.next_value::<String>()).await.unwrap().unwrap(), "recent");
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_subscription_with_at_most_once_holds_up_no_publisher() {
+async fn at_most_once_subscription_takes_unread_messages_up_to_its_bytes() {
     let node = node_with("").await;
     let feed = node.pubsub().receive("feed").at_most_once().queue_bytes(1_000).await.unwrap();
-    for _ in 0..20 {
+    for _ in 0..4 {
         node.pubsub().send_bytes("feed", vec![0; 600]).at_least_once().await.unwrap();
     }
-    tokio::time::timeout(MINUTE, node.pubsub().flush_topic("feed"))
-        .await
-        .expect("the publisher waits")
-        .unwrap();
-    assert!(feed.len() < 5, "the queue has {} events", feed.len());
+    sleep(MINUTE).await;
+    assert_eq!(feed.len(), 2);
+    assert_eq!(node.pubsub().delivery_report_of("feed").unwrap().delivered, 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,6 +12,7 @@ use crate::identity::EphemeralRealm;
 use crate::kv::Consistency;
 use crate::node::declared_tree;
 use crate::pubsub::DropReason;
+use crate::test::LocalMesh;
 use crate::tests::{config_of, node_with};
 use crate::{Config, Node};
 
@@ -83,25 +84,33 @@ async fn served_names_end_with_their_registration() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_and_dht_take_options_as_parameters() {
+async fn store_takes_options_as_parameters() {
     let node = node_with("").await;
     let ttl = Duration::from_secs(600);
     let lease = Some(node.kv().grant(ttl).await.unwrap().lease);
     node.kv().put_with_lease("a", "1", lease).await.unwrap();
     assert_eq!(node.kv().get_at("a", Consistency::Lease).await.unwrap().unwrap().lease, lease);
+}
 
-    let (dht, name) = (node.mesh().dht(), ("any", &b"a"[..]));
-    let put = || dht.put(name, "1".into(), ttl, RecordCondition::Absent, Quorum::One);
-    assert_eq!(put().await.unwrap().0, 1);
-    put().await.unwrap_err();
-    for fresh in [false, true] {
-        let found = dht.get(name.0, name.1, fresh).await.unwrap().record.unwrap();
-        assert_eq!(found.record().value, "1");
-    }
-    let count_providers =
-        async || dht.get_providers(name.0, name.1, 8).await.unwrap().providers.len();
-    dht.start_providing(name, "".into(), ttl, Quorum::One).await.unwrap();
-    assert_eq!(count_providers().await, 1);
-    dht.stop_providing(name, Quorum::One).await.unwrap();
-    assert_eq!(count_providers().await, 0);
+#[test]
+fn dht_takes_options_as_parameters() -> crate::test::Result {
+    LocalMesh::simulated(2).run(async |mesh| {
+        let (node, ttl) = (mesh.node(1), Duration::from_secs(600));
+        let (dht, name) = (node.mesh().dht(), ("any", &b"a"[..]));
+        mesh.until_ok(async || dht.get(name.0, name.1, true).await).await?;
+        let put = || dht.put(name, "1".into(), ttl, RecordCondition::Absent, Quorum::All);
+        assert_eq!(put().await.unwrap().0, 1);
+        put().await.unwrap_err();
+        for fresh in [false, true] {
+            let found = dht.get(name.0, name.1, fresh).await.unwrap().record.unwrap();
+            assert_eq!(found.record().value, "1");
+        }
+        let count_providers =
+            async || dht.get_providers(name.0, name.1, 8).await.unwrap().providers.len();
+        dht.start_providing(name, "".into(), ttl, Quorum::All).await.unwrap();
+        assert_eq!(count_providers().await, 1);
+        dht.stop_providing(name, Quorum::All).await.unwrap();
+        assert_eq!(count_providers().await, 0);
+        Ok(())
+    })
 }

@@ -15,6 +15,10 @@
 //! # }).unwrap();
 //! ```
 
+#[doc(no_inline)]
+pub use macula_infra::dht::MembersUnknown;
+#[doc(hidden)]
+pub use macula_infra::dht::proto::node::GetProvidersOk;
 #[doc(inline)]
 pub use macula_infra::dht::proto::node::{GetRecordOk, ProviderList, PutRecordOk, Quorum};
 #[doc(inline)]

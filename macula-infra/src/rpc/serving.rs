@@ -166,7 +166,7 @@ impl ProcedureBuilder<'_> {
 
     /// Sets the maximum number of calls that are handled at the same time. Default: 256.
     ///
-    /// One calling node gets at most seven eighths of them. Each depth of nested calls has this limit and a queue of its own.
+    /// A single calling node gets at most seven eighths of these calls. Each depth of nested calls has this limit and a queue of its own.
     pub const fn concurrency_max(mut self, calls: usize) -> Self {
         self.options.concurrency_max = calls;
         self

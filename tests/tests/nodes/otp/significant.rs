@@ -143,7 +143,7 @@ async fn significant_bystander() {
             root.handle().terminate_child(id(name)).await.unwrap();
         }
         settle().await;
-        assert!(c.responds().await, "a child that somebody stopped has not ended by itself");
+        assert!(c.responds().await, "a requested stop of a child ended its supervisor");
         stop(&root).await;
     }
 }

@@ -133,7 +133,7 @@ async fn sup_stop_race() {
         .collect();
     expected.push(("idle".to_owned(), ExitReason::Shutdown));
     assert_eq!(log.ends(), expected);
-    assert_eq!(log.started().len(), 13, "nobody is restarted by a supervisor that stops");
+    assert_eq!(log.started().len(), 13, "a stopping supervisor restarted a child");
     assert_ne!(idle.handle.presence(), Availability::Up);
 }
 

@@ -33,7 +33,7 @@ fn cache_shares_one_search_between_waiters() {
     assert_eq!(cache.get(now, 2, 4), CachedAnswer::Search);
     assert_eq!(cache.complete_search(now, 1, value(7, 100)), [1, 2, 3]);
     assert_eq!(cache.get(now, 1, 5), CachedAnswer::Known(Some(7)));
-    assert_eq!(cache.complete_search(now, 1, value(8, 100)), NO_WAITERS, "nobody waits any more");
+    assert_eq!(cache.complete_search(now, 1, value(8, 100)), NO_WAITERS, "a waiter is left");
 }
 
 #[test]

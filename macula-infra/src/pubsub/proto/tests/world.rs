@@ -519,7 +519,7 @@ impl World {
             }
             Output::Misbehaved { reason, .. } => match &mut self.violations {
                 Some(violations) => violations.push(reason),
-                None => panic!("somebody misbehaves: {reason}"),
+                None => panic!("a node violated the protocol: {reason}"),
             },
         }
         Vec::new()

@@ -16,6 +16,9 @@
 //! One side dials the first address from which a pong returns. Only the handshake counts as success. A failed attempt
 //! is repeated with a backoff, and at once if the addresses of a side change.
 //!
+//! A peer over TCP sees the IP address of a NAT, but no UDP port. Without a better report, the node offers that IP address
+//! with the port of its own socket, which most NATs keep.
+//!
 //! # Symmetric NATs
 //!
 //! The side behind a symmetric NAT pings from 256 sockets, and the other pings random ports of its address. 2,000 pings

@@ -54,6 +54,11 @@ impl NatKind {
     pub(super) const fn translates(self) -> bool {
         matches!(self, Self::Cone | Self::Symmetric | Self::Unclassified)
     }
+
+    /// Returns true behind a NAT, and if no peer over UDP can tell.
+    pub(super) const fn may_translate(self) -> bool {
+        self.translates() || matches!(self, Self::UdpBlocked)
+    }
 }
 
 /// Way in which other nodes reach this one.

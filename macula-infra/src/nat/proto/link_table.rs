@@ -34,8 +34,8 @@ pub(super) struct LinkTable {
     pub(super) checks: BTreeMap<Token, ConnId>,
     /// Connections over UDP to public addresses. Those within a LAN show nothing about its firewall.
     pub(super) udp: BTreeSet<ConnId>,
-    /// Number of connections that this node has dialled over TCP.
-    pub(super) tunnels: usize,
+    /// Connections that this node has dialled over TCP.
+    pub(super) tunnels: BTreeSet<ConnId>,
     pub(super) has_had_remote: bool,
 }
 
@@ -70,7 +70,16 @@ impl LinkTable {
 
     /// Returns true if this node reaches other machines only over TCP.
     pub(super) fn is_udp_blocked(&self) -> bool {
-        self.udp.is_empty() && self.tunnels > 0
+        self.udp.is_empty() && !self.tunnels.is_empty()
+    }
+
+    /// Returns the latest public IPv4 address of this node that a peer over TCP has reported.
+    pub(super) fn tunnel_ip(&self) -> Option<IpAddr> {
+        let mut observed = self.tunnels.iter().filter_map(|conn| self.links.get(conn)?.observed);
+        observed
+            .rfind(|address| address.is_ipv4() && is_public(*address))
+            .as_ref()
+            .map(SocketAddr::ip)
     }
 
     /// Returns the connection of the check with a token, once.
@@ -81,7 +90,7 @@ impl LinkTable {
     pub(super) fn insert(&mut self, now: Instant, conn: ConnId, link: Link) {
         self.remove(conn);
         self.udp.extend((link.is_udp() && is_public(link.remote)).then_some(conn));
-        self.tunnels += usize::from(link.is_own_tunnel());
+        self.tunnels.extend(link.is_own_tunnel().then_some(conn));
         self.has_had_remote |= link.route != Route::Relayed;
         self.by_peer.insert((link.peer, conn));
         let state = LinkState {
@@ -98,7 +107,7 @@ impl LinkTable {
     pub(super) fn remove(&mut self, conn: ConnId) -> Option<Link> {
         let LinkState { link, check, .. } = self.links.remove(&conn)?;
         self.udp.remove(&conn);
-        self.tunnels -= usize::from(link.is_own_tunnel());
+        self.tunnels.remove(&conn);
         self.by_peer.remove(&(link.peer, conn));
         check.and_then(|token| self.checks.remove(&token));
         Some(link)

@@ -37,6 +37,8 @@ impl Traversal {
             self.on_relayed_connection(now, link.peer);
         } else if link.side == Side::Dialler {
             self.timers.set(Timer::Upgrade(conn), now + UPGRADE_MIN);
+        } else {
+            self.report_address(conn);
         }
     }
 
@@ -69,7 +71,7 @@ impl Traversal {
 
     /// Reports to the peer of a connection at which address this node sees it.
     pub(super) fn report_address(&mut self, conn: ConnId) {
-        if let Some(link) = self.links.get(conn).filter(|link| link.is_udp()) {
+        if let Some(link) = self.links.get(conn).filter(|link| link.route != Route::Relayed) {
             self.report(conn, Report::Observed { address: link.remote });
         }
     }
@@ -79,6 +81,9 @@ impl Traversal {
         let Some(state) = self.links.links.get_mut(&conn) else { return };
         let link = state.link;
         let has_moved = state.observed.replace(address).is_some_and(|before| before != address);
+        if link.route == Route::Tcp {
+            return self.on_addresses_changed(now);
+        }
         state.moves = state.moves.saturating_add(has_moved.into());
         if has_moved && state.moves == MOVES_MAX && link.side == Side::Dialler {
             let is_punched = link.route == Route::Punched;

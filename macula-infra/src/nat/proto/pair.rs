@@ -270,9 +270,13 @@ impl Traversal {
     /// Begins new attempts where this node has offered other addresses than it has now.
     pub(super) fn on_addresses_changed(&mut self, now: Instant) {
         let own = self.candidates(now);
-        let is_symmetric = |candidates: &Candidates| candidates.nat == NatKind::Symmetric;
+        // An attempt with the same addresses can only end differently if the node has entered or left one of these.
+        let obstacle = |candidates: &Candidates| {
+            Some(candidates.nat)
+                .filter(|nat| matches!(nat, NatKind::Symmetric | NatKind::UdpBlocked))
+        };
         let is_current = |offered: &Candidates| {
-            offered.addresses == own.addresses && is_symmetric(offered) == is_symmetric(&own)
+            offered.addresses == own.addresses && obstacle(offered) == obstacle(&own)
         };
         let outdated = self.pairs.iter().filter(|(peer, pair)| match &pair.offered {
             Some(offered) => !pair.is_dialling() && !is_current(offered),

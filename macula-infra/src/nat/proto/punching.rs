@@ -65,15 +65,28 @@ const fn mobility(nat: NatKind) -> u8 {
     }
 }
 
+/// Returns true if one of the addresses is public, and of the same family as another address.
+fn has_public_like(addresses: &[SocketAddr], other: SocketAddr) -> bool {
+    addresses.iter().any(|address| address.is_ipv4() == other.is_ipv4() && is_public(*address))
+}
+
 impl Traversal {
+    /// Returns the public address of this node if its NAT keeps the port, while only peers over TCP have seen that NAT.
+    fn presumed_address(&self) -> Option<SocketAddr> {
+        let local = self.own.local().iter().find(|local| local.is_ipv4())?;
+        let presumed = SocketAddr::new(self.links.tunnel_ip()?, local.port());
+        (!has_public_like(&self.own.current.observed, presumed)).then_some(presumed)
+    }
+
     /// Returns the addresses of this node for an attempt.
     pub(super) fn candidates(&self, now: Instant) -> Candidates {
-        let own = &self.own.current;
+        let (own, presumed) = (&self.own.current, self.presumed_address());
         let addresses = own
             .mapped
             .iter()
             .chain(&own.observed)
             .chain(&self.me.advertised)
+            .chain(&presumed)
             .chain(self.own.local());
         // Behind a symmetric NAT, each peer that gets the address begins to probe.
         let mut running =
@@ -108,12 +121,11 @@ impl Traversal {
         theirs.addresses = usable(theirs.addresses);
         theirs.probed = usable(theirs.probed).pop();
         // The peer cannot open its NAT for an address that this node has yet to learn, and its router may remember the pings.
-        if attempt.failures == 0
-            && theirs.nat.translates()
-            && matches!(attempt.own.nat, NatKind::Unknown | NatKind::UdpBlocked)
-            && !attempt.own.addresses.iter().copied().any(is_public)
-        {
-            theirs.addresses.retain(|address| !is_public(*address));
+        if attempt.failures == 0 && theirs.nat.may_translate() && !attempt.own.nat.translates() {
+            let own = &attempt.own.addresses;
+            theirs
+                .addresses
+                .retain(|address| !is_public(*address) || has_public_like(own, *address));
         }
         let role = PortRole::of(&attempt.own, &theirs, attempt.failures, is_initiator);
         attempt.dials = match role {
@@ -152,7 +164,7 @@ impl Traversal {
         let mut pings: Vec<_> = attempt.learned.iter().map(|path| (*path, None)).collect();
         // Without a NAT there is nothing to open early.
         if let Some((hops, _)) =
-            round.filter(|(hops, _)| hops.is_none() || attempt.own.nat.translates())
+            round.filter(|(hops, _)| hops.is_none() || attempt.own.nat.may_translate())
         {
             let hops = hops.filter(|_| !planted!(self.bug, super::TraversalDefect::NoHopLimit));
             pings.extend(

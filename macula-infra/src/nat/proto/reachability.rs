@@ -88,8 +88,9 @@ impl Traversal {
     }
 
     fn request_observations(&mut self) {
-        let mut links: Vec<_> =
-            self.links.all().filter(|(_, link)| matches!(link.route, Route::Udp { .. })).collect();
+        let observes =
+            |link: &Link| matches!(link.route, Route::Udp { .. }) || link.is_own_tunnel();
+        let mut links: Vec<_> = self.links.all().filter(|(_, link)| observes(link)).collect();
         links.sort_by_key(|(_, link)| link.side);
         let conns: Vec<ConnId> =
             links.into_iter().map(|(conn, _)| conn).take(OBSERVERS_MAX).collect();

@@ -210,16 +210,20 @@ const RELAY_WITHOUT_UDP: &str = "table inet lab { chain own { type filter hook i
 #[test]
 fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
     in_lab(|| {
-        let folders = Folders::new("nat-tcp-relay");
-        two_sites([Network::Cone; 2]);
         firewall("", RELAY_WITHOUT_UDP);
-        let [seed, a, b] = start(&folders, &[]);
-        // The relay sees no UDP port, but these routers keep the ports that the nodes listen on.
-        a.until_path(&b, "punched");
-        assert_eq!(
-            [a.peer_field(&seed, "path"), a.peer_field(&seed, "path_reason")],
-            ["tcp", "udp_blocked"]
-        );
+        // The dials of nodes that listen can also cross, and open a path by chance.
+        for listen in ["transport.listen=[]", "transport.listen=0.0.0.0:7400"] {
+            let folders = Folders::new("nat-tcp-relay");
+            two_sites([Network::Cone; 2]);
+            let [seed, a, b] = start(&folders, &[listen]);
+            // The relay sees no UDP port, but these routers keep the ports of the nodes' sockets.
+            a.until_path(&b, "punched");
+            assert_eq!(
+                [a.peer_field(&seed, "path"), a.peer_field(&seed, "path_reason")],
+                ["tcp", "udp_blocked"]
+            );
+            lab::remove_sites();
+        }
     });
 }
 

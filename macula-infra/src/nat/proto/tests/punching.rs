@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use macula_core::settings::{ms, secs};
 
 use super::super::{Input, Output, Route, UdpPath};
-use super::node::{DrivenNode, address, id, is_end, is_probe, local};
+use super::node::{DrivenNode, UDP, address, id, is_end, is_probe, local};
+use crate::link::ConnId;
 use crate::nat::NatKind;
-use crate::nat::wire::{Candidates, Probe, ProbeKind, Signal, Token};
+use crate::nat::wire::{Candidates, Probe, ProbeKind, Report, Signal, Token};
 use crate::transport::Side;
 use crate::transport::overlay::Overlay;
 
@@ -126,11 +127,60 @@ fn first_attempt_without_own_public_address_sends_no_ping_to_nat() {
         [(NatKind::Cone, 0, lan), (NatKind::Cone, 1, public), (NatKind::None, 0, public)]
     {
         let (mut node, token) = (DrivenNode::responder().behind(NatKind::Unknown), Token(7));
-        node.tell(Input::Interfaces(vec![([10, 0, 0, 1], 1).into()]));
+        // A public address of IPv6 is of no use to a peer that has only IPv4.
+        let interfaces = ["10.0.0.1:1", "[2001:db8::1]:1"];
+        node.tell(Input::Interfaces(interfaces.map(|address| address.parse().unwrap()).into()));
         node.open(2, Side::Acceptor, Route::Relayed);
         let candidates = Candidates { addresses: vec![public, lan], nat, probed: None };
         node.signal(2, Signal::Offer { token, candidates, failures });
         node.signal(2, Signal::Opened { token });
         assert_eq!(targets(&[node.wait_for(is_probe).1]), [expected], "{nat:?}, {failures}");
     }
+}
+
+/// Returns the addresses of the offer among the outputs.
+fn offered(outputs: Vec<Output>) -> Option<Vec<SocketAddr>> {
+    outputs.into_iter().find_map(|output| match output {
+        Output::Signal { signal: Signal::Offer { candidates, .. }, .. } => {
+            Some(candidates.addresses)
+        }
+        _ => None,
+    })
+}
+
+#[test]
+fn node_that_is_seen_only_over_tcp_offers_that_ip_with_port_of_its_socket() {
+    let mut node = DrivenNode::initiator();
+    node.open(1, Side::Dialler, Route::Tcp);
+    assert_eq!(node.offer_with_candidates(2).1.addresses, [local()]);
+    node.pass(secs(1));
+    assert_eq!(offered(node.seen(1, 50_000)), Some(vec![address(100, local().port()), local()]));
+
+    node.pass(secs(1));
+    assert!(offered(node.open(3, Side::Dialler, UDP)).is_none());
+    assert!(offered(node.seen(3, local().port())).is_some(), "the return of UDP began no attempt");
+
+    node.pass(secs(1));
+    assert_eq!(offered(node.seen(3, 9)), Some(vec![address(100, 9), local()]));
+}
+
+#[test]
+fn node_that_is_seen_only_over_tcp_opens_its_nat_with_low_hop_limit() {
+    let mut node = DrivenNode::initiator();
+    node.open(1, Side::Dialler, Route::Tcp);
+    node.seen(1, 50_000);
+    let token = node.offer(2);
+    assert_eq!(hops_of(&node.answer(2, token, NatKind::UdpBlocked)[0]), Some(2));
+}
+
+#[test]
+fn acceptor_of_tunnel_reports_address_and_dialler_asks_again_after_network_change() {
+    let (conn, report) = (ConnId(1), Report::Observed { address: address(1, 1) });
+    let (mut relay, reported) = (DrivenNode::responder(), [Output::Report { conn, report }]);
+    assert_eq!(relay.open(1, Side::Acceptor, Route::Tcp), reported);
+    assert_eq!(relay.report(1, Report::Observe), reported);
+
+    let mut node = DrivenNode::initiator();
+    node.open(1, Side::Dialler, Route::Tcp);
+    assert!(node.tell(Input::Resumed).contains(&Output::Report { conn, report: Report::Observe }));
 }

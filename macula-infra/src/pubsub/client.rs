@@ -409,6 +409,8 @@ impl PubSub {
     ) -> Result<Subscription, SubscribeError> {
         self.check_subscription(pattern, options)?;
         let shared = &self.0;
+        // What this node has published before is stored, and not new to the subscription.
+        shared.publishers.queue.submit_all();
         let id = SubId(shared.ids.fetch_add(1, Ordering::Relaxed));
         let mut subscribers = shared.subscribers.lock();
         if subscribers.len() >= SUBSCRIPTIONS_MAX {

@@ -131,6 +131,13 @@ impl PublishQueue {
         messages.count > 0
     }
 
+    /// Moves the messages that wait now to the actor's inbox, so that they precede the next input.
+    pub(super) fn submit_all(&self) {
+        for _ in (0..QUEUED_MAX / TAKEN_MAX).take_while(|_| !self.is_empty()) {
+            self.take(|messages| self.actor.send_unbounded(Input::Publish { messages }));
+        }
+    }
+
     /// Returns `true` if the actor has taken all messages.
     pub(super) fn is_empty(&self) -> bool {
         self.messages.lock().count == 0

@@ -160,9 +160,25 @@ async fn subscription_replays_only_messages_since_its_maximum_age() {
     node.pubsub().send("log", "old").keep().await.unwrap();
     sleep(2 * MINUTE).await;
     node.pubsub().send("log", "recent").keep().await.unwrap();
-    sleep(MINUTE / 2).await;
     let mut log = node.pubsub().receive("log").since(MINUTE).await.unwrap();
     assert_eq!(timeout(MINUTE, log.next_value::<String>()).await.unwrap().unwrap(), "recent");
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_sent_just_before_subscription_count_as_stored() {
+    let node = node_with("").await;
+    let pubsub = node.pubsub();
+    pubsub.send("state", "on").retain().await.unwrap();
+    let mut state = pubsub.receive("state").retained().await.unwrap();
+    for line in ["first", "second"] {
+        pubsub.send("log", line).keep().await.unwrap();
+    }
+    let live = pubsub.receive("log").await.unwrap();
+    let mut last = pubsub.receive("log").last(1).await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!([live.len(), last.len(), state.len()], [0, 1, 1]);
+    assert_eq!(last.next_value::<String>().await.unwrap(), "second");
+    assert_eq!(state.next_value::<String>().await.unwrap(), "on");
 }
 
 #[tokio::test(start_paused = true)]

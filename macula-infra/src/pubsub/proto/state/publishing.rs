@@ -64,12 +64,11 @@ impl PubSubState {
                 let group = request.group.take();
                 let stored = self.store(now, id, name, request);
                 self.identity.sequence += u64::try_from(more.len()).unwrap_or_default();
-                // A message without weight is only stored, because the topic has no subscribers.
                 let run = MessageRun::new(stored, more.into());
                 if let Some(group) = group {
                     self.add_job(now, run, group);
                     self.release(id, weight);
-                } else if weight == Weight::default() {
+                } else if self.is_only_stored(id, weight) {
                     self.count_published(now, &run, 1);
                 } else {
                     self.send_or_park(now, run, weight);
@@ -81,6 +80,13 @@ impl PubSubState {
                 self.release(id, weight);
             }
         }
+    }
+
+    /// Returns true for a message whose publisher has seen no subscriber, so that it has no weight, unless one has come
+    /// since. The replay of that subscriber lacks the message.
+    fn is_only_stored(&self, id: TopicId, weight: Weight) -> bool {
+        weight == Weight::default()
+            && self.topics.get(id).is_none_or(|topic| topic.recipients.len() == 0)
     }
 
     /// Returns the name of a topic that is published to, and resumes the search for its

@@ -1,7 +1,7 @@
 //! Published messages that are sent, wait, expire or skip a subscriber.
 
 use super::super::Config;
-use super::super::api::{Input, QueuedMessage, Weight};
+use super::super::api::{Input, PublishRequest, QueuedMessage, Weight};
 use super::super::ids::TopicId;
 use super::super::message::SessionMessage;
 use super::scripted::{FEED, FIRST, Scripted, WORKERS, interest, missing, peer};
@@ -41,6 +41,18 @@ fn messages_of_one_input_keep_their_topics() {
         panic!("{:?}", node.events)
     };
     assert_eq!([first.topic.as_str(), second.topic.as_str()], ["feed", "other"]);
+}
+
+#[test]
+fn stored_message_reaches_subscribers_that_its_publisher_has_not_seen() {
+    let mut node = Scripted::with_subscriber(None, 9);
+    node.subscribe_to_feed(None, 9);
+    let options = PublishOptions { keep: true, ..PublishOptions::default() };
+    let (request, weight) = (PublishRequest { options, ..<_>::default() }, Weight::default());
+    let messages = vec![QueuedMessage { topic: FEED, request, more: Vec::new(), weight }];
+    node.input(Input::Publish { messages });
+    assert_eq!((node.take_sequences(peer(1)), node.delivered()), (vec![1], vec![Ok(1)]));
+    assert_eq!((node.report.accepted, node.freed, node.freed_cost), (2, 0, 0));
 }
 
 #[test]

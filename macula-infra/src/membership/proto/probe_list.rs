@@ -6,6 +6,8 @@
 //!
 //! A node that suspects most of its neighbours may be cut off from many members. It then uses all members.
 
+use std::collections::BTreeSet;
+
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 
@@ -17,14 +19,14 @@ pub(super) struct ProbeList {
     all: Rotation,
     near: Rotation,
     neighbours: Neighbours,
-    /// Neighbours that are suspected.
-    suspects: Vec<NodeId>,
+    /// Members that are suspected. Each may become a neighbour.
+    suspects: BTreeSet<NodeId>,
 }
 
 impl ProbeList {
     pub(super) fn new(own: NodeId) -> Self {
         let (all, near) = Default::default();
-        Self { all, near, neighbours: Neighbours::new(own), suspects: Vec::new() }
+        Self { all, near, neighbours: Neighbours::new(own), suspects: BTreeSet::new() }
     }
 
     pub(super) fn insert(&mut self, node: NodeId, entropy: &mut SeededRng) {
@@ -35,6 +37,7 @@ impl ProbeList {
 
     pub(super) fn remove(&mut self, node: NodeId, entropy: &mut SeededRng) {
         self.all.remove(node);
+        self.suspects.remove(&node);
         if self.neighbours.all().contains(&node) {
             self.neighbours.reset(&self.all.nodes);
         }
@@ -51,22 +54,24 @@ impl ProbeList {
                 self.near.insert(*node, entropy);
             }
         }
-        self.suspects.retain(|node| wanted.contains(node));
     }
 
     /// Records whether a member is suspected.
     pub(super) fn set_suspected(&mut self, node: NodeId, is_suspected: bool) {
-        self.suspects.retain(|suspect| *suspect != node);
-        self.suspects
-            .extend(Some(node).filter(|node| is_suspected && self.near.nodes.contains(node)));
+        if is_suspected {
+            self.suspects.insert(node);
+        } else {
+            self.suspects.remove(&node);
+        }
     }
 
     const fn is_small(&self) -> bool {
         self.all.nodes.len() <= NEIGHBOURS_MAX
     }
 
-    const fn uses_all(&self) -> bool {
-        self.is_small() || self.suspects.len() * 2 > self.near.nodes.len()
+    fn uses_all(&self) -> bool {
+        let suspected = self.near.nodes.iter().filter(|node| self.suspects.contains(node));
+        self.is_small() || suspected.count() * 2 > self.near.nodes.len()
     }
 
     /// Returns true if this node probes a member in each round.

@@ -63,6 +63,19 @@ fn probe_list_uses_all_members_while_most_neighbours_are_suspected() {
 }
 
 #[test]
+fn probe_list_counts_suspects_that_become_neighbours() {
+    let entropy = &mut SeededRng::from_seed(1);
+    let mut list = list_of(0, 24, entropy);
+    (1..24).for_each(|other| list.set_suspected(id(other), true));
+    let removed = list.neighbours().to_vec();
+    removed.iter().for_each(|neighbour| list.remove(*neighbour, entropy));
+    assert_eq!(probed(&mut list, entropy).len(), 23 - removed.len());
+    // A member that returns is no suspect.
+    removed.iter().for_each(|neighbour| list.insert(*neighbour, entropy));
+    assert_eq!(probed(&mut list, entropy), BTreeSet::from_iter(removed));
+}
+
+#[test]
 fn probe_list_draws_order_of_each_round_independently() {
     let two_rounds = |seed| {
         let entropy = &mut SeededRng::from_seed(seed);

@@ -11,8 +11,8 @@ use tokio::sync::Barrier;
 use super::super::discovery::WITHIN;
 use super::super::names::{stop, three};
 use super::super::{authority, node};
-use super::announced;
-use crate::remote::{CallError, Context, Headers};
+use super::{announced, panics};
+use crate::remote::{CallError, CallRefusal, Context, Headers};
 use crate::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
 
 const IDLE_MAX: Duration = Duration::from_secs(5);
@@ -194,4 +194,43 @@ async fn later_options_of_builders_keep_earlier_ones() {
     let request = rpc.request("seen", &()).timeout(WITHIN).options(header("a")).options(nearest);
     assert_eq!(request.await, Ok((true, 2_usize)));
     node.root.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_tries_at_most_its_number_of_providers() {
+    let [one, two, three] = three().await;
+    let asked = Arc::new(AtomicUsize::new(0));
+    for node in [&two, &three] {
+        node.infra.mesh.rpc().serve("fails", panics(&asked)).idempotent().await.unwrap();
+        announced(node).await;
+    }
+    for attempts in [1, 2] {
+        let request = one.infra.mesh.rpc().request::<_, u64>("fails", &()).timeout(WITHIN);
+        assert_eq!(request.attempts_max(attempts).await, Err(CallError::RemotePanic));
+        assert_eq!(asked.swap(0, Ordering::Relaxed), attempts);
+    }
+    stop([one, two, three]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sticky_stream_moves_from_full_provider_only_with_second_attempt() {
+    let [one, two, three] = three().await;
+    let holds = |mut items: StreamReceiver<()>, _: StreamSender<()>| async move {
+        items.next().await.map(drop)
+    };
+    for node in [&two, &three] {
+        let serve = node.infra.mesh.rpc().serve_stream("holds", holds);
+        serve.concurrency_max(1).queue_max(0).await.unwrap();
+        announced(node).await;
+    }
+    let open = |attempts| {
+        let stream = one.infra.mesh.rpc().stream::<(), ()>("holds").timeout(WITHIN);
+        stream.balance(Balance::Sticky("key".into())).attempts_max(attempts)
+    };
+    let first = open(1).await.unwrap();
+    let refused = open(1).await.unwrap_err();
+    assert!(matches!(refused, CallError::Refused(CallRefusal::Overloaded(_))), "{refused:?}");
+    let second = open(2).await.unwrap();
+    drop((first, second));
+    stop([one, two, three]).await;
 }

@@ -16,6 +16,7 @@
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
+use std::path::{Path, is_separator};
 
 /// Hidden characters beside the control characters: those with the Unicode properties
 /// `Default_Ignorable_Code_Point` and `Bidi_Control`, separators of lines, and annotations.
@@ -70,6 +71,28 @@ pub fn json(text: &str) -> Cow<'_, str> {
     })
 }
 
+/// Quotes a text as one argument of a POSIX shell, for a command that a hint proposes.
+#[must_use]
+pub fn shell_argument(text: &str) -> String {
+    if !text.contains(is_hidden) {
+        return format!("'{}'", text.replace('\'', "'\\''"));
+    }
+    let is_escaped = |c| matches!(c, '\'' | '\\') || is_hidden(c);
+    let escaped = replace(text, is_escaped, |c, all| match c {
+        '\'' | '\\' => all.extend(['\\', c]),
+        _ => all.extend(c.to_string().bytes().map(|byte| format!("\\x{byte:02x}"))),
+    });
+    format!("$'{escaped}'")
+}
+
+/// Returns a path as one such argument, with quotes only if a shell needs them.
+#[must_use]
+pub fn shell_path(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = |c: char| c.is_alphanumeric() || is_separator(c) || "_-.,:+@".contains(c);
+    if text.chars().all(is_plain) { text.into_owned() } else { shell_argument(&text) }
+}
+
 fn replace(
     text: &str,
     is_escaped: impl Fn(char) -> bool,
@@ -87,7 +110,7 @@ fn replace(
 
 #[cfg(test)]
 mod tests {
-    use super::{is_hidden, json, line, lines};
+    use super::{is_hidden, json, line, lines, shell_path};
     use proptest::prelude::*;
 
     #[test]
@@ -95,6 +118,13 @@ mod tests {
         let hidden = "\0\n\r\t\u{1b}\u{7f}\u{9b}\u{ad}\u{61c}\u{200b}\u{200f}\u{2028}\u{202e}\u{2066}\u{feff}\u{e0041}";
         assert!(hidden.chars().all(is_hidden));
         assert!(!"aZ ~\u{a0}äß語😀\u{301}".chars().any(is_hidden));
+    }
+
+    #[test]
+    fn path_is_quoted_only_if_shell_needs_that() {
+        let quoted =
+            ["keys/node-1.key", "my $keys", "a'b", "a'\\\n"].map(|path| shell_path(path.as_ref()));
+        assert_eq!(quoted, ["keys/node-1.key", "'my $keys'", r"'a'\''b'", r"$'a\'\\\x0a'"]);
     }
 
     proptest! {

@@ -254,6 +254,7 @@ fn key_file_is_private_and_never_overwritten() {
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
     let told = read_key(&path).unwrap_err().to_string();
     assert!(told.contains("mode 0644") && told.contains("chmod 600"), "{told}");
+    assert_eq!(crate::os::restrict_command("my keys/a".as_ref()), "chmod 600 'my keys/a'");
     assert_eq!(std::fs::read_dir(&folder.0).unwrap().count(), 1, "something was left behind");
 }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use super::FileVersion;
+use crate::escape;
 
 /// Mode of a folder that only its owner may list.
 const FOLDER_MODE: u32 = 0o700;
@@ -28,7 +29,7 @@ pub(super) fn mode(_path: &Path, metadata: &Metadata) -> io::Result<u32> {
 }
 
 pub(super) fn restrict_command(path: &Path) -> String {
-    format!("chmod 600 {}", path.display())
+    format!("chmod 600 {}", escape::shell_path(path))
 }
 
 pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {

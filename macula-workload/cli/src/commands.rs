@@ -31,7 +31,6 @@ mod realm;
 mod report;
 mod rpc;
 mod run;
-mod shell;
 mod top;
 mod topics;
 mod typed;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use macula_core::escape;
 use macula_workload::admin::op;
 use serde_json::Value;
 
@@ -99,8 +100,8 @@ pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
             if let Some(last) =
                 last.and_then(Value::as_str).filter(|_last| has_more && !target.json)
             {
-                let last = macula_core::escape::line(last);
-                print_stderr(&format!("there are more elections: continue with --after '{last}'"));
+                let last = escape::shell_argument(last);
+                print_stderr(&format!("there are more elections: continue with --after {last}"));
             }
             Ok(())
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use macula_core::escape;
 use macula_workload::admin::op;
 use serde_json::{Value, json};
 
@@ -191,7 +192,7 @@ fn ids(page: &Value) -> String {
     let more = page
         .get("next")
         .and_then(Value::as_str)
-        .map(|next| format!(", and more with --after {next:?}"));
+        .map(|next| format!(", and more with --after {}", escape::shell_argument(next)));
     let verdict = count(len(page, "ids"), "entity", "entities") + &more.unwrap_or_default();
     report(&verdict, "", &table(&["id"], &rows))
 }

@@ -182,7 +182,7 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
             let backup = back_up_key(folder, &old_key)?;
             replace_key(&folder.join(NODE_KEY), &key)?;
             let backup = escape::line(&backup.to_string_lossy()).into_owned();
-            let realm = super::shell::quote_path(realm_folder);
+            let realm = escape::shell_path(realm_folder);
             format!(
                 "the old key is saved as {backup}; restart a running node to load the new key\n{old}; revoke the old certificate with: macula identity revoke --dir {realm} --node {old_id}\nin the [peers] of other nodes, replace {old_id} by {node}"
             )

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::passphrase::PassphraseArgs;
 use super::realm::{self, CONFIGURATION, issued};
 use super::report::{aligned, report};
-use super::{CommandFailure, print, print_json, print_stderr, shell};
+use super::{CommandFailure, print, print_json, print_stderr};
 
 /// Minimum validity of a realm's own certificate, in days.
 const REALM_DAYS: u32 = 3_650;
@@ -175,7 +175,7 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
         );
         print_stderr(&escape::line(&hint));
     }
-    let folder = shell::quote_path(&args.directory);
+    let folder = escape::shell_path(&args.directory);
     let mut hint = format!("start the node with: macula run {folder}");
     if Path::new("Cargo.toml").exists() {
         hint.push_str(&format!(", or with a program of `macula new`: cargo run -- {folder}"));

@@ -16,7 +16,6 @@ use serde_json::Value;
 use super::client::{TargetArgs, exchange, len, list, millis, print_response, send, text, within};
 use super::follow::{EventDisposition, Resume, StreamRequest, follow_from};
 use super::report::{count, field, number, report, table};
-use super::shell;
 use super::typed::{self, add_json};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, print_stderr};
 use crate::output::is_raw;
@@ -353,7 +352,10 @@ fn print_page(
         })?,
     }
     if let Some(last) = found.get("next_after").and_then(Value::as_str).filter(|_| !target.json) {
-        print_stderr(&format!("there are more keys: continue with --after {}", shell::quote(last)));
+        print_stderr(&format!(
+            "there are more keys: continue with --after {}",
+            escape::shell_argument(last)
+        ));
     }
     Ok(())
 }

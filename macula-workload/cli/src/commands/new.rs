@@ -134,7 +134,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         let verdict = format!("created the project {name} in {}", escape::line(&folder));
         print(&report(&verdict, &aligned(&details), ""))?;
     }
-    let folder = super::shell::quote_path(&args.folder);
+    let folder = escape::shell_path(&args.folder);
     print_stderr(&escape::line(&format!("continue with: cd {folder} && cargo test && cargo run")));
     Ok(())
 }

@@ -5,6 +5,7 @@ mod alone;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use macula_core::escape;
 use macula_workload::config::Tls;
 use macula_workload::identity::REALM_KEY;
 use macula_workload::membership::update::MemberRole;
@@ -56,7 +57,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
 fn realm_key_warning(tls: &Tls) -> Option<String> {
     let folder = tls.directory.as_ref()?;
     let key = realm::present(folder, &[REALM_KEY]).pop()?;
-    let (key, folder) = (key.display(), super::shell::quote_path(folder));
+    let (key, folder) = (key.display(), escape::shell_path(folder));
     Some(format!(
         "the realm's key {key} is in the folder of this node: a stolen disk or backup of this machine is enough to create nodes with any role. Move the key to another place with: macula identity move-authority --dir {folder} --authority DIR"
     ))

@@ -49,7 +49,7 @@ fn entities_are_listed_found_read_and_called_by_command_and_over_http() {
     );
     assert!(entity(&folders, &["list"]).contains("in the store embedded"));
     let page = entity(&folders, &["list", "hot", "--prefix", "acme/", "--max", "1"]);
-    assert!(page.starts_with("1 entity, and more with --after \"acme/1\""), "{page}");
+    assert!(page.starts_with("1 entity, and more with --after 'acme/1'"), "{page}");
     assert!(entity(&folders, &["where", "hot", "acme/1"]).contains(" is on a"));
     let stored = entity(&folders, &["get", "hot", "acme/1"]);
     assert!(

@@ -173,7 +173,15 @@ fn count(node: &TreeNode, counts: &mut BTreeMap<u8, u32>) {
 mod tests {
     use macula_core::path::Path;
 
-    use super::{CHILDREN_MAX, TreeEventCounter, path_label};
+    use super::{CHILDREN_MAX, TreeEventCounter, has_actor, path_label};
+    use crate::tests::node_with;
+
+    #[tokio::test(start_paused = true)]
+    async fn actor_is_found_only_by_its_whole_path() {
+        let tree = node_with("").await.snapshot().await;
+        assert!(has_actor(&tree, "infrastructure/services/dht"));
+        assert!(!has_actor(&tree, "infrastructure/dht") && !has_actor(&tree, "workload/room"));
+    }
 
     #[test]
     fn path_label_has_few_values() {

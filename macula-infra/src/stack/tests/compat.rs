@@ -21,13 +21,15 @@ use super::rpc::topic;
 use super::{Ask, Config, NOW, authority, credentials, node, relay, spec};
 use crate::contact::Contact;
 use crate::dht::proto::node::Quorum;
+use crate::dht::proto::records::RecordCondition;
+use crate::dht::record::Record;
 use crate::dht::validation::space;
 use crate::pool::ProtectReason;
 use crate::pubsub::{
     Event, PublishOptions, PublishOutcome, SubscribeOptions, SubscriberUncertainty,
 };
 use crate::remote::tests::{Job, hands, until};
-use crate::remote::{CallError, Context, Headers};
+use crate::remote::{CallError, Context, Headers, Unavailability};
 use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
 use crate::transport::overlay::Overlay;
 use crate::transport::tls::{Enforcement, RealmAuthorities, Trust};
@@ -62,6 +64,35 @@ async fn compat_dht_finds_provider_until_withdrawal() {
     dht.withdraw(name, Quorum::All).await.unwrap();
     assert_eq!(dht.find(name.0, name.1, 8).await.unwrap().providers, []);
     stop(nodes).await;
+}
+
+#[tokio::test]
+async fn compat_dht_stores_record_that_another_node_has_signed() {
+    let nodes = three().await;
+    let [dht, of_reader] = [0, 1].map(|node| nodes[node].infra.mesh.dht());
+    let entry = || of_reader.entry(space::ANY, b"motd").quorum(Quorum::All).fresh();
+    entry().put("old").await.unwrap();
+    let old = entry().get().await.unwrap().record.unwrap();
+    let record = Record { sequence: 7, value: "new".into(), ..old.record().clone() };
+    let signed = record.sign(credentials(&authority(), 2).keypair()).unwrap();
+    dht.put_signed(signed, RecordCondition::Any, Quorum::All).await.unwrap();
+    assert_eq!(*entry().get().await.unwrap().record.unwrap().record(), record);
+    stop(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn compat_registry_serves_actor_until_drop() {
+    let node = node(&authority(), 1).await;
+    let mesh = &node.infra.mesh;
+    let registration = mesh.calling.served.serve("add", &node.counter, Ask::Add).unwrap();
+    let add = mesh.remote(mesh.node()).handle::<u64, u64>("add");
+    assert_eq!(add.call(&3).await, Ok(3));
+    drop(registration);
+    assert!(matches!(
+        add.call(&3).await,
+        Err(CallError::Unavailable(Unavailability::NotServed(_)))
+    ));
+    node.root.stop().await;
 }
 
 #[tokio::test]
@@ -176,7 +207,8 @@ async fn compat_pubsub_acknowledges_on_arrival() {
         let sender = sender.clone();
         Box::new(move || sender.try_send(event).unwrap()) as Job
     };
-    let actor = pubsub.subscribe_actor(&pattern, &options, &hands(&node).await, forward).unwrap();
+    let handle = hands(&node).await;
+    let actor = pubsub.subscribe_actor(&pattern, &options, &handle, forward.clone()).unwrap();
     let accepted = Ok(PublishOutcome::Accepted { subscribers: 1 });
     assert_eq!(pubsub.publish(&news, "first", PublishOptions::at_least_once()).await, accepted);
     assert_eq!(pubsub.try_publish(&news, "second", PublishOptions::at_least_once()), accepted);
@@ -194,6 +226,11 @@ async fn compat_pubsub_acknowledges_on_arrival() {
     assert_eq!(pubsub.doubt(&news), None);
     drop(actor);
     until(|| pubsub.subscriptions() == 1).await;
+    pubsub.subscribe_actor(&pattern, &options, &handle, forward).unwrap().keep();
+    assert_eq!(pubsub.publish(&news, "third", PublishOptions::at_least_once()).await, accepted);
+    assert!(
+        matches!(of_actor.recv().await, Some(Event::Message(third)) if third.payload == "third")
+    );
     node.root.stop().await;
 }
 

@@ -29,6 +29,8 @@ async fn debug_of_mesh_handles_shows_node_or_name() {
     assert_shows(&mesh.port_client("a"), r#"RemotePortClient { name: "~a", .. }"#);
     assert_shows(&mesh.named::<(), ()>("a"), r#"NamedHandle { name: "a", .. }"#);
     assert_shows(&mesh.service::<Ask>("a"), r#"ActorService { name: "a", requests: [], .. }"#);
+    let register = mesh.register("a", &node.counter, Ask::Add);
+    assert_shows(&register, r#"RegisterBuilder { name: "a", .. }"#);
     let handle = mesh.remote(id).handle::<(), ()>("a");
     assert_shows(&handle, &format!(r#"RemoteHandle {{ node: {id:?}, name: "a" }}"#));
     node.root.stop().await;

@@ -103,6 +103,13 @@ async fn presence_clone_outlives_original_and_is_outdated_without_voter() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn builders_show_key_and_no_value_in_debug_output() {
+    let (_world, kv) = single().await;
+    assert_eq!(format!("{:?}", kv.get("a")), r#"GetBuilder { key: b"a", .. }"#);
+    assert_eq!(format!("{:?}", kv.put("a", "secret")), r#"PutBuilder { key: b"a", .. }"#);
+}
+
+#[tokio::test(start_paused = true)]
 async fn map_types_show_prefix_and_entry_in_debug_output() {
     let (_world, kv) = single().await;
     let map = kv.map::<u8>("m/");

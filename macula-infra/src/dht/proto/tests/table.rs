@@ -316,6 +316,20 @@ fn routing_table_is_restored_from_saved_state() {
 }
 
 #[test]
+fn saved_peer_that_cannot_be_dialled_is_not_restored() {
+    let (now, peers) = (begin(), peers(2));
+    let mut before = table(now, small(2));
+    for peer in &peers {
+        before.on_alive(now, peer);
+    }
+    let mut saved = before.save(now);
+    saved.entries[0].contact.addresses = vec![([0, 0, 0, 0], 1).into()];
+    let mut restored = table(now, small(2));
+    restored.restore(now, &saved);
+    assert_eq!(restored.save(now).entries, saved.entries[1..]);
+}
+
+#[test]
 fn forgotten_entry_is_replaced_from_cache() {
     let (now, peers) = (begin(), far(3));
     let mut table = table(now, small(2));

@@ -6,13 +6,15 @@ use macula_core::sim::Address;
 
 use super::super::leaving::LEAVING;
 use super::super::{Command, CommandId, DhtMode, DhtQueryResult, Input, Output, Quorum};
-use super::mesh::{COMMAND_TIMEOUT, contact, key};
+use super::mesh::{COMMAND_TIMEOUT, contact, key, keypair};
 use super::scripted::{
-    EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, issue, provide, put, signed, store_provider,
+    EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, issue, provide, put, record, signed,
+    store_provider,
 };
 use crate::dht::key::KademliaId;
 use crate::dht::proto::requests::RequestId;
-use crate::dht::wire::KademliaRpc;
+use crate::dht::record::Record;
+use crate::dht::wire::{KademliaRpc, OPS_MAX};
 
 const LEFT: DhtQueryResult = DhtQueryResult::Left { unconfirmed: 0 };
 
@@ -129,6 +131,20 @@ fn published_entries_are_handed_to_k_closest_peers() {
     assert_eq!(peers.map(|peer| handoff(&mut node, peer).len()), [2, 2, 2, 0]);
     assert_eq!(node.dht.stats().repaired, 6);
     assert!(!node.republishes_within(secs(1)));
+}
+
+#[test]
+fn handoff_leaves_out_records_that_expire_while_they_are_queued() {
+    for (delay, count) in [(ms(0), OPS_MAX + 1), (ms(20), OPS_MAX)] {
+        let mut node = ScriptedNode::new();
+        for name in 0..=OPS_MAX {
+            let record = Record { expires_at: EPOCH + ms(10), ..record(&name.to_string()) };
+            node.store(&record.sign(keypair(OWN)).unwrap());
+        }
+        node.input(Input::Restarted(contact(PEER)));
+        node.wait(delay);
+        assert_eq!(node.respond(&KEPT).len(), count, "after {delay:?}");
+    }
 }
 
 #[test]

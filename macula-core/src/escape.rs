@@ -3,7 +3,7 @@
 //! Names, values and errors come from other nodes and users. Control characters in them can move a
 //! terminal's cursor or begin a false line. Bidirectional controls change the order of a line, and
 //! invisible characters make two names look the same. Whatever shows or logs such text passes it through
-//! this module first.
+//! this module first. Hints that propose a command quote its arguments here too.
 //!
 //! ```
 //! use macula_core::escape;

@@ -55,7 +55,7 @@ impl NatKind {
         matches!(self, Self::Cone | Self::Symmetric | Self::Unclassified)
     }
 
-    /// Returns true behind a NAT, and if no peer over UDP can tell.
+    /// Returns true if the node is behind a NAT, or may be: without UDP, no peer can report that.
     pub(super) const fn may_translate(self) -> bool {
         self.translates() || matches!(self, Self::UdpBlocked)
     }

@@ -409,7 +409,7 @@ impl PubSub {
     ) -> Result<Subscription, SubscribeError> {
         self.check_subscription(pattern, options)?;
         let shared = &self.0;
-        // What this node has published before is stored, and not new to the subscription.
+        // The actor handles the earlier messages of this node first, so that the subscription can replay them.
         shared.publishers.queue.submit_all();
         let id = SubId(shared.ids.fetch_add(1, Ordering::Relaxed));
         let mut subscribers = shared.subscribers.lock();

@@ -270,7 +270,7 @@ impl Traversal {
     /// Begins new attempts where this node has offered other addresses than it has now.
     pub(super) fn on_addresses_changed(&mut self, now: Instant) {
         let own = self.candidates(now);
-        // An attempt with the same addresses can only end differently if the node has entered or left one of these.
+        // With the same addresses, a new attempt helps only if a symmetric NAT or a block of UDP has come or gone.
         let obstacle = |candidates: &Candidates| {
             Some(candidates.nat)
                 .filter(|nat| matches!(nat, NatKind::Symmetric | NatKind::UdpBlocked))

@@ -1,7 +1,7 @@
 //! Soak test: five processes under load on all subsystems. Two of them run to the end, and must not grow. The others are
 //! restarted, killed and replaced in turn.
 //!
-//! `MACULA_SOAK_MINUTES=60 cargo test -p macula --test processes soak -- --nocapture` prints the figures.
+//! `MACULA_SOAK_MINUTES=60 cargo test -p macula --release --test processes soak -- --nocapture` prints the figures.
 
 mod program;
 

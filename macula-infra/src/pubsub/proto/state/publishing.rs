@@ -82,8 +82,8 @@ impl PubSubState {
         }
     }
 
-    /// Returns true for a message whose publisher has seen no subscriber, so that it has no weight, unless one has come
-    /// since. The replay of that subscriber lacks the message.
+    /// Returns true if a message is stored and not sent. A publisher that sees no subscriber queues its message without
+    /// weight. If a subscriber has come since, its replay lacks the message, so the message is sent.
     fn is_only_stored(&self, id: TopicId, weight: Weight) -> bool {
         weight == Weight::default()
             && self.topics.get(id).is_none_or(|topic| topic.recipients.len() == 0)

@@ -60,10 +60,10 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
                 .any(|link| link.node() == *node && link.peer().incarnation > *incarnation);
             if !has_restarted {
                 dht.gone(*node);
+                relay.gone(*node);
             }
             names.gone(*node, has_restarted);
             pubsub.gone(*node);
-            relay.gone(*node);
         }
         _ => {}
     })

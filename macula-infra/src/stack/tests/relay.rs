@@ -6,12 +6,14 @@ use std::time::Duration;
 use macula_core::identity::{Authority, Keypair, NodeId, Validity};
 use tokio::runtime::{Builder, Runtime};
 
+use super::super::services::on_members;
 use super::super::{Config, Discovery, transport};
 use super::discovery::{WITHIN, has_members};
 use super::rpc::announced;
 use super::{NOW, Node, authority, believing, credentials, node_of};
 use crate::bootstrap::{self, Seed};
 use crate::dht::validation::space;
+use crate::membership::event::{DepartureKind, Event};
 use crate::relay::{self, ForwardingStats};
 use crate::remote::CallError;
 use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
@@ -113,6 +115,25 @@ async fn undialable_nodes_call_each_other_over_relay() {
     assert_eq!(back.call(&7).await, Ok(7), "over the same connection");
     let carried = relays.iter().map(|relay| relay.node.infra.mesh.relay().carried());
     assert!(carried.map(|carried| carried.circuits).sum::<usize>() >= 1);
+    stop(relays, [here, there]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reservation_at_restarted_relay_outlasts_departure_of_earlier_incarnation() {
+    let (relays, [here, there]) = apart().await;
+    let [restarted, departed] = relays.each_ref().map(|relay| relay.node.infra.mesh.node());
+    let listener = on_members(&here.infra.mesh);
+    let report = |node, life| listener(&Event::Gone { node, life, how: DepartureKind::Left }, None);
+    // Both relays run as incarnation 1. The actor handles the reports in order.
+    report(restarted, 0);
+    let handled = async {
+        while here.infra.mesh.relay().places().contains(&departed) {
+            report(departed, 1);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(WITHIN, handled).await.expect("the departed relay is still used");
+    assert!(here.infra.mesh.relay().places().contains(&restarted));
     stop(relays, [here, there]).await;
 }
 

@@ -171,7 +171,7 @@ impl VoterDirectory {
         self.own_group().or_else(|| self.known.lock().used)
     }
 
-    /// Checks that the cluster that was used is still the current one.
+    /// Returns the current cluster, unless it has replaced the one that was used.
     ///
     /// # Errors
     ///
@@ -180,12 +180,12 @@ impl VoterDirectory {
         &self,
         used: Option<MemberId>,
         may_have_run: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<MemberId>, Error> {
         match (used, self.group()) {
             (Some(used), Some(found)) if used != found => {
                 Err(Error::ClusterReplaced { used, found, may_be_done: may_have_run })
             }
-            _ => Ok(()),
+            (_, current) => Ok(current),
         }
     }
 

@@ -114,6 +114,7 @@ impl VoterRouter {
         used: Option<MemberId>,
     ) -> Result<Answered, Error> {
         let voters = &self.voters;
+        let is_new_user = used.is_none();
         let used = used.or_else(|| voters.used_cluster()).filter(|_| request.is_data_request());
         let last = LastRefusal::new(String::new());
         let mut pending =
@@ -139,7 +140,9 @@ impl VoterRouter {
                     continue;
                 }
             };
-            let group = voters.group();
+            // The search may have changed to another cluster. A new user relies on the earlier one only after an attempt.
+            let relied_on = used.filter(|_| !is_new_user || pending.was_tried);
+            let group = voters.check_cluster(relied_on, pending.was_tried)?;
             if let Some(named) = request.group() {
                 *named = group;
             }

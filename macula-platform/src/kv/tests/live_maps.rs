@@ -8,9 +8,11 @@ use std::time::Duration;
 use macula_core::random::SeededRng;
 use parking_lot::Mutex;
 
+use super::scripted::{declined, single};
 use super::world::World;
 use crate::kv::command::{Txn, TxnOp};
 use crate::kv::limits::PAGE_MAX;
+use crate::kv::wire::{KvErrorResponse, KvRequest};
 use crate::kv::{Kv, LiveMap, Map, encode_value};
 use crate::raft;
 use crate::raft::tests::harness::until;
@@ -180,6 +182,27 @@ async fn live_map_changes_to_cluster_that_has_replaced_its_own() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn live_map_discards_first_page_when_cluster_is_replaced_before_second() {
+    let (mut world, kv) = single().await;
+    fill(&kv).await;
+    let has_first_page = Arc::<AtomicBool>::default();
+    let is_refused = Arc::clone(&has_first_page);
+    world.script(1, move |ask| {
+        let KvRequest::Range { from, .. } = ask else { return None };
+        if *from == "m/" {
+            return None;
+        }
+        is_refused.store(true, Ordering::Relaxed);
+        declined(KvErrorResponse::Unavailable("the voter stops".to_owned()))
+    });
+    let map = kv.map::<u64>("m/");
+    let reading = tokio::spawn(async move { map.live().await.unwrap().len() });
+    until(|| has_first_page.load(Ordering::Relaxed)).await;
+    world.lose(1).await;
+    assert_eq!(tokio::time::timeout(LONG, reading).await.unwrap().unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn live_map_shows_own_changes_at_once_and_lists_invalid_values() {
     let mut world = World::of(3, raft::Config::default()).await;
     let kv = world.client();
@@ -257,4 +280,25 @@ async fn matching_entries_are_handled_once_at_a_time_and_again_after_failures() 
     assert_eq!(most, 4);
     let expected = (0..30).map(|number| (key(number), 1 + u32::try_from(number % 2).unwrap()));
     assert_eq!(attempts, expected.collect());
+}
+
+#[tokio::test(start_paused = true)]
+async fn given_up_entry_reaches_next_function_after_one_has_failed() {
+    let (_world, kv) = single().await;
+    run(&kv, vec![put(1, 0)]).await;
+    let (map, given_up) = (kv.map::<u64>("m/"), Arc::new(Mutex::new(Vec::new())));
+    let recorded = Arc::clone(&given_up);
+    let handling = map
+        .for_each_live(|_| true, 1, |_| async { Err("the handler fails".into()) })
+        .attempts_max(1)
+        .on_last_failure(|_, _| async { Err("the first function fails".into()) })
+        .on_last_failure(move |entry, _| {
+            recorded.lock().push(entry.key().to_owned());
+            async { Ok(()) }
+        });
+    tokio::select! {
+        ended = handling => panic!("the handlers have ended: {ended:?}"),
+        () = until(|| !given_up.lock().is_empty()) => {}
+    }
+    assert_eq!(*given_up.lock(), [key(1)]);
 }

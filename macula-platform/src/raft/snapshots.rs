@@ -166,7 +166,8 @@ impl Snapshots {
     ///
     /// [`StoreError`] if anything is damaged or missing.
     pub fn open(storage: &dyn FileStorage) -> Result<Self, StoreError> {
-        let file_len = if storage.has(FILE)? { storage.file(FILE)?.len()? } else { 0 };
+        let file_len = || if storage.has(FILE)? { storage.file(FILE)?.len() } else { Ok(0) };
+        let file_len = file_len().map_err(|error| StoreError::from(error).in_file(FILE))?;
         let store = DatabaseFile::open(storage, FILE)?;
         // Nothing is written to a file that exists, so that it can be opened on a full disk.
         let found =

@@ -468,3 +468,28 @@ impl RaftNetwork<Types> for RaftPeerClient {
         Backoff::new((1..).map(move |failures| exponential_delay(first, max, failures)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{MemberId, TRAFFIC_MAX};
+    use crate::kv::state::State;
+    use crate::raft::Config;
+    use crate::raft::tests::harness::{Group, node};
+
+    #[tokio::test(start_paused = true)]
+    async fn full_traffic_table_keeps_only_members_with_pending_requests() {
+        let mut group = Group::<State>::new(Config::default());
+        group.start(1).await;
+        let (network, peer) = (&group.members[&1].network, node(2));
+        let member = |number: usize| MemberId::new(peer, u64::try_from(number).unwrap());
+        let busy = network.client_for(member(0));
+        let _pending = busy.in_flight();
+        for number in 1..TRAFFIC_MAX {
+            drop(network.client_for(member(number)).in_flight());
+        }
+        assert_eq!(network.traffic.lock().len(), TRAFFIC_MAX);
+        drop(network.client_for(member(TRAFFIC_MAX)).in_flight());
+        let kept: Vec<MemberId> = network.traffic.lock().keys().copied().collect();
+        assert_eq!(kept, [member(0), member(TRAFFIC_MAX)]);
+    }
+}

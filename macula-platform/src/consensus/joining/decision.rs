@@ -176,3 +176,55 @@ pub(super) fn has_node(voters: &BTreeSet<MemberId>, member: MemberId) -> bool {
 fn wait(reason: impl Into<String>) -> JoinStep {
     JoinStep::Wait(reason.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use super::{ClusterSurvey, JoinStep, MemberId, VoterPlan, VoterReport};
+    use crate::kv::ClusterMemberStatus;
+    use crate::raft::ClusterMembers;
+    use crate::raft::tests::harness::node;
+
+    /// Returns the report of a member of a cluster whose only voter is `leader`.
+    fn report(member: MemberId, leader: MemberId, applied: u64, is_changing: bool) -> VoterReport {
+        let (voters, learners) = (BTreeSet::from([leader]), BTreeSet::new());
+        VoterReport::legacy(ClusterMemberStatus {
+            member,
+            group: Some(leader),
+            strangers: Vec::new(),
+            leader: Some(leader),
+            term: 1,
+            members: ClusterMembers { voters, learners, is_changing },
+            last_term: Some(1),
+            last_index: Some(applied),
+            applied,
+            revision: 0,
+            snapshot: None,
+            is_in_touch: true,
+            lost_voters: None,
+        })
+    }
+
+    #[test]
+    fn unlisted_voter_stays_while_leader_is_behind_or_changes_the_voters() {
+        let [leader, own] = [1, 2].map(|number| MemberId::new(node(number), 1));
+        let plan =
+            VoterPlan { is_configured: true, joins: true, expected_voters: 0, founder: None };
+        for (applied, is_changing, step) in [
+            (5, true, JoinStep::Stay),
+            (4, false, JoinStep::Stay),
+            (5, false, JoinStep::Removed(leader)),
+        ] {
+            let survey = ClusterSurvey {
+                own: report(own, leader, 5, false),
+                others: vec![report(leader, leader, applied, is_changing)],
+                silent: BTreeSet::new(),
+                known_to_clients: BTreeMap::new(),
+                is_complete: true,
+                had_other_voters: true,
+            };
+            assert_eq!(survey.next_step(plan), step, "applied {applied}, changing {is_changing}");
+        }
+    }
+}

@@ -2,14 +2,15 @@
 
 use futures_util::FutureExt as _;
 use macula_core::identity::Keypair;
+use redb::TableDefinition;
 use tokio::sync::oneshot;
 
 use super::*;
 use crate::crdt::Crdts;
 use crate::crdt::tests::until;
-use crate::raft::media::Memory;
+use crate::raft::media::{DatabaseFile, Memory};
 use crate::raft::tests::faulty::Faulty;
-use crate::raft::tests::harness::{Files, node};
+use crate::raft::tests::harness::{Files, assert_fails, node};
 
 #[tokio::test]
 async fn bucket_store_serves_other_buckets_while_one_loads_from_disk() {
@@ -123,6 +124,34 @@ async fn full_disk_refuses_writes_until_space_is_free() {
     disk.fill(false);
     until(async || sum.increment(1).await.is_ok()).await;
     assert_eq!(sum.value().await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_row_closes_only_its_own_bucket() {
+    const FACTS: TableDefinition<'_, (&str, &str), &[u8]> = TableDefinition::new("facts");
+    let disk = Faulty::new(1);
+    drop(BucketFile::open(&disk).unwrap());
+    let written = DatabaseFile::open(&disk, "crdt.redb").unwrap().write(|write| {
+        write.open_table(FACTS)?.insert(("a", "group"), b"damaged".as_slice())?;
+        Ok(())
+    });
+    written.unwrap();
+    let store = store_on(Some(&disk));
+    let why = r#"crdt.redb: facts of "a", group is damaged: its checksum is wrong"#;
+    assert_eq!(store.open(&"a".into()).await.map(drop), Err(Error::closed(&"a".into(), why)));
+    assert_eq!(store.open(&"b".into()).await.map(drop), Ok(()));
+}
+
+#[test]
+fn bucket_file_with_table_of_another_type_is_refused() {
+    const FACTS: TableDefinition<'_, u64, u64> = TableDefinition::new("facts");
+    let disk = Faulty::new(1);
+    let written = DatabaseFile::open(&disk, "crdt.redb").unwrap().write(|write| {
+        write.open_table(FACTS)?.insert(1_u64, 1_u64)?;
+        Ok(())
+    });
+    written.unwrap();
+    assert_fails(BucketFile::open(&disk), "crdt.redb: facts has key type u64");
 }
 
 #[test]

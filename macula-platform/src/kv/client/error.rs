@@ -188,3 +188,16 @@ pub enum WatchError {
     #[error(transparent)]
     Refused(KvRejection),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Error, MemberId};
+    use crate::raft::tests::harness::node;
+
+    #[test]
+    fn cluster_replacement_after_earlier_changes_may_be_done() {
+        let [used, found] = [1, 2].map(|number| MemberId::new(node(number), 1));
+        let replaced = |may_be_done| Error::ClusterReplaced { used, found, may_be_done };
+        assert_eq!(replaced(false).after_changes("1 keys were deleted before"), replaced(true));
+    }
+}

@@ -65,7 +65,8 @@ impl NodeRateLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::NodeRateLimiter;
+    use super::{NODES_MAX, NodeRateLimiter};
+    use crate::raft::timer;
     use macula_core::identity::Keypair;
     use std::time::{Duration, Instant};
 
@@ -82,5 +83,20 @@ mod tests {
         assert!(rates.admit(later, node(1), 1).is_err());
         assert_eq!(rates.admit(later + super::SWEEP_INTERVAL, node(3), 1), Ok(()));
         assert_eq!(rates.nodes.len(), 1, "nodes without recent requests were not removed");
+    }
+
+    #[test]
+    fn rate_limiter_refuses_only_new_nodes_while_its_table_is_full() {
+        let (mut rates, now) = (NodeRateLimiter::new(10), timer::now());
+        let node = |number: usize| {
+            let mut seed = [0; 32];
+            seed[..2].copy_from_slice(&u16::try_from(number).unwrap().to_be_bytes());
+            Keypair::from_seed(seed).node_id()
+        };
+        assert!((0..NODES_MAX).all(|number| rates.admit(now, node(number), 1).is_ok()));
+        let wait = Duration::from_secs(1);
+        assert_eq!(rates.admit(now, node(NODES_MAX), 1), Err(wait));
+        assert_eq!(rates.admit(now, node(0), 1), Ok(()));
+        assert_eq!(rates.admit(now + wait, node(NODES_MAX), 1), Ok(()));
     }
 }

@@ -9,7 +9,7 @@ use macula_core::features::{Feature, FeatureSet, Rollout};
 
 use super::world::{World, answered};
 use crate::kv::Kv;
-use crate::kv::command::{Command, Compare, KvRejection, KvSessionRequest, NO_SESSION};
+use crate::kv::command::{Command, Compare, KvRejection, KvSessionRequest, NO_SESSION, Txn, TxnOp};
 use crate::kv::limits::VALUE_LEN_MAX;
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvErrorResponse, KvRequest, KvResponse};
 use crate::raft::tests::harness::{Lane, node};
@@ -130,4 +130,26 @@ async fn voter_applies_only_ordinary_transactions_of_a_batch_within_its_limit() 
         response,
         KvResponse::Declined(KvErrorResponse::Refused(KvRejection::TooMany { .. }))
     ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_writes_of_a_batch_are_unknown_when_first_is_not_committed_in_time() {
+    let mut config = raft::Config::default();
+    // A leader without a quorum steps down after three leases, which is longer than the timeout of a write.
+    config.elections.lease = Duration::from_secs(2);
+    let world = World::of(2, config).await;
+    let leader = world.leader().await;
+    world.part(leader);
+    let encode = |key: &'static str| {
+        let then = vec![TxnOp::Put { key: key.into(), value: "1".into(), lease: None }];
+        let command = Command::Txn(Txn { then, ..Txn::default() });
+        let put =
+            KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command };
+        wire::write(&put).unwrap()
+    };
+    let writes = KvRequest::Writes { commands: vec![encode("a"), encode("b")], group: None };
+    let response = answered(&world.services[&leader], 50, writes).await;
+    let reason = "the command was not committed in time".to_owned();
+    let unknown = KvResponse::Declined(KvErrorResponse::Unknown { reason, leader: None });
+    assert_eq!(response, KvResponse::Batch(vec![unknown; 2]));
 }

@@ -1,13 +1,17 @@
 //! Presence of nodes that stop, crash and lose their leases.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
+use parking_lot::Mutex;
 
+use super::scripted::{denied, single};
 use super::world::World;
 use crate::kv::Presence;
-use crate::raft::tests::harness::node;
+use crate::kv::wire::KvRequest;
+use crate::raft::tests::harness::{node, until};
 use crate::raft::{self, timer};
 
 const TTL: Duration = Duration::from_secs(3);
@@ -79,4 +83,24 @@ async fn presence_lasts_while_leaders_fail() {
         world.start(leader).await.unwrap();
     }
     assert!(watched.await.unwrap(), "the node was absent while its voters changed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn presence_doubles_retry_delay_until_renewal_succeeds() {
+    let (world, _kv) = single().await;
+    let renewals = Arc::new(Mutex::new(Vec::new()));
+    let (recorded, mut replies) = (Arc::clone(&renewals), [denied(), denied()].into_iter());
+    world.script(1, move |ask| {
+        let KvRequest::KeepAlive(_) = ask else { return None };
+        recorded.lock().push(timer::now());
+        replies.next()?
+    });
+    let _node = start(&world, 50, "pool").await;
+    until(|| renewals.lock().len() >= 4).await;
+    let times = renewals.lock().clone();
+    for (at, delay_ms) in [50_u128, 100, 1_000].into_iter().enumerate() {
+        // The rest is the latency of the requests.
+        let took_ms = (times[at + 1] - times[at]).as_millis();
+        assert!((delay_ms..delay_ms + 40).contains(&took_ms), "{took_ms} ms after renewal {at}");
+    }
 }

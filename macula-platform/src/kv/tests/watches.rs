@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::scripted::single;
 use super::world::World;
 use crate::kv::command::{Txn, TxnOp};
 use crate::kv::{WatchError, WatchUpdate};
@@ -174,4 +175,17 @@ async fn watch_resumes_from_progress_without_gap_after_compaction() {
     assert_eq!(resumed.next().await.unwrap().key, "rare/1");
     assert!(matches!(watch.next_update().await, Ok(WatchUpdate::Event(_))));
     assert_eq!(watch.next_update().await, Ok(WatchUpdate::Progress(both)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_request_returns_buffered_events_first() {
+    let (_world, kv) = single().await;
+    let mut watch = kv.watch("", None).await.unwrap();
+    kv.put("a", "1").await.unwrap();
+    let second = kv.put("b", "2").await.unwrap();
+    assert_eq!(watch.next().await.unwrap().key, "a");
+    kv.put("c", "3").await.unwrap();
+    let buffered = watch.request(false).await.unwrap();
+    assert_eq!(buffered.into_iter().map(|event| event.key).collect::<Vec<_>>(), ["b"]);
+    assert_eq!(watch.revision(), second);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_core::identity::NodeId;
+use macula_core::identity::{Keypair, NodeId};
 use macula_core::network::{BoxedFuture, RequestHandler};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 
@@ -12,7 +12,7 @@ use super::Sum;
 use super::harness::{Group, Lane, SETTLED, node};
 use crate::raft::types::{MemberId, SnapshotMeta, Vote};
 use crate::raft::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
-use crate::raft::{Config, ConsensusNode};
+use crate::raft::{Config, ConsensusNode, timer};
 
 /// Returns a request of each kind, with `named` as the leader or candidate in a term later than
 /// any.
@@ -70,6 +70,29 @@ async fn voter_rejects_requests_of_non_members() {
     assert!(group.members.values().all(|member| member.term() == term));
     assert!(group.members.values().all(|member| member.leader() == Some(leader)));
     group.propose(1).await;
+}
+
+/// Sends a request of a non-member to the first voter. Returns true if the voter queries another one, which takes time.
+async fn is_looked_up(group: &Group<Sum>, stranger: u16) -> bool {
+    let mut seed = [0xff; 32];
+    seed[..2].copy_from_slice(&stranger.to_be_bytes());
+    let (sender, voter) = (Keypair::from_seed(seed).node_id(), &group.members[&1]);
+    let (from, body) = (MemberId::new(sender, 1), RaftRequestBody::PreVote(None));
+    let request = RaftRequest { from, to: voter.id(), group: None, generations: None, body };
+    let began = timer::now();
+    assert!(voter.serve().serve(sender, wire::write(&request).unwrap()).await.is_err());
+    timer::now() > began
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_forgets_its_look_ups_beyond_256_non_members() {
+    let group = Group::<Sum>::of(2, Config::default()).await;
+    for stranger in 0..256 {
+        assert!(is_looked_up(&group, stranger).await);
+    }
+    assert!(!is_looked_up(&group, 255).await, "the result was not stored");
+    assert!(is_looked_up(&group, 256).await);
+    assert!(is_looked_up(&group, 255).await, "more than 256 results are stored");
 }
 
 #[tokio::test(start_paused = true)]

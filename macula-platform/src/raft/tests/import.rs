@@ -1,5 +1,6 @@
 //! The log of an earlier release is taken over whole, whatever interrupts that.
 
+use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
 use super::faulty::Faulty;
@@ -9,7 +10,7 @@ use crate::raft::checksummed;
 use crate::raft::log::import::{COMMITTED, ENTRIES, FILE, GROUP, MEMBER, PURGED, VOTE};
 use crate::raft::log::names;
 use crate::raft::media::{DatabaseFile, Facts, FileStorage as _};
-use crate::raft::types::MemberId;
+use crate::raft::types::{Command, MemberId, RaftEntry};
 
 /// Indexes of the entries.
 const ENTRY_INDEXES: std::ops::Range<u64> = 4..200;
@@ -155,6 +156,27 @@ async fn log_of_earlier_release_is_rejected_with_gap_or_misplaced_entry() {
         written.unwrap();
         assert_fails(open(&disk), why);
     }
+}
+
+#[tokio::test]
+async fn log_of_earlier_release_is_imported_completely_in_several_parts() {
+    let disk = Faulty::new(1);
+    write_earlier_log(&disk);
+    // The first part ends with this entry.
+    let payload = EntryPayload::Normal(Command(vec![7_u8; 1 << 20].into()));
+    let added = [RaftEntry { log_id: log_id(2, 200), payload }, entry(2, 201)];
+    let written = DatabaseFile::open(&disk, FILE).unwrap().write(|write| {
+        let mut entries = write.open_table(ENTRIES)?;
+        for entry in &added {
+            let index = entry.log_id.index;
+            let row = checksummed::encode("entry", &index.to_be_bytes(), entry)?;
+            entries.insert(index, row.as_slice())?;
+        }
+        Ok(())
+    });
+    written.unwrap();
+    let expected: Vec<_> = ENTRY_INDEXES.map(|index| entry(2, index)).chain(added).collect();
+    assert!(all(&mut open(&disk).unwrap()).await == expected, "the entries differ");
 }
 
 #[tokio::test]

@@ -78,6 +78,21 @@ async fn log_opens_after_a_purged_file_could_not_be_removed() {
     assert_eq!(all(&mut open(&disk).unwrap()).await.len() as u64, ENTRIES - 91);
 }
 
+#[tokio::test]
+async fn purge_removes_later_files_when_oldest_is_already_gone() {
+    let disk = Faulty::new(1);
+    let mut log = open(&disk).unwrap();
+    for index in 0..4 {
+        append(&mut log, index).await;
+    }
+    let mut files = names(&disk).unwrap();
+    files.sort();
+    let [oldest, next, ..] = files.as_slice() else { panic!("{files:?}") };
+    disk.rename(oldest, None).unwrap();
+    purge(&mut log, 2).await;
+    assert!(!disk.has(next).unwrap(), "{next} was not removed");
+}
+
 /// The file before the newest one says that another follows, also if the disk was full at first.
 #[tokio::test]
 async fn log_detects_loss_of_newest_file_after_a_full_disk() {

@@ -67,6 +67,14 @@ async fn transfer_to_silent_voter_fails_and_keeps_lease() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn transfer_ends_when_leader_steps_down_while_successor_is_silent() {
+    let group = Group::<Sum>::of(2, Config::default()).await;
+    group.wires.isolated.lock().insert(node(2));
+    let result = group.members[&1].transfer(group.members[&2].id(), SETTLED).await;
+    assert!(matches!(result, Err(ProposeError::NotLeader { leader: None })), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn transfer_names_other_voter_that_wins() {
     let group = Group::<Sum>::of(3, Config::default()).await;
     let (leader, winner) = (&group.members[&1], group.members[&3].id());

@@ -261,4 +261,15 @@ mod tests {
         decoder.take(&symbols);
         assert!(!decoder.is_done());
     }
+
+    #[test]
+    fn sketch_decoder_stops_when_symbols_yield_numbers_without_end() {
+        let second = |number: u64| Sketch::of(std::iter::once(number)).symbols(0..2)[1];
+        let single = (0..100).map(second).find(|symbol| symbol.count == 1).unwrap();
+        // The first symbol lacks the number, so each removal from one symbol adds it to the other.
+        let mut decoder = SymbolDecoder::default();
+        decoder.take(&[Symbol::default(), single]);
+        assert!(!decoder.is_done());
+        assert_eq!(decoder.found(), (vec![single.sum; 2], vec![single.sum]));
+    }
 }

@@ -8,7 +8,7 @@ use super::probe::{NODE, Probe, STEP_MS, WITHIN, dots, increment, settings, writ
 use crate::crdt::config::Config;
 use crate::crdt::context::DotSet;
 use crate::crdt::replication::Event;
-use crate::crdt::replication::anti_entropy::riblt::Symbol;
+use crate::crdt::replication::anti_entropy::riblt::{Sketch, Symbol};
 use crate::crdt::replication::message::{KeyStates, Message, SymbolRange};
 use crate::crdt::replication::replica::Timer;
 
@@ -142,6 +142,21 @@ fn initiator_sizes_symbol_requests_by_expected_difference() {
         let more = Message::More { session, from: first, to: second, context: None };
         assert_eq!(probe.take("More"), [(2, more)]);
     }
+}
+
+#[test]
+fn initiator_aborts_session_when_symbols_name_key_that_it_lacks() {
+    let mut probe = Probe::connected(&[2]);
+    let session = probe.session_with(2);
+    probe.say(2, Message::Begin { session, context: dots(2, 1, 1), keys: 1, pages: false });
+    // With negated counts, the number appears to be one that only the initiator has.
+    let mut symbols = Sketch::of(std::iter::once(42)).symbols(0..32).to_vec();
+    for symbol in &mut symbols {
+        symbol.count = -symbol.count;
+    }
+    probe.say(2, Message::Symbols { session, symbols: SymbolRange { from: 0, keys: 1, symbols } });
+    assert_eq!(sessions(&probe), (0, 1));
+    probe.expect("Offer", &[]);
 }
 
 #[test]

@@ -119,6 +119,17 @@ fn collection_spares_replica_with_live_or_later_dots() {
 }
 
 #[test]
+fn collection_is_skipped_in_last_epoch() {
+    let (mut probe, all, last) = (surveying(), dots(9, 1, 2), GcGeneration::numbered(u64::MAX));
+    (probe.replica.group.epoch, probe.header.epoch) = (last, last);
+    report(&mut probe, 6, &all, &[]);
+    report(&mut probe, 7, &all, &[]);
+    assert_eq!(probe.due(Timer::Survey), Some(COLLECT_MS), "the survey has not ended");
+    probe.expect("Collect", &[]);
+    assert_eq!((probe.replica.group.epoch, probe.context()), (last, all));
+}
+
+#[test]
 fn collection_of_another_member_restarts_survey() {
     let mut probe = surveying();
     probe.say(6, Message::Collect { collection: GcRound::default(), ancestry: lineage(1) });

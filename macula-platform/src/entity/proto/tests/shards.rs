@@ -33,6 +33,13 @@ fn closing_shard_cancels_handler_after_two_seconds() {
 }
 
 #[test]
+fn lost_shard_is_reported_as_closed_at_once() {
+    let mut host = HostDriver::new();
+    host.handle(Input::Shard(ShardOrder::Abort(shard("a"))));
+    assert_eq!(host.handle(Input::Shard(ShardOrder::Close(shard("a")))), "closed a");
+}
+
+#[test]
 fn shard_reads_nothing_after_failed_commit_until_it_has_new_epoch() {
     let mut host = HostDriver::new();
     host.running("a", &record(1));
@@ -142,4 +149,17 @@ fn report_names_failed_entities_of_own_shards_for_two_minutes() {
     assert_eq!(report.problems, [(address("a"), why)]);
     host.pass(1);
     assert_eq!(host.last_report.unwrap().problems, []);
+}
+
+#[test]
+fn host_names_at_most_1000_failing_entities() {
+    let mut host = HostDriver::new();
+    for number in 0..=1_000 {
+        let id = format!("e{number}");
+        host.open(&id);
+        host.call(&id);
+        let problem = if number < 1_000 { format!("problem {id}, ") } else { String::new() };
+        let outputs = host.loaded(&id, Ok(Some("junk".into())));
+        assert_eq!(outputs, format!("{problem}Undecodable, stop {id}"));
+    }
 }

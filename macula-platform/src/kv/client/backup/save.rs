@@ -144,3 +144,17 @@ fn group_by_lease(keys: KeysAtRevision, ttls: &BTreeMap<LeaseId, u64>) -> Vec<Ke
     groups.extend(leased.into_values());
     groups
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Error, WatchError, read_error};
+    use crate::raft::tests::harness::node;
+    use crate::raft::types::MemberId;
+
+    #[test]
+    fn backup_error_names_both_clusters_after_replacement() {
+        let [used, found] = [1, 2].map(|number| MemberId::new(node(number), 1));
+        let error = read_error(WatchError::ClusterReplaced { after: 7, used, found });
+        assert_eq!(error, Error::ClusterReplaced { used, found, may_be_done: false });
+    }
+}

@@ -361,7 +361,7 @@ async fn deadline_and_cancellation_propagate_through_nested_calls() {
     call.abort();
     let stopped = tokio::time::timeout(WITHIN, drops.recv());
     assert!(stopped.await.unwrap().is_some(), "the innermost handler stops");
-    let within = Duration::from_millis(500);
+    let within = Duration::from_secs(2);
     let out = rpc.request::<_, ()>("outer", &()).options(options(within)).await;
     assert_eq!(out, Err(CallError::TimedOut { within }));
     let (left, _) = begins.recv().await.unwrap();

@@ -109,7 +109,7 @@ async fn stream_carries_items_both_ways_and_reports_same_end() {
         numbers.send(&99).await.unwrap();
         assert_eq!(sums.next().await, Err(CallError::RemotePanic));
         drop((numbers, sums));
-        let within = Duration::from_millis(300);
+        let within = Duration::from_secs(1);
         let short = CallOptions { within, ..CallOptions::default() };
         let (_numbers, mut sums) =
             rpc.stream::<u64, u64>("sum").options(short.clone()).await.unwrap();

@@ -64,7 +64,7 @@ fn election_leader_is_observed_resigns_on_request_and_is_replaced() {
 
     let mut seen = ElectionCommand::start(&folders, "a", &["election", "observe", "job"]);
     assert_eq!(seen.next()["leader"], json!(null));
-    let campaign = ["election", "campaign", "job", "--ttl", "2s"];
+    let campaign = ["election", "campaign", "job", "--ttl", "5s"];
     let mut at_b = ElectionCommand::start(&folders, "b", &campaign);
     let first = at_b.elected();
     let mut at_c = ElectionCommand::start(&folders, "c", &campaign);

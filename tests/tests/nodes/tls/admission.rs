@@ -12,8 +12,16 @@ use crate::tls::matrix::Good;
 use crate::tls::pki;
 
 async fn good(seed: u8, admission: AdmissionLimits) -> (Good, SocketAddr) {
+    start(seed, Config { admission, ..Config::default() }).await
+}
+
+/// Starts an endpoint that soon gives up a handshake, for tests in which packets are dropped.
+async fn impatient(seed: u8, admission: AdmissionLimits) -> (Good, SocketAddr) {
     let handshake_timeout = Duration::from_millis(500);
-    let config = Config { admission, handshake_timeout, ..Config::default() };
+    start(seed, Config { admission, handshake_timeout, ..Config::default() }).await
+}
+
+async fn start(seed: u8, config: Config) -> (Good, SocketAddr) {
     let good = Good::with(config, seed, pki::trust(), Enforcement::Enforce).await;
     let address = good.endpoint.listening().first().copied().unwrap();
     (good, address)
@@ -54,8 +62,8 @@ async fn endpoint_refuses_connections_above_limits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn endpoint_limits_connection_attempts_per_address() {
     let admission = AdmissionLimits { attempts_per_address_per_s: 2, ..AdmissionLimits::default() };
-    let (one, address) = good(1, admission).await;
-    let (two, _) = good(2, AdmissionLimits::default()).await;
+    let (one, address) = impatient(1, admission).await;
+    let (two, _) = impatient(2, AdmissionLimits::default()).await;
     let mut dials = JoinSet::new();
     for _ in 0..12 {
         let two = two.endpoint.clone();
@@ -100,8 +108,7 @@ async fn endpoint_refuses_all_connections_at_handshake_limit_zero() {
 }
 
 /// Dials all at once, and returns the connections that both sides have.
-async fn crowd(one: &mut Good, to: &[SocketAddr], size: usize) -> usize {
-    let (two, _) = good(2, AdmissionLimits::default()).await;
+async fn crowd(one: &mut Good, two: Good, to: &[SocketAddr], size: usize) -> usize {
     let mut dials = JoinSet::new();
     for address in to.iter().cycle().take(size).copied() {
         let two = two.endpoint.clone();
@@ -109,10 +116,12 @@ async fn crowd(one: &mut Good, to: &[SocketAddr], size: usize) -> usize {
     }
     let made = dials.join_all().await;
     let mut arrived = Vec::new();
+    for _ in made.iter().flatten() {
+        arrived.push(Wait::LONG.run("a connection arrives", one.arrivals.recv()).await.unwrap());
+    }
     while let Ok(connection) = one.arrivals.try_recv() {
         arrived.push(connection);
     }
-    assert!(made.iter().filter(|dial| dial.is_ok()).count() <= arrived.len());
     arrived.len()
 }
 
@@ -122,11 +131,12 @@ async fn connection_limits_hold_for_clients_with_retry_tokens() {
     let all = AdmissionLimits { connections_max: 3, ..retry.clone() };
     let of_one = AdmissionLimits { connections_per_address_max: 3, ..retry };
     for admission in [all, of_one] {
-        let (mut one, address) = good(1, admission).await;
+        let (mut one, address) = impatient(1, admission).await;
         // On a busy machine, all connections of a crowd may be too late.
         let crowds = async {
             loop {
-                let made = crowd(&mut one, &[address], 24).await;
+                let (two, _) = impatient(2, AdmissionLimits::default()).await;
+                let made = crowd(&mut one, two, &[address], 24).await;
                 assert!(made <= 3, "{made}");
                 if made > 0 {
                     return;
@@ -145,5 +155,6 @@ async fn endpoint_sockets_share_connection_limits() {
     let mut one = Good::with(config, 1, pki::trust(), Enforcement::Enforce).await;
     let addresses = one.endpoint.listening().to_vec();
     assert_eq!(addresses.len(), 2);
-    assert_eq!(crowd(&mut one, &addresses, 12).await, 3);
+    let (two, _) = good(2, AdmissionLimits::default()).await;
+    assert_eq!(crowd(&mut one, two, &addresses, 12).await, 3);
 }

@@ -150,6 +150,9 @@ mod tests {
         for number in 1..=u32::try_from(PEERS_MAX).unwrap() {
             limits.admit(now, node(number), 0).unwrap();
         }
+        // No bucket is full yet, so a further peer replaces another one.
+        limits.admit(now, node(u32::MAX), 0).unwrap();
+        assert_eq!(limits.peers.len(), PEERS_MAX);
         while limits.admit(late, flooder, 0).is_ok() {}
         for number in 0..9 {
             limits.admit(late, node(1_000_000 + number), 0).unwrap();

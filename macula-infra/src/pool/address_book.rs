@@ -524,6 +524,17 @@ mod tests {
     }
 
     #[test]
+    fn address_book_adds_no_peer_without_address_or_capacity() {
+        let (book, peer) = (AddressBook::default(), node(1));
+        book.set_verified(peer, Some(&[]));
+        book.set_can_punch(peer, false);
+        assert_eq!(book.peers(), []);
+        let full = AddressBook::with_peers_max(0);
+        full.add_seed(peer, &[at("10.0.0.1:7400")]);
+        assert_eq!(full.peers(), []);
+    }
+
+    #[test]
     fn full_address_book_removes_oldest_reported_peer_first() {
         let book = AddressBook::with_peers_max(4);
         let address = [at("10.0.0.1:7400")];

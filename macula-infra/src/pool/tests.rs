@@ -10,13 +10,16 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use macula_core::driver::InputQueue;
 use macula_core::identity::{Authority, Keypair, NodeId, Validity};
+use macula_core::random::SeededRng;
 use macula_core::supervision::Supervisor;
 use macula_core::wire::{Frame, Limits};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::client::FailedDial;
 use super::proto::{AcquireError, AcquireId, Input, ProtectReason};
 use super::{AddressBook, ConnectError, ConnectionPoolParts, Pool};
+use crate::dht::simulated::node_id;
 use crate::link::{
     ConnectionHandler, ConnectionLimits, PeerConnection, ProtocolHandler, ProtocolHandlers,
 };
@@ -176,6 +179,20 @@ async fn acquire_fails_after_timeout_without_policy() {
     let pool = pool(node(1), &Counts::default());
     let response = pool.link(node(2)).await.unwrap_err();
     assert_eq!(response, ConnectError::NotReady("the connection pool is restarting"));
+}
+
+#[tokio::test]
+async fn pool_stores_no_dial_error_of_further_peer_at_limit() {
+    let (pool, mut entropy) = (pool(node(1), &Counts::default()), SeededRng::from_seed(1));
+    let fail = |peer: NodeId, other: NodeId| {
+        pool.set_dial_error(peer, Some(FailedDial { text: String::new(), other: Some(other) }));
+        pool.successor_of(peer)
+    };
+    let (first, second) = (node(2), node(3));
+    let peers: Vec<NodeId> = (0..4_096).map(|_| node_id(&mut entropy)).collect();
+    assert!(peers.iter().all(|peer| fail(*peer, first) == Some(first)));
+    assert_eq!(fail(node(4), first), None);
+    assert_eq!(fail(peers[0], second), Some(second), "a stored error was not replaced");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 
-use super::{Lookups, StubResolver};
+use super::{DnsError, Host, Lookups, StubResolver, service_hosts};
 use crate::bootstrap::Seed;
 
 /// Returns the record of a host of a service.
@@ -219,4 +219,38 @@ fn stub_resolver_needs_name_server() {
         "cannot look up a service (SRV) without a name server: {source} names none. Set `mesh.nameserver`, or add a name server to {source}"
     );
     assert_eq!(error.to_string(), expected);
+}
+
+#[tokio::test]
+async fn service_lookup_skips_record_with_root_target() {
+    let with_root = |name: &str, of: TYPE| match of {
+        TYPE::SRV => {
+            let root = SRV { priority: 0, weight: 0, port: 0, target: Name::new_with_labels(&[]) };
+            vec![RData::SRV(root), srv(1, 7000, "one.example.org")]
+        }
+        _ => records(name, of),
+    };
+    let server = Some(name_server(with_root, 1).await);
+    let hosts = service_hosts("_macula._udp.example.org", server).await.unwrap();
+    let addresses = vec!["192.0.2.1:7000".parse().unwrap()];
+    assert_eq!(hosts, [Host { priority: 1, weight: 1, addresses }]);
+}
+
+#[tokio::test]
+async fn stub_resolver_reports_failure_code_after_response_to_other_query() {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let resolver = StubResolver::new(Some(socket.local_addr().unwrap())).unwrap();
+    let respond = async {
+        let mut buffer = [0; 2_048];
+        let (len, from) = socket.recv_from(&mut buffer).await.unwrap();
+        let mut other = response(&buffer[..len], records);
+        // A message begins with the id of its query.
+        other[0] ^= 1;
+        socket.send_to(&other, from).await.unwrap();
+        let mut failure = Packet::parse(&buffer[..len]).unwrap().into_reply();
+        *failure.rcode_mut() = RCODE::ServerFailure;
+        socket.send_to(&failure.build_bytes_vec().unwrap(), from).await.unwrap();
+    };
+    let (found, ()) = tokio::join!(resolver.records("one.example.org", TYPE::A), respond);
+    assert!(matches!(found, Err(DnsError::Server(RCODE::ServerFailure))), "{found:?}");
 }

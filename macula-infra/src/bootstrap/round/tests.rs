@@ -1,17 +1,22 @@
 //! Rounds of nodes that run in one process.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use macula_core::identity::NodeId;
+use macula_core::identity::{Keypair, NodeId};
 use macula_core::random::SeededRng;
 use parking_lot::Mutex;
 use simple_dns::TYPE;
+use tokio::task::JoinSet;
 
 use super::super::dns::tests::{ipv4, name_server, srv};
 use super::super::{Config, Seed};
-use super::{BootstrapParts, SeedState};
+use super::{BootstrapParts, DiscoveryRound, NODES_MAX, SeedState, dial, dial_in_order};
 use crate::membership::{self, Membership};
+use crate::pool::tests::{Counts, pool};
+use crate::pool::{ConnectError, Pool};
+use crate::remote::tests::single;
 use crate::stack::tests::{Node, authority, credentials, node_with, pair};
 use crate::transport;
 
@@ -21,6 +26,19 @@ fn parts(node: &Node, config: Config) -> BootstrapParts {
     let membership = Membership::new(credentials, Vec::new(), &membership::Config::default());
     let pool = node.infra.mesh.calling.pool.clone();
     BootstrapParts { config, pool, membership, own: node.infra.mesh.listening() }
+}
+
+fn node_id(seed: u8) -> NodeId {
+    Keypair::from_seed([seed; 32]).node_id()
+}
+
+fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, port))
+}
+
+/// Returns a pool without an endpoint or a policy. Each dial fails and sends no packet.
+fn stopped_pool() -> Pool {
+    pool(node_id(1), &Counts::default())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,4 +107,43 @@ async fn bootstrap_dials_seed_during_lookup_of_another_seed() {
     }
     one.root.stop().await;
     two.root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_dial_reports_each_host_when_all_fail() {
+    let [first, second, third] = [1, 2, 3].map(loopback);
+    let dialled = dial_in_order(stopped_pool(), vec![vec![first, second], vec![third]]).await;
+    let failed: Vec<_> = dialled.iter().map(|(address, node)| (*address, node.is_err())).collect();
+    assert_eq!(failed, [(first, true), (second, true), (third, true)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn seed_dial_with_node_id_reports_error_of_pool() {
+    let (address, dialled) = dial(&stopped_pool(), loopback(1), Some(node_id(2))).await;
+    let error = dialled.unwrap_err();
+    let expected = ConnectError::NotReady("the connection pool is restarting");
+    assert_eq!((address, error.downcast_ref::<ConnectError>()), (loopback(1), Some(&expected)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bootstrap_forgets_nodes_of_seed_addresses_at_limit() {
+    let (one, other) = (single().await, node_id(2));
+    let last = u16::try_from(NODES_MAX).unwrap();
+    let nodes = (1..last).map(|port| (loopback(port), other)).collect();
+    let known = Mutex::new(SeedState { nodes, ..SeedState::default() });
+    let parts = parts(&one, Config::default());
+    let mut round = DiscoveryRound {
+        parts: &parts,
+        seeds: &known,
+        has_members: false,
+        targets: BTreeSet::new(),
+        own: 0,
+        dials: JoinSet::new(),
+        has_joined: false,
+    };
+    round.on_dialled((loopback(last), Ok(other)));
+    assert_eq!(known.lock().nodes.len(), NODES_MAX);
+    round.on_dialled((loopback(last + 1), Ok(other)));
+    assert_eq!(known.lock().nodes, BTreeMap::from([(loopback(last + 1), other)]));
+    one.root.stop().await;
 }

@@ -1,5 +1,6 @@
 //! Tests of the wire format: stable encoding, limits, and compatibility of old and new nodes.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -16,8 +17,8 @@ use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::provider::tests::provider;
-use crate::dht::record::Record;
 use crate::dht::record::tests::{keypair, record};
+use crate::dht::record::{Record, SignedRecordEnvelope};
 
 fn key() -> KademliaId {
     KademliaId::from_bytes([7; 32])
@@ -217,6 +218,22 @@ fn decoding_rejects_messages_above_limits() {
     for body in [&b"\x81\xa3ops\x91\x81\xa2op\xa9find_node"[..], b"\xc0", b""] {
         assert!(matches!(Request::decode(body).unwrap_err(), DhtDecodeError::Body(_)), "{body:?}");
     }
+}
+
+#[test]
+fn decoding_rejects_store_with_two_conditions() {
+    #[derive(Serialize)]
+    struct Store {
+        op: &'static str,
+        record: SignedRecordEnvelope,
+        if_absent: bool,
+        if_sequence: u64,
+    }
+    let record = record(1, "name", 7).sign(&keypair(1)).unwrap();
+    let store = Store { op: "store", record, if_absent: true, if_sequence: 6 };
+    let body = to_body(&BTreeMap::from([("ops", vec![store])]), 4096).unwrap();
+    let error = Request::decode(&body).unwrap_err().to_string();
+    assert!(error.contains("store with two conditions"), "{error}");
 }
 
 #[test]

@@ -10,7 +10,9 @@ use macula_core::wire::{Limits, MessageKind, from_body, to_body};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::{BATCH, FlowEntryKind, KINDS, LEN_MAX, PubSubDecodeError, WireBatch, WireEntry};
+use super::{
+    BATCH, FlowEntryKind, KINDS, LEN_MAX, PubSubDecodeError, WireBatch, WireEntry, WireExtra,
+};
 use crate::pubsub::message::{GROUP_LEN_MAX, GapReason, Priority, Qos};
 use crate::pubsub::proto::broadcast::{
     GossipDigest, HyParViewMessage, PlumtreeMessage, TreeDecline, TreeId, TreeInvite,
@@ -380,6 +382,9 @@ fn inconsistent_batch_is_rejected() {
     assert_eq!(refused(cut, &[], b""), Err(PubSubDecodeError::Invalid("count")));
     let missing = vec![WireEntry(FlowEntryKind::Missing, 0, 1, 1, None)];
     assert_eq!(refused(missing, &[], b""), Err(PubSubDecodeError::Invalid("entry")));
+    let gap = WireExtra::Missing { to: 1, count: 1, reason: GapReason::Expired };
+    let mixed = vec![WireEntry(FlowEntryKind::Message, 0, 1, 1, Some(Box::new(gap)))];
+    assert_eq!(refused(mixed, &[1], b"a"), Err(PubSubDecodeError::Invalid("route")));
     let nowhere = vec![WireEntry(FlowEntryKind::Message, 1, 1, 1, None)];
     assert_eq!(refused(nowhere, &[1], b"a"), Err(PubSubDecodeError::Invalid("topic")));
     let max = u32::try_from(BATCH_ENTRIES_MAX).unwrap();

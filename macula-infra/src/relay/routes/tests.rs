@@ -8,7 +8,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::random::SeededRng;
 
 use super::{
-    AVOID_DURATION, FANOUT_MAX, LOOKUP_INTERVAL, NODES_MAX, RECHECK_INTERVAL, RELAYS_MAX,
+    AVOID_DURATION, FANOUT_MAX, IDLE_MAX, LOOKUP_INTERVAL, NODES_MAX, RECHECK_INTERVAL, RELAYS_MAX,
     RouteTable, SILENCE_MAX,
 };
 
@@ -154,6 +154,10 @@ fn route_table_limits_nodes_and_relays() {
         paths.refused(now, node(1), node(number + 100));
     }
     assert_eq!(paths.nodes[&node(1)].relays.len(), RELAYS_MAX);
+    // A further node removes all idle ones. Only the two nodes that were used last are not idle.
+    paths.heard(now + IDLE_MAX - MS, node(u16::MAX), node(1));
+    let kept = [1, u16::try_from(NODES_MAX).unwrap() + 9, u16::MAX].map(node);
+    assert_eq!(paths.nodes.into_keys().collect::<BTreeSet<_>>(), BTreeSet::from(kept));
 }
 
 /// Relays fail and come back by chance. As long as one of three leads to the peer, it is found as soon

@@ -237,3 +237,24 @@ fn refusal(error: &webpki::Error, fields: &X509Fields) -> PeerVerifyError {
         other => PeerVerifyError::Malformed(other.to_string()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rustls_pki_types::UnixTime;
+
+    use super::{PeerVerifyError, refusal};
+    use crate::stack::tests::authority;
+
+    #[test]
+    fn refusal_has_times_of_chain_certificate_outside_its_validity() {
+        let fields = authority().certificate().parse().unwrap();
+        let [early, late] = [10, 20].map(Duration::from_secs).map(UnixTime::since_unix_epoch);
+        let expired = webpki::Error::CertExpired { time: late, not_after: early };
+        assert_eq!(refusal(&expired, &fields), PeerVerifyError::Expired { not_after: 10, now: 20 });
+        let future = webpki::Error::CertNotValidYet { time: early, not_before: late };
+        let expected = PeerVerifyError::NotYetValid { not_before: 20, now: 10 };
+        assert_eq!(refusal(&future, &fields), expected);
+    }
+}

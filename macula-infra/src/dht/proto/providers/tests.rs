@@ -83,6 +83,18 @@ fn withdrawn_provider_is_not_restored_by_older_record() {
 }
 
 #[test]
+fn withdrawal_outlasts_expired_provider_whose_timer_is_pending() {
+    let (mut store, at) = (store(Config::default()), begin());
+    let first = provider(1, "name");
+    assert_eq!(store.put(at, &verified_at(1, at, &first)), ProvideOutcome::Stored);
+    let end = later(at, TTL);
+    let gone = verified_at(1, end, &first.withdrawal(end.since_epoch));
+    assert_eq!(store.put(end, &gone), ProvideOutcome::Withdrawn);
+    store.handle_timeout(end.now);
+    assert_eq!(store.len(), 1, "the withdrawal ended with the expired provider");
+}
+
+#[test]
 fn withdrawal_blocks_older_provider_that_arrives_later() {
     let (mut store, at) = (store(Config::default()), begin());
     let first = provider(1, "name");

@@ -125,6 +125,7 @@ fn expired_record_does_not_restore_predecessor() {
     assert!(store.get(end.now, &new.key()).is_none(), "before the deadline was seen to");
     store.handle_timeout(end.now);
     assert_eq!((store.len(), store.bytes()), (0, 0));
+    assert_eq!(store.poll_timeout(), Some((at.now + 40 * HOUR, "forget")));
     assert_eq!(put(&mut store, end, &old), PutOutcome::Older { stored: 2 });
     assert_eq!(put(&mut store, later(at, 2 * HOUR), &new), PutOutcome::Expired);
     store.handle_timeout(later(at, 40 * HOUR).now);

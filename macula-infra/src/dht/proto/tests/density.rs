@@ -94,3 +94,10 @@ fn store_set_widens_beyond_half_or_twice_the_expected_nodes_up_to_four_times_k()
         assert_eq!((advice.density, advice.nodes), (density, nodes), "{population} nodes");
     }
 }
+
+#[test]
+fn estimator_ignores_lookup_of_single_peer() {
+    let (peers, mut estimator) = (peers(1), Estimator::default());
+    estimator.add(&peers[0].key().with_flipped(1), &peers, 1);
+    assert_eq!(estimator.population(), None);
+}

@@ -96,3 +96,24 @@ impl Latest {
 fn version_of(origin: MessageOrigin, message: &RoutedMessage) -> Version {
     message.version.as_deref().copied().unwrap_or_else(|| Version::unknown(origin.publisher))
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::identity::Keypair;
+    use macula_core::topic::Topic;
+
+    use super::{Latest, TOPICS_MAX, Version};
+
+    #[test]
+    fn delivered_version_of_first_topic_is_forgotten_at_limit() {
+        let topic = |number: usize| format!("t{number:05}").parse::<Topic>().unwrap();
+        let version = Version::unknown(Keypair::from_seed([1; 32]).node_id());
+        let delivered = (0..TOPICS_MAX).map(|number| (topic(number), version)).collect();
+        let mut latest = Latest { delivered, ..Latest::default() };
+        for (number, first) in [(1, 0), (TOPICS_MAX, 1)] {
+            latest.set_delivered(topic(number), version);
+            assert_eq!(latest.delivered.len(), TOPICS_MAX);
+            assert_eq!(latest.delivered.keys().next(), Some(&topic(first)));
+        }
+    }
+}

@@ -5,7 +5,9 @@ use super::super::ids::{FlowId, SubId};
 use super::super::message::{
     DeliveryFailure, FlowEntry, FlowReport, GROUPS_MAX, InterestEntry, InterestState,
 };
+use super::super::subscribers::SubscriptionSpec;
 use super::scripted::{Scripted, WORKERS, flow_report, interest, peer};
+use super::subscription_table::spec;
 use super::world::ms;
 use crate::pubsub::message::{DropReason, Priority, PublishOptions, Qos};
 
@@ -64,6 +66,17 @@ fn jobs_skip_local_member_only_during_drain() {
         node.input(Input::Draining { is_draining });
         node.publish(4, PublishOptions::at_least_once());
         assert_eq!((node.events.len(), node.take_sequences(peer(1)).len()), (local, 2));
+    }
+}
+
+#[test]
+fn job_for_local_at_most_once_member_is_delivered_when_queued() {
+    for (qos, delivered) in [(Qos::AtMostOnce, 1), (Qos::AtLeastOnce, 0)] {
+        let mut node = Scripted::new();
+        let member = Box::new(SubscriptionSpec { qos, ..spec("feed", WORKERS) });
+        node.input(Input::Subscribe { id: SubId(1), spec: member });
+        node.publish(1, PublishOptions::at_least_once());
+        assert_eq!((node.events.len(), node.report.delivered), (1, delivered), "{qos:?}");
     }
 }
 

@@ -182,6 +182,17 @@ fn send_queue_merges_gaps_of_topic_with_latest_reason() {
 }
 
 #[test]
+fn send_queue_drops_gap_of_last_topic_at_limit() {
+    let mut queue = SessionSendQueue::new(flow());
+    for number in 0..=65_536 {
+        queue.add_missing(expired(&format!("t{number:05}"), 1));
+    }
+    let gaps = queue.take_missing();
+    assert_eq!(gaps.len(), 65_536);
+    assert_eq!(gaps.values().next_back(), Some(&expired("t65535", 1)));
+}
+
+#[test]
 fn send_queue_ends_only_reported_part_of_run_and_isolates_failures() {
     let (mut flow, slow) = (SendingFlow::new(&[(9, 100)]), DeliveryFailure::Slow);
     flow.send();

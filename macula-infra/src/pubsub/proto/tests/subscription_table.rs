@@ -27,7 +27,7 @@ fn capacity(messages: usize, bytes: usize) -> SubscriberCapacity {
 }
 
 /// Returns an at-least-once subscription with an empty queue for 8 messages and 800 bytes.
-fn spec(pattern: &str, group: Option<&str>) -> SubscriptionSpec {
+pub(super) fn spec(pattern: &str, group: Option<&str>) -> SubscriptionSpec {
     SubscriptionSpec {
         interest: interest(pattern, group),
         qos: Qos::AtLeastOnce,

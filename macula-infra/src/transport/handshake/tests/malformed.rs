@@ -4,7 +4,8 @@ use bytes::Bytes;
 use s2n_quic::Server;
 use s2n_quic::provider::tls::rustls as quic_tls;
 
-use crate::transport::lane::Lane;
+use super::super::HelloError;
+use crate::transport::lane::{Lane, ReadError};
 use crate::transport::tests::{completes, endpoint, framed, local_node};
 use crate::transport::tls::server_config;
 use crate::transport::{CloseCode, Closed, DialError, IncomingStreams, kind};
@@ -35,4 +36,12 @@ async fn dialler_closes_connection_with_malformed_welcome() {
         assert_eq!(dialled.unwrap_err(), DialError::Protocol { address, what: what.to_owned() });
         assert_eq!(closed, Closed::There(CloseCode::Protocol));
     }
+}
+
+#[test]
+fn connection_that_ends_within_first_frame_is_no_protocol_error() {
+    let closed = Closed::There(CloseCode::Overloaded);
+    let error = HelloError::from(ReadError::Closed(closed.clone()));
+    assert!(matches!(&error, HelloError::Closed(found) if *found == closed), "{error:?}");
+    assert_eq!(error.close_code(), CloseCode::Done);
 }

@@ -4,13 +4,13 @@ use macula_core::hlc::Timestamp;
 
 use super::super::entries::plain;
 use super::super::scripted::{FIRST, SECOND, peer};
-use super::{ONE, SubscriptionTable, spec};
+use super::{ONE, SubscriptionTable, publishers, spec};
 use crate::pubsub::message::Replay;
 use crate::pubsub::proto::api::Output;
 use crate::pubsub::proto::ids::FlowId;
 use crate::pubsub::proto::message::{DeliveryTarget, RoutedMessage};
 use crate::pubsub::proto::retained::Version;
-use crate::pubsub::proto::subscribers::{MessageOrigin, SubscriptionSpec};
+use crate::pubsub::proto::subscribers::{MessageOrigin, REPLAYED_MAX, SubscriptionSpec};
 
 const LAST: Replay = Replay { last: Some(9), within: None, retained: false };
 const RETAINED: Replay = Replay { last: None, within: None, retained: true };
@@ -51,6 +51,22 @@ fn replay_is_pending_until_incarnation_of_publisher_completes_all_flows() {
     table.subs.forget_publisher(publisher);
     assert_eq!(table.outputs(), [Output::Replayed { to: ONE, publisher, replayed: None }]);
     assert_eq!(pending(&table, FIRST), 1);
+}
+
+#[test]
+fn replay_progress_of_first_publisher_is_forgotten_at_limit() {
+    let (mut table, mut nodes) = (replaying(LAST), publishers(REPLAYED_MAX + 1));
+    nodes.sort_unstable();
+    for &publisher in &nodes {
+        table.subs.end_replay(MessageOrigin { publisher, ..table.origin }, ONE);
+    }
+    table.outputs();
+    table.subs.forget_publisher(nodes[0]);
+    table.subs.forget_publisher(nodes[1]);
+    assert_eq!(
+        table.outputs(),
+        [Output::Replayed { to: ONE, publisher: nodes[1], replayed: None }]
+    );
 }
 
 #[test]

@@ -132,3 +132,31 @@ fn request_goes_to_latest_known_addresses() {
         assert_eq!(to, moved);
     }
 }
+
+#[test]
+fn late_response_does_not_queue_retried_operation_twice() {
+    let mut bench = Bench::new(Config { fixed_delay: Some(ms(100)), ..Config::default() });
+    bench.submit(0, ms(5000));
+    bench.wait(ms(100));
+    assert_eq!(bench.sent(), [(RequestId(0), vec![op(0)])]);
+    // The request times out, and its retry waits for the fixed delay.
+    bench.wait(ms(1000));
+    assert_eq!((bench.drain().0.len(), bench.requests.stats().retries), (0, 1));
+    let results = vec![OpResult::Refused(DhtRejectReason::NoRoom)];
+    bench.requests.on_response(bench.now, bench.peer, RequestId(0), Some(results));
+    bench.wait(ms(100));
+    assert_eq!(bench.sent(), [(RequestId(1), vec![op(0)])]);
+}
+
+#[test]
+fn lost_connection_ends_late_operation_of_evicted_peer() {
+    let mut bench = Bench::new(Config { peers_max: 1, attempts_max: 1, ..with_window(1) });
+    let op_id = bench.submit(0, ms(5000));
+    bench.wait(ms(1000));
+    assert_eq!(bench.ended(), []);
+    exchange(&mut bench, 2);
+    bench.requests.on_connection_lost(bench.now, node(1), false);
+    let lost = DhtOperationOutcome::Undelivered(DhtOutboundFailure::Lost);
+    assert_eq!(bench.ended(), [(op_id, lost)]);
+    assert_eq!(bench.requests.stats().peers, 1);
+}

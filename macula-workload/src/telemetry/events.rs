@@ -34,11 +34,25 @@ pub(crate) struct EventLog(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     /// The events, the oldest first.
-    events: Mutex<VecDeque<Arc<SequencedEvent>>>,
+    events: Mutex<VecDeque<StoredEvent>>,
     /// The number before the first event.
     origin: u64,
     /// The number of the last event.
     last: watch::Sender<u64>,
+}
+
+/// Event as JSON text, which takes a tenth of the memory of a [`Value`].
+#[derive(Debug)]
+struct StoredEvent {
+    sequence: u64,
+    json: Box<str>,
+}
+
+impl StoredEvent {
+    fn decode(&self) -> SequencedEvent {
+        let event = serde_json::from_str(&self.json).unwrap_or_default();
+        SequencedEvent { sequence: self.sequence, event }
+    }
 }
 
 /// Event of a node with its number, which grows by one for each. The other fields depend on the field `kind`.
@@ -74,31 +88,33 @@ impl EventLog {
             fields.insert("kind".to_owned(), kind.into());
             fields.entry("at_ms").or_insert_with(|| now_ms().into());
         }
+        let json = event.to_string().into();
         let mut events = self.0.events.lock();
         let sequence = self.last() + 1;
         if events.len() == EVENTS_MAX {
             events.pop_front();
         }
-        events.push_back(Arc::new(SequencedEvent { sequence, event }));
+        events.push_back(StoredEvent { sequence, json });
         self.0.last.send_replace(sequence);
     }
 
     /// Returns the stored events after a number, the oldest first, or all of them for 0. If the events after the number
     /// are no longer stored, an event of the kind `missed` comes first.
-    pub(crate) fn after(&self, sequence: u64) -> Vec<Arc<SequencedEvent>> {
+    pub(crate) fn after(&self, sequence: u64) -> Vec<SequencedEvent> {
         let events = self.0.events.lock();
         let last = self.last();
         let dropped = events.front().map_or(last, |oldest| oldest.sequence - 1);
         if sequence == 0 || (dropped..=last).contains(&sequence) {
-            return events.iter().filter(|event| event.sequence > sequence).cloned().collect();
+            let later = events.iter().filter(|event| event.sequence > sequence);
+            return later.map(StoredEvent::decode).collect();
         }
         let has_restarted = !(self.0.origin..=last).contains(&sequence);
         let missed = dropped - if has_restarted { self.0.origin } else { sequence };
         let event = json!({
             "kind": "missed", "at_ms": now_ms(), "events": missed, "restarted": has_restarted,
         });
-        let gap = Arc::new(SequencedEvent { sequence: dropped, event });
-        std::iter::once(gap).chain(events.iter().cloned()).collect()
+        let gap = SequencedEvent { sequence: dropped, event };
+        std::iter::once(gap).chain(events.iter().map(StoredEvent::decode)).collect()
     }
 
     /// Waits until there are events after a number, and returns them.
@@ -106,7 +122,7 @@ impl EventLog {
     /// # Cancel safety
     ///
     /// Nothing is lost if the future is dropped.
-    pub(crate) async fn next_after(&self, sequence: u64) -> Vec<Arc<SequencedEvent>> {
+    pub(crate) async fn next_after(&self, sequence: u64) -> Vec<SequencedEvent> {
         let mut last = self.0.last.subscribe();
         loop {
             last.borrow_and_update();

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use macula_core::audit::{RequestOrigin, RequestedChange};
 use macula_core::clock::{Clock as _, TokioClock};
@@ -215,7 +214,7 @@ pub struct NodeEvents {
 pub(crate) struct NodeEventSource {
     log: EventLog,
     last: u64,
-    waiting: VecDeque<Arc<SequencedEvent>>,
+    waiting: VecDeque<SequencedEvent>,
 }
 
 impl StreamHandler for NodeEvents {
@@ -240,7 +239,7 @@ impl EventSource for NodeEventSource {
         loop {
             if let Some(event) = self.waiting.pop_front() {
                 self.last = event.sequence;
-                return Some(Ok(StreamItem::event(&*event).with_id(event.sequence)));
+                return Some(Ok(StreamItem::event(&event).with_id(event.sequence)));
             }
             self.waiting.extend(self.log.next_after(self.last).await);
         }
@@ -254,7 +253,7 @@ pub struct RecentEvents {}
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct NodeEventList {
-    events: Vec<Arc<SequencedEvent>>,
+    events: Vec<SequencedEvent>,
 }
 
 impl Handler for RecentEvents {

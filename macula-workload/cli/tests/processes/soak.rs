@@ -28,7 +28,7 @@ const ROUND: Duration = Duration::from_secs(20);
 
 /// Figures of a process, each with the factor by which its median may grow. Snapshots make the disk use vary.
 const FIGURES: [(&str, f64); 5] = [
-    ("memory, MB", 1.15),
+    ("memory, MB", 1.1),
     ("descriptors", 1.15),
     ("tasks", 1.15),
     ("disk, MB", 1.5),

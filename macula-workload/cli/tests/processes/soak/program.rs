@@ -107,7 +107,9 @@ async fn load(node: Node) {
                     serde_json::to_string(&CycleReport { took_ms, program_tasks }).unwrap();
                 tracing::info!("{REPORT}{report}");
             }
-            failure => tracing::info!(?failure, "a cycle has failed"),
+            // The debug form of an error may have a backtrace, whose symbols would count as memory of the node.
+            Ok(Err(error)) => tracing::info!("a cycle has failed: {error:#}"),
+            Err(_elapsed) => tracing::info!("a cycle has timed out"),
         }
     }
 }

@@ -236,8 +236,12 @@ impl<'a> SocketClient<'a> {
             .set_read_timeout(Some(timeout))
             .and_then(|()| stream.set_write_timeout(Some(timeout)))
             .and_then(|()| stream.write_all(format!("{line}\n").as_bytes()));
-        sent.map_err(|source| client.io_error(source))?;
-        // A node that refuses the request does not read these bytes. Its response has the reason.
+        // A node that refuses the client or the request reads no further. Its response has the reason.
+        if let Err(source) = sent
+            && !matches!(source.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
+        {
+            return Err(client.io_error(source));
+        }
         drop(client.read.get_mut().get_mut().write_all(upload));
         Ok((client.next()?, client))
     }

@@ -2,13 +2,17 @@
 
 use std::collections::VecDeque;
 use std::fs::{File, Permissions};
+use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
+use macula_workload::admin::{AdminRequest, op};
 use test_needs::needs;
 
+use super::endpoint::Endpoint;
 use super::namespaces::{self, in_namespaces};
 use super::{Folders, Running, macula, text, wait_for_line};
 
@@ -61,14 +65,19 @@ fn node_accepts_clients_again_after_shortage_of_file_descriptors() {
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -n 64; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_macula")]);
     command.args(["run", "--config", &folders.configuration("a")]);
+    command.env("MACULA_LOG", "info,macula_workload::admin::http=debug");
     let node = Running::run(command, a);
-    let socket = folders.at("a/admin.sock");
+    let (socket, endpoint) = (folders.at("a/admin.sock"), Endpoint::of(&folders, "a"));
     let clients: Vec<UnixStream> =
         (0..100).map(|_| UnixStream::connect(&socket).unwrap()).collect();
     node.wait_for_log("admin socket cannot accept a client");
-    drop(clients);
+    // Other tasks of the node may free a few file descriptors.
+    let http_clients = [(); 10].map(|()| TcpStream::connect(&endpoint.address).unwrap());
+    node.wait_for_log("admin endpoint failed to accept a connection");
+    drop((clients, http_clients));
     let peers = macula(&["peers", "--config", &folders.at("a")]).output().unwrap();
     assert!(peers.status.success(), "{}", text(&peers.stderr));
+    assert_eq!(endpoint.get("/healthz").status, 200);
     node.signal("TERM");
     // Nothing was restarted meanwhile.
     let mut printed = VecDeque::new();
@@ -90,6 +99,17 @@ fn node_ignores_variables_of_a_kubernetes_service_and_names_a_mistyped_key() {
     ]);
     let node = Running::run(command, a);
     node.wait_for_log("MACULA_NODE_NAME is ignored: write MACULA_NODE__NAME");
+    node.stop();
+}
+
+#[test]
+fn node_warns_without_listen_address_and_relay() {
+    let folders = Folders::new("host-unreachable");
+    folders.init("a", None);
+    let b = folders.init("b", Some("a"));
+    let node = Running::start_with(&folders, "b", b, &["transport.listen=[]", "relay.use=never"]);
+    let warning = node.wait_for_log("the node has no listen address and no relay");
+    assert!(warning.contains("WARN"), "{warning}");
     node.stop();
 }
 
@@ -165,7 +185,7 @@ fn both_nodes_warn_when_folder_was_copied() {
 #[needs(root)]
 #[test]
 fn admin_socket_accepts_root_and_refuses_other_users() {
-    let _watchdog = Folders::new("host-users");
+    let folders = Folders::new("host-users");
     // The other user needs access to all of these files.
     let folder = std::env::temp_dir().join(format!("macula-users-{}", std::process::id()));
     let program = folder.join("macula");
@@ -193,7 +213,30 @@ fn admin_socket_accepts_root_and_refuses_other_users() {
     let by_other = Command::new(&program).args(socket).uid(NOBODY - 1).output().unwrap();
     assert_eq!(by_other.status.code(), Some(1));
     let reason = text(&by_other.stderr);
-    assert!(reason.contains("root"), "{reason}");
+    assert!(reason.contains("the node belongs to another user"), "{reason}");
     node.stop();
+    assert_open_socket_refuses_other_user(&folders, &program, &folder.join("open.sock"));
     std::fs::remove_dir_all(folder).unwrap();
+}
+
+/// Runs a node as root, and lets all users open its socket. The node itself then has to refuse them.
+fn assert_open_socket_refuses_other_user(folders: &Folders, program: &Path, socket: &Path) {
+    const REASON: &str = "only the node's own user (uid 0) and root may use this socket";
+    let set = format!("admin.socket={}", socket.display());
+    let node = Running::start_with(folders, "b", folders.init("b", None), &[&set]);
+    std::fs::set_permissions(socket, Permissions::from_mode(0o666)).unwrap();
+    let mut peers = Command::new(program);
+    let refused = peers.args(["peers", "--socket"]).arg(socket).uid(NOBODY).output().unwrap();
+    let error = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(1), "{error}");
+    assert!(error.contains(REASON), "{error}");
+    let warning = node.wait_for_log("refused a client of another user");
+    assert!(warning.contains(&format!("Some({NOBODY})")), "{warning}");
+
+    let audit = AdminRequest::from(op::NodeAudit {}).send(socket).unwrap();
+    let denials = audit["refused"].as_array().unwrap();
+    let denial = denials.iter().find(|denial| denial["action"] == "admin").unwrap();
+    assert_eq!(denial["why"], REASON);
+    assert!(denial["name"].as_str().unwrap().starts_with(&format!("uid {NOBODY}, ")), "{audit}");
+    node.stop();
 }

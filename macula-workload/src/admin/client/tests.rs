@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use serde_json::json;
 
 use super::*;
-use crate::admin::op::{KvGrant, Peers};
+use crate::admin::op::{KvGet, KvGrant, Peers};
 use crate::tests::{TestFolder, assert_contains};
 
 /// Returns the request that the server has received, and the result of the client.
@@ -41,6 +41,19 @@ fn admin_client_refuses_malformed_and_truncated_responses() {
         let (_, result) = served(response, |path| AdminRequest::from(KvBackup {}).send(path));
         assert_contains(result.unwrap_err(), reason);
     }
+}
+
+#[test]
+fn admin_client_reports_refusal_that_precedes_its_request() {
+    let folder = TestFolder::new();
+    let path = folder.0.join("admin.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    let refusal = b"{\"error\":\"not your node\"}\n";
+    let server = std::thread::spawn(move || listener.accept().unwrap().0.write_all(refusal));
+    // The request exceeds the buffer of the socket, so the server closes before its end.
+    let request = KvGet { key: "k".repeat(1 << 20), level: String::new(), within_ms: None };
+    assert_contains(AdminRequest::from(request).send(&path).unwrap_err(), "not your node");
+    server.join().unwrap().unwrap();
 }
 
 #[test]

@@ -19,6 +19,12 @@ use crate::health::{self, FindingKind, NodeFinding, ReportedFindings};
 /// Interval at which the files are compared with those in use.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Name of a failed reload among the reported findings.
+const RELOAD: &str = "reload";
+
+/// Subject of a reload, in messages.
+const RELOADED: &str = "identity and access rules";
+
 /// Function that reads the configuration again.
 pub(super) struct ConfigReader(
     pub(super) Box<dyn Fn() -> Result<Config, config::Error> + Send + Sync>,
@@ -145,8 +151,8 @@ impl Reloader {
         let config = config.map(Ok).or_else(|| self.reader.as_ref().map(|read| read.0()));
         let config = config.transpose().map_err(Error::from);
         let done = config.and_then(|config| self.apply(&mut files, config));
-        let finding = done.as_ref().err().map(|error| failure("identity and access rules", error));
-        self.reported.set("reload", finding);
+        let finding = done.as_ref().err().map(|error| failure(RELOADED, error));
+        self.reported.set(RELOAD, finding);
         self.report(&files);
         done
     }
@@ -205,14 +211,18 @@ impl Reloader {
         loop {
             hangups.next().await;
             let reloader = Arc::clone(&self);
-            match spawn_blocking(move || reloader.reload(None)).await {
-                Ok(Ok(())) => tracing::info!("reloaded identity and access rules"),
-                Ok(Err(error)) => tracing::error!(
-                    %error,
-                    "failed to reload identity and access rules; the previous ones stay in use"
-                ),
-                Err(_panic) => {}
-            }
+            let error = match spawn_blocking(move || reloader.reload(None)).await {
+                Ok(Ok(())) => {
+                    tracing::info!("reloaded {RELOADED}");
+                    continue;
+                }
+                Ok(Err(error)) => error.to_string(),
+                Err(panic) => {
+                    self.reported.set(RELOAD, Some(failure(RELOADED, &panic)));
+                    panic.to_string()
+                }
+            };
+            tracing::error!(%error, "failed to reload {RELOADED}; the previous ones stay in use");
         }
     }
 }

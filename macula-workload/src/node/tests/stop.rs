@@ -52,9 +52,13 @@ fn run_succeeds_after_a_shutdown_and_fails_after_a_kill() {
 
 #[cfg(unix)]
 mod signals {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use rustix::process::{Signal, getpid, kill_process};
 
     use super::*;
+    use crate::health::FindingKind;
+    use crate::node::signals::UnattendedStop;
     use crate::tests::{assert_contains, config_of, log_line};
 
     #[test]
@@ -82,6 +86,42 @@ mod signals {
                 assert_contains(log_line("did not finish before the stop").await, "invoice");
             });
             assert!(matches!(ran, Err(RunError::Stop(StopError::TooSlow { .. }))), "{ran:?}");
+        });
+    }
+
+    #[test]
+    fn ignored_signal_stops_the_node_and_logs_a_slow_stop() {
+        in_own_process(&[], async || {
+            // The process would exit after the last unattended stop, and before the end of the test.
+            std::mem::forget(UnattendedStop::new());
+            let config = config_of("node = { drain = '10ms', shutdown = '100ms' }");
+            let node = Node::builder().config(config).handle_signals().start().await.unwrap();
+            node.spawn(hanging(false)).await.unwrap();
+            kill_process(getpid(), Signal::TERM).unwrap();
+            assert_contains(log_line("has neither ended nor called").await, "SIGTERM");
+            assert_contains(log_line("did not stop in order").await, "did not stop within 100ms");
+        });
+    }
+
+    #[test]
+    fn hangup_reloads_again_after_a_panic_of_the_reader() {
+        static READS: AtomicUsize = AtomicUsize::new(0);
+        in_own_process(&[], async || {
+            let builder = Node::builder().reload_with(|| {
+                assert_ne!(READS.fetch_add(1, Ordering::Relaxed), 0, "the first read panics");
+                Ok(config_of(""))
+            });
+            let node = builder.handle_signals().start().await.unwrap();
+            kill_process(getpid(), Signal::HUP).unwrap();
+            assert_contains(log_line("failed to reload").await, "the first read panics");
+            let is_reported = async || {
+                node.health().await.warnings().any(|found| found.kind == FindingKind::ReloadFailed)
+            };
+            assert!(is_reported().await);
+            kill_process(getpid(), Signal::HUP).unwrap();
+            log_line("reloaded identity and access rules").await;
+            assert!(!is_reported().await);
+            node.shutdown().await.unwrap();
         });
     }
 }

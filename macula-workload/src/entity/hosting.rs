@@ -3,7 +3,8 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::Read as _;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -24,15 +25,23 @@ const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Durati
 
 /// Version of a program without `entities.version`: a hash of the length and the beginning of its file, which has the id of
 /// the build.
-static PROGRAM_VERSION: LazyLock<String> = LazyLock::new(|| {
-    let hash = || -> std::io::Result<_> {
-        let (file, mut hasher) =
-            (std::fs::File::open(std::env::current_exe()?)?, blake3::Hasher::new());
+static PROGRAM_VERSION: LazyLock<String> =
+    LazyLock::new(|| version_of(std::env::current_exe().and_then(File::open)));
+
+fn version_of(program: io::Result<File>) -> String {
+    let hash = program.and_then(|file| {
+        let mut hasher = blake3::Hasher::new();
         hasher.update(&file.metadata()?.len().to_le_bytes());
         Ok(hasher.update_reader(file.take(64 << 10))?.finalize())
-    };
-    hash().map(|hash| format!("{:.8}", hash.to_hex().as_str())).unwrap_or_default()
-});
+    });
+    let hash = hash.inspect_err(|error| {
+        tracing::warn!(
+            %error,
+            "cannot read the file of this program, so a deploy may move entities to old hosts: set `entities.version`"
+        );
+    });
+    hash.map(|hash| format!("{:.8}", hash.to_hex().as_str())).unwrap_or_default()
+}
 
 /// Requests and options of the kind `E`, for [`Node::spawn_entities`].
 #[must_use]
@@ -166,5 +175,19 @@ impl Node {
     #[must_use]
     pub fn entity<E: Entity>(&self, id: impl AsRef<str>) -> EntityRef<E> {
         EntityRef::new(self.entities(), id.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::version_of;
+    use crate::tests::{in_own_process, logged};
+
+    #[test]
+    fn program_without_readable_file_has_no_version_and_warns() {
+        in_own_process(&[], async || {
+            assert_eq!(version_of(Err(std::io::ErrorKind::NotFound.into())), "");
+            assert_eq!(logged("set `entities.version`").len(), 1);
+        });
     }
 }

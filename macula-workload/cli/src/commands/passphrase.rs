@@ -4,12 +4,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use macula_core::identity::file::read_secret;
+use macula_core::identity::{InvalidKey, Keypair};
 use zeroize::Zeroizing;
 
 use crate::os::terminal;
 
 /// Variable with the passphrase.
 const VARIABLE: &str = "MACULA_REALM_PASSPHRASE";
+
+/// Character with which some editors begin a text file.
+const BYTE_ORDER_MARK: &str = "\u{feff}";
 
 /// Source of the passphrase, for each command that needs the key of a realm.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -49,12 +53,21 @@ impl PassphraseArgs {
         let variable = variable.map(Zeroizing::new).filter(|value| !value.is_empty());
         let Some(path) = &self.passphrase_file else { return Ok(variable) };
         let text = read_secret(path)?;
-        let line = text.strip_suffix('\n').unwrap_or(&text);
+        let line = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
+        let line = line.strip_suffix('\n').unwrap_or(line);
         let line = line.strip_suffix('\r').unwrap_or(line);
         ensure!(!line.is_empty(), "{}: the file has no passphrase", path.display());
         ensure!(!line.contains('\n'), "{}: the file has several lines", path.display());
         Ok(Some(Zeroizing::new(line.to_owned())))
     }
+}
+
+/// Decrypts a key. Release 0.1.0 took the byte order mark of a file as a part of the passphrase.
+pub(super) fn decrypt(pem: &str, passphrase: &str) -> Result<Keypair, InvalidKey> {
+    Keypair::from_encrypted_pem(pem, passphrase).or_else(|error| {
+        let marked = Zeroizing::new([BYTE_ORDER_MARK, passphrase].concat());
+        Keypair::from_encrypted_pem(pem, &marked).map_err(|_same| error)
+    })
 }
 
 /// Asks at the terminal of the process, whatever standard input and output are.
@@ -72,7 +85,14 @@ mod tests {
 
     use macula_core::os::{PRIVATE_MODE, create_file};
 
-    use super::PassphraseArgs;
+    use super::{Keypair, PassphraseArgs, decrypt};
+
+    #[test]
+    fn key_opens_whose_passphrase_began_with_byte_order_mark() {
+        let key = Keypair::from_seed([1; 32]);
+        let pem = key.to_encrypted_pem("\u{feff}correct horse battery").unwrap();
+        assert_eq!(decrypt(&pem, "correct horse battery").unwrap().node_id(), key.node_id());
+    }
 
     #[test]
     fn passphrase_file_precedes_environment() {
@@ -88,7 +108,7 @@ mod tests {
         assert_eq!(args.stored(variable()).unwrap().unwrap().as_str(), "from the variable");
         assert!(args.stored(Some(String::new())).unwrap().is_none());
         let args = PassphraseArgs { passphrase_file: Some(path.clone()) };
-        write(" from the file \r\n");
+        write("\u{feff} from the file \r\n");
         assert_eq!(args.stored(variable()).unwrap().unwrap().as_str(), " from the file ");
         for (text, reason) in [("\n", "no passphrase"), ("one\ntwo\n", "several lines")] {
             write(text);

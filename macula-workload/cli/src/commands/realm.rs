@@ -11,7 +11,7 @@ use macula_core::identity::file::{read_public, read_secret};
 use macula_core::identity::{Authority, Certificate, Keypair, Validity, X509Fields, is_encrypted};
 use macula_workload::identity::{NODE_CERTIFICATE, REALM_CERTIFICATES, REALM_KEY, REVOKED};
 
-use super::passphrase::PassphraseArgs;
+use super::passphrase::{PassphraseArgs, decrypt};
 
 /// The configuration that `macula init` writes.
 pub(super) const CONFIGURATION: &str = "macula.toml";
@@ -52,7 +52,7 @@ pub(super) fn authority(folder: &Path, passphrase: &PassphraseArgs) -> anyhow::R
     }
     let text = read_secret(&path)?;
     let key = match is_encrypted(&text) {
-        true => Keypair::from_encrypted_pem(&text, &passphrase.existing(&path)?),
+        true => decrypt(&text, &passphrase.existing(&path)?),
         false => Keypair::from_pem(&text),
     };
     let key = key.with_context(|| format!("nothing changed: {}", path.display()))?;

@@ -37,7 +37,12 @@ pub(super) fn configuration() -> Result<PathBuf, CommandFailure> {
 ///
 /// If the folder cannot be created. Existing files are unchanged.
 pub(super) fn open_or_create() -> Result<Option<(PathBuf, bool)>, CommandFailure> {
-    let Some(folder) = folder(|name| std::env::var_os(name)) else { return Ok(None) };
+    let Some(folder) = folder(|name| std::env::var_os(name)) else {
+        tracing::warn!(
+            "there is no home folder, so this node gets a temporary identity and has no default folder: set {HOME}, or name a folder"
+        );
+        return Ok(None);
+    };
     let configuration = folder.join(CONFIGURATION);
     let is_new = !configuration.exists();
     if is_new {

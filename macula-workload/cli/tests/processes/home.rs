@@ -45,3 +45,16 @@ fn node_without_configuration_keeps_values_after_restart() {
     assert_eq!(text(&got.stdout), "1", "{}", text(&got.stderr));
     node.stop();
 }
+
+#[test]
+fn node_without_home_folder_warns_of_temporary_identity() {
+    let _watchdog = Folders::new("home-none");
+    let mut command = macula(&["run"]);
+    for variable in ["MACULA_HOME", "XDG_STATE_HOME", "HOME"] {
+        command.env_remove(variable);
+    }
+    let node = Running::run(command, String::new());
+    let warning = node.wait_for_log("there is no home folder");
+    assert!(warning.contains("set MACULA_HOME"), "{warning}");
+    node.stop();
+}

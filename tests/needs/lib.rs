@@ -14,6 +14,7 @@ const TOOLS: &str = "MACULA_TOOLS";
 /// | need | meaning |
 /// |---|---|
 /// | `namespaces` | `unshare`, `ip`, and namespaces of users, networks and mounts |
+/// | `ipv6` | the address `::1` in such a namespace |
 /// | `root` | the tests run as root |
 /// | `postgres` | the programs of a PostgreSQL server |
 /// | `disk` | Linux, and a checkout that is not only in memory |
@@ -48,6 +49,7 @@ fn prefix(list: &str, are_required: bool) -> String {
 fn is_available(tool: &str) -> bool {
     let check = match tool {
         "namespaces" => "unshare --map-root-user --net --mount ip link set lo up",
+        "ipv6" => "unshare --map-root-user --net sh -c 'ip link set lo up; ip address | grep ::1'",
         "root" => "test $(id -u) = 0",
         "postgres" => "command -v initdb || ls /usr/lib/postgresql/*/bin/initdb",
         "disk" => "stat --file-system --format=%T . | grep -v -e tmpfs -e ramfs",

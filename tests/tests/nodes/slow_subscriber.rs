@@ -20,6 +20,7 @@ use macula_tests::nodes::{Wait, config_with_seed, start_node};
 use macula_tests::seeds::print_uncaptured;
 use macula_workload::identity::EphemeralRealm;
 use macula_workload::{Config, Node};
+use test_needs::needs;
 
 /// Default number of messages.
 const MESSAGES: u64 = 100_000;
@@ -43,11 +44,11 @@ fn topic() -> Topic {
     "feed".parse().unwrap()
 }
 
-/// Returns the resident memory of this process in KiB, or `None` if the system does not report it.
-fn resident_kib() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.split_whitespace().next()?.parse().ok()
+/// Returns the resident memory of this process in KiB.
+fn resident_kib() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
 fn subscribe(node: &Node, options: &SubscribeOptions) -> Subscription {
@@ -108,15 +109,14 @@ async fn read_all(mut quick: Subscription, slow: &Subscription, count: u64) -> V
         }
         assert!(slow.len() <= QUEUE_LEN);
         if number % (count / 5) == 0 {
-            sizes.extend(resident_kib());
+            sizes.push(resident_kib());
         }
     }
     sizes
 }
 
-fn growth(sizes: &[u64]) -> Option<u64> {
-    let (first, rest) = sizes.split_first()?;
-    rest.iter().max().map(|most| most.saturating_sub(*first))
+fn growth(sizes: &[u64]) -> u64 {
+    sizes.iter().max().unwrap() - sizes.first().unwrap()
 }
 
 /// Checks that an at-least-once publisher is told that the queue is full, and can go on once it has
@@ -161,6 +161,7 @@ async fn check_backpressure(one: &Node, mut slow: Subscription) {
     assert_eq!(again, Ok(PublishOutcome::Accepted { subscribers: 1 }));
 }
 
+#[needs(procfs)]
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
     if macula_tests::process::ran_alone() {
@@ -197,7 +198,7 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
     let report = ended(&one).await;
     let grown = growth(&sizes);
     print_uncaptured(&format!(
-        "{count} messages of {LEN} bytes: {sizes:?} KiB in memory, {grown:?} more"
+        "{count} messages of {LEN} bytes: {sizes:?} KiB in memory, {grown} more"
     ));
     let all = alone_count + count * 2;
     assert_eq!(report.accepted, all);
@@ -206,19 +207,12 @@ async fn slow_subscriber_neither_grows_memory_nor_delays_others() {
     assert_eq!(report.delivered + slowed, all, "{report:?}");
     has_subscribers(&one, 1).await;
     check_backpressure(&one, slow).await;
-    match grown {
-        Some(grown) => {
-            assert!(grown <= GROWTH_MAX_KIB, "{grown} KiB more: {sizes:?}");
-            // The measurement detects retained messages.
-            let before = resident_kib().unwrap();
-            let hoard: Vec<Vec<u8>> = (0..HOARD).map(|_| vec![7; LEN]).collect();
-            let kept = resident_kib().unwrap().saturating_sub(before);
-            assert!(kept > GROWTH_MAX_KIB, "{} messages take {kept} KiB", hoard.len());
-        }
-        None => {
-            print_uncaptured("this system reports no resident memory, so that check is left out");
-        }
-    }
+    assert!(grown <= GROWTH_MAX_KIB, "{grown} KiB more: {sizes:?}");
+    // The measurement detects retained messages.
+    let before = resident_kib();
+    let hoard: Vec<Vec<u8>> = (0..HOARD).map(|_| vec![7; LEN]).collect();
+    let kept = resident_kib().saturating_sub(before);
+    assert!(kept > GROWTH_MAX_KIB, "{} messages take {kept} KiB", hoard.len());
     for node in [one, two, three] {
         node.shutdown().await.unwrap();
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use macula_core::identity::{Authority, Keypair, Validity, crl_from_pem, crl_to_pem};
 use serde_json::Value;
+use test_needs::needs;
 
 use super::{Folders, macula, run_json, text};
 
@@ -410,6 +411,12 @@ fn config_check_reports_validity_and_each_error() {
     let expected = serde_json::json!({ "file": file, "valid": true, "errors": [], "warnings": [] });
     assert_eq!(run_json(&["config", "check", &file, "--json"]), expected);
 
+    let warned =
+        macula(&["config", "check", &home]).env("MACULA_NODE_NAME", "red").output().unwrap();
+    assert_eq!(warned.status.code(), Some(0), "{}", text(&warned.stderr));
+    let warning = "the environment variable MACULA_NODE_NAME is ignored: write MACULA_NODE__NAME to set the key";
+    assert_eq!(text(&warned.stdout), format!("{file} is valid\n  warning: {warning}\n"));
+
     let wrong = ["config", "check", &home, "--set", "node.drian=1s", "--set", "node.drain=x"];
     let invalid = run(&wrong);
     assert_eq!(invalid.status.code(), Some(2));
@@ -432,11 +439,16 @@ fn man_writes_a_page_for_each_command() {
     for name in ["macula.1", "macula-kv.1", "macula-kv-put.1", "macula-kv-lease-grant.1"] {
         assert!(names.iter().any(|page| page == name), "{name}: {names:?}");
     }
-    // Machines without `man` check the names only.
+}
+
+#[needs(man)]
+#[test]
+fn man_renders_a_written_page() {
+    let folder = Folders::new("cli-man-render");
+    assert!(run(&["man", &folder.at("man1")]).status.success());
     let page = folder.at("man1/macula-kv-put.1");
-    if let Ok(shown) = Command::new("man").args(["-l", &page]).output() {
-        assert!(text(&shown.stdout).contains("Set the value of a key"), "{shown:?}");
-    }
+    let shown = Command::new("man").args(["-l", &page]).output().unwrap();
+    assert!(text(&shown.stdout).contains("Set the value of a key"), "{shown:?}");
 }
 
 #[test]

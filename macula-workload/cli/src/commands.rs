@@ -309,6 +309,10 @@ pub(crate) fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
+    // A node has handlers of its own. The other commands also work without this one.
+    if !matches!(cli.command, Command::Run(_)) {
+        drop(crate::os::process::exit_on_stop_signal());
+    }
     run_command(cli.command)
 }
 

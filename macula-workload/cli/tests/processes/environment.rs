@@ -1,5 +1,6 @@
 //! Unusual environments of a process: repeated signals, a lax umask, resource limits, odd paths, and no `/proc`.
 
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -69,6 +70,50 @@ fn repeated_stop_signal_aborts_only_after_a_pause() {
     std::thread::sleep(AFTER_REPEAT_INTERVAL);
     program.signal("TERM");
     assert_eq!(program.process.wait().unwrap().code(), Some(1));
+}
+
+#[test]
+fn second_signal_aborts_drain_and_ends_process() {
+    if let Ok(folder) = std::env::var(PROGRAM) {
+        let _log = telemetry::start_log("info").unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+        return runtime.block_on(async {
+            let node = Node::open(&folder).await.unwrap();
+            let _job = node.drain_signal().hold("invoice");
+            let error = node.run_until_signal().await.unwrap_err();
+            // A failure of this assertion ends the process with code 101.
+            assert_eq!(error.to_string(), "a second signal (SIGINT) aborted the shutdown");
+            std::future::pending::<()>().await;
+        });
+    }
+    let folders = Folders::new("environment-second-signal");
+    folders.init("a", None);
+    let mut program = start_program(this_test(), &folders);
+    program.signal("TERM");
+    program.wait_for_log("shutting down");
+    program.signal("INT");
+    assert_eq!(program.process.wait().unwrap().code(), Some(1));
+}
+
+#[needs(namespaces)]
+#[test]
+fn stop_signal_ends_command_that_is_first_process_of_container() {
+    let folders = Folders::new("environment-init");
+    let node = Running::start(&folders, "a", folders.init("a", None));
+    let observe = macula(&["election", "observe", "job", "--config", &folders.at("a")]);
+    for (signal, code) in [("INT", 130), ("TERM", 143)] {
+        // A second process sends the signal after the end of standard input.
+        let script = format!("exec 3<&0; (read line <&3; kill -{signal} 1) & exec \"$0\" \"$@\"");
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--map-root-user", "--pid", "--kill-child", "sh", "-c", &script]);
+        unshare.arg(observe.get_program()).args(observe.get_args());
+        let mut process = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        assert!(lines.next().is_some(), "the command has not begun");
+        drop(process.stdin.take());
+        assert_eq!(process.wait().unwrap().code(), Some(code), "{signal}");
+    }
+    node.stop();
 }
 
 /// Returns the files and folders at and below `path` that other users may write.
@@ -242,13 +287,10 @@ fn init_hint_quotes_path_and_names_loopback_listen_address() {
     assert!(!public.contains("transport.listen"), "{public}");
 }
 
-#[needs(namespaces)]
+#[needs(namespaces, ipv6)]
 #[test]
 fn init_selects_ipv6_loopback_on_machine_without_ipv4() {
     in_namespaces(|| {
-        if std::net::UdpSocket::bind("[::1]:0").is_err() {
-            return;
-        }
         namespaces::run("ip", &["address", "del", "127.0.0.1/8", "dev", "lo"]);
         let folders = Folders::new("environment-ipv6");
         assert!(macula(&["init", &folders.at("a")]).output().unwrap().status.success());

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::{Child, ExitCode};
 
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Prepares the process, and runs the command.
@@ -13,6 +13,27 @@ pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
     // The command also works without the handler.
     drop(handle_file_size_signal());
     command()
+}
+
+/// Lets SIGINT and SIGTERM end the first process of a container, for which the kernel ignores signals without a handler.
+pub(crate) fn exit_on_stop_signal() -> io::Result<()> {
+    if !getpid().is_init() {
+        return Ok(());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let _entered = runtime.enter();
+    let (mut interrupt, mut terminate) =
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let received = async move {
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => Signal::INT,
+            _ = terminate.recv() => Signal::TERM,
+        }
+    };
+    #[expect(clippy::exit, reason = "the default action of these signals ends the process too")]
+    let exit = move || std::process::exit(128 + runtime.block_on(received).as_raw());
+    std::thread::Builder::new().name("signals".to_owned()).spawn(exit).map(drop)
 }
 
 /// Returns the folder for the state of the user's programs. `variable` reads a path from the environment.

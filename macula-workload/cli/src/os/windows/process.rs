@@ -21,6 +21,11 @@ pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
     }
 }
 
+/// Does nothing: console events end each process that has no handler.
+pub(crate) const fn exit_on_stop_signal() -> io::Result<()> {
+    Ok(())
+}
+
 /// Returns the folder for the state of the user's programs. `variable` reads a path from the environment.
 pub(crate) fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     variable("LOCALAPPDATA")

@@ -25,7 +25,7 @@ mod scope;
 mod stream;
 mod table;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod token_leases;
 #[doc(hidden)]
 pub mod txn;

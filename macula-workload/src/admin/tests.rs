@@ -38,7 +38,7 @@ async fn respond(mut call: AdminCall<'_>, fields: Value) -> Answer {
     Ok(request.respond(&mut call).await?.json)
 }
 
-async fn ask(node: &Node, command: &str, fields: Value) -> Answer {
+pub(crate) async fn ask(node: &Node, command: &str, fields: Value) -> Answer {
     respond(call(&node.admin_context(), command), fields).await
 }
 

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use self::cart::{Add, Cart, CartOp, Items, carts};
 use super::{Entities, Entity, EntityContext, Error, Request};
+use crate::admin::tests::ask;
 use crate::health::FindingKind;
 use crate::test::{self, LocalMesh};
 use crate::tests::{assert_contains, node_with, until};
@@ -209,4 +210,12 @@ async fn failing_entities_are_counted_in_one_finding() {
     }
     until(async || node.health().await.warnings().any(|of| of.reason.contains(" (and 2 more): ")))
         .await;
+
+    let status = ask(&node, "entity_kinds", serde_json::json!({})).await.unwrap();
+    let failing = status["kinds"][0]["failing_here"].as_array().unwrap();
+    let mut ids: Vec<_> = failing.iter().map(|entity| entity["id"].as_str().unwrap()).collect();
+    ids.sort_unstable();
+    assert_eq!(ids, ["ada", "ben", "eve"]);
+    let reason = format!(" (and 2 more): {}", failing[0]["reason"].as_str().unwrap());
+    assert!(node.health().await.warnings().any(|of| of.reason.ends_with(&reason)), "{status}");
 }

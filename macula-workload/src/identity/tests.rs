@@ -1,7 +1,9 @@
 //! Credentials without a realm, and folders without an identity.
 
 use super::*;
-use crate::tests::{TestFolder, assert_contains, in_own_process, log_line};
+use crate::Node;
+use crate::health::FindingKind;
+use crate::tests::{TestFolder, assert_contains, config_of, in_own_process, log_line};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
@@ -32,4 +34,20 @@ fn missing_identity_folder_has_no_realm_and_no_lock() {
         assert!(tls.lock().unwrap().unwrap().files.is_empty());
         assert_contains(log_line("cannot lock the node's identity").await, "missing");
     });
+}
+
+#[tokio::test]
+async fn certificate_of_another_realm_is_a_finding() {
+    let (issuer, realm) = (EphemeralRealm::new().unwrap(), EphemeralRealm::new().unwrap());
+    let key = Keypair::generate().unwrap();
+    let chain = vec![issuer.authority.issue(key.node_id(), issuer.valid, &[]).unwrap()];
+    let authorities = vec![realm.authority.certificate().clone()];
+    let trust = Trust::Realm(RealmAuthorities { authorities, revocation_lists: Vec::new() });
+    let foreign = credentials(&KeyAndChain { key, chain }, trust, Enforcement::Enforce).unwrap();
+    let builder = Node::builder().config(config_of("consensus.role = 'client'"));
+    let node = builder.credentials(foreign).start().await.unwrap();
+    let health = node.health().await;
+    let refused = health.findings().iter().find(|of| of.kind == FindingKind::CertificateRefused);
+    assert_contains(&refused.unwrap().reason, "the realm's nodes refuse this node: ");
+    node.shutdown().await.unwrap();
 }

@@ -171,6 +171,18 @@ macula_restarts_total{child=\"workload/room-7\"} 2\n\n";
     }
 
     #[test]
+    fn series_of_ended_child_keeps_its_other_labels() {
+        let (mut series, now) = (TransientSeries::new(), TokioClock.now());
+        let labels = vec![Label::new(CHILD, "workload/room"), Label::new("path", "workload")];
+        let restarts = Key::from_parts("macula_restarts_total", labels);
+        Counter::from_arc(series.register(now, &restarts)).increment(2);
+        series.end_children(now, |_child| false);
+        let expected = "# TYPE macula_restarts_total counter
+macula_restarts_total{child=\"other\",path=\"workload\"} 2\n\n";
+        assert_eq!(text(&series), expected);
+    }
+
+    #[test]
     fn series_of_bucket_ends_when_it_is_no_longer_recorded() {
         let (mut series, now) = (TransientSeries::new(), TokioClock.now());
         series.describe(&"macula_keys".into(), "Keys.".into());

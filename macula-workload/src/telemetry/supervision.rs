@@ -171,10 +171,15 @@ fn count(node: &TreeNode, counts: &mut BTreeMap<u8, u32>) {
 
 #[cfg(test)]
 mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::path::Path;
+    use macula_core::supervision::event::DeadLetterReason;
+    use macula_core::supervision::{Event, TreeEventKind};
+    use metrics::{Key, Label};
+    use metrics_exporter_prometheus::PrometheusBuilder;
 
-    use super::{CHILDREN_MAX, TreeEventCounter, has_actor, path_label};
-    use crate::tests::node_with;
+    use super::{CHILD, CHILDREN_MAX, SERIES, TreeEventCounter, has_actor, path_label};
+    use crate::tests::{assert_contains, in_own_process, node_with};
 
     #[tokio::test(start_paused = true)]
     async fn actor_is_found_only_by_its_whole_path() {
@@ -203,5 +208,38 @@ mod tests {
         }
         assert_eq!(label("workload/rooms/room-1"), "workload/rooms/room-1");
         assert_eq!(label("workload/rooms/room-999"), "other");
+    }
+
+    #[test]
+    fn child_label_is_free_again_after_series_have_ended() {
+        in_own_process(&[], async || {
+            let mut counter = TreeEventCounter::default();
+            let mut label = |path: &str| counter.child(&Path::parse(path).unwrap());
+            for number in 0..CHILDREN_MAX {
+                label(&format!("workload/room-{number}"));
+            }
+            assert_eq!(label("workload/late"), "other");
+            // Only one of the actors has a series.
+            let labels = vec![Label::new(CHILD, "workload/room-7")];
+            let key = Key::from_parts("macula_restarts_total", labels);
+            drop(SERIES.lock().register(TokioClock.now(), &key));
+            assert_eq!(label("workload/late"), "workload/late");
+            assert_eq!(Vec::from_iter(counter.children), ["workload/late", "workload/room-7"]);
+        });
+    }
+
+    #[test]
+    fn dead_letters_are_counted_by_reason() {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        for (count, reason) in [(3, DeadLetterReason::Overflow), (5, DeadLetterReason::Ended)] {
+            let what = TreeEventKind::DeadLetters { count, reason };
+            let event = Event { at_ms: 1, path: Path::root(), incarnation: 1, what };
+            metrics::with_local_recorder(&recorder, || {
+                TreeEventCounter::default().count(&event, None);
+            });
+        }
+        let text = recorder.handle().render();
+        assert_contains(&text, "dead_letters_total{reason=\"overflow\"} 3\n");
+        assert_contains(&text, "dead_letters_total{reason=\"ended\"} 5\n");
     }
 }

@@ -412,6 +412,12 @@ mod tests {
     }
 
     #[test]
+    fn value_text_is_a_dash_without_a_value() {
+        assert_eq!(text(None), "-");
+        assert_eq!(text(Some(&json!(["x", null]))), "x\n-");
+    }
+
+    #[test]
     fn level_and_timeout_arguments_are_checked_for_range() {
         assert!(level("2").is_ok() && level("all").is_ok());
         assert!(level("0").is_err() && level("most").is_err());

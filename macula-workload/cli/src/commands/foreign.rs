@@ -77,3 +77,16 @@ pub(super) fn equivalent(error: &clap::Error) -> Option<&'static str> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{ContextKind, ContextValue, ErrorKind, equivalent};
+
+    #[test]
+    fn equivalent_is_absent_if_error_lacks_refused_word() {
+        let mut error = clap::Error::new(ErrorKind::UnknownArgument);
+        assert_eq!(equivalent(&error), None);
+        error.insert(ContextKind::InvalidArg, ContextValue::String("--rev=7".to_owned()));
+        assert_eq!(equivalent(&error), Some("macula kv watch --after REVISION"));
+    }
+}

@@ -44,6 +44,15 @@ fn bench_supervision_prints_value_and_baseline_of_each_ratio() {
 }
 
 #[test]
+fn bench_prints_table_without_json_flag() {
+    let output = run(&["bench", "supervision", "--scale", "200"]);
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    let table = text(&output.stdout);
+    assert!(table.starts_with("suite supervision\n") && !table.ends_with("\n\n"), "{table}");
+    assert!(table.contains("\n  restart_to_ready "), "{table}");
+}
+
+#[test]
 fn bench_pubsub_reports_all_figures() {
     let suite = run_json(&["bench", "pubsub", "--json", "--scale", "10000"]);
     assert_eq!(suite["suite"], "pubsub");

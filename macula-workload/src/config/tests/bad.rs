@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::{Config, load, tree};
+use crate::config::sources::Sources;
 
 /// Files, each checked against the tree of these tests.
 const FILES: &[(&str, &str)] = &[
@@ -208,6 +209,21 @@ fn errors_of_all_layers_are_reported_together() {
     let env = [("MACULA_NODE__SHUTDOWN".to_owned(), "soon".to_owned())];
     let error = Config::load(Some(&file.0), env, &["node.nam=x".to_owned()]).unwrap_err();
     insta::assert_snapshot!("all_layers", file.named(&error));
+}
+
+#[test]
+fn error_of_a_flag_is_sorted_before_errors_of_the_file() {
+    let file = "[supervision.'platform/a']\nintensity = 1\n";
+    let config = load(file, &[], &["supervision.'platform/z'.intensity=1"]).unwrap();
+    let error = config.overrides(&tree()).map(drop).unwrap_err();
+    let places: Vec<_> = error.faults().iter().map(|fault| fault.place.to_string()).collect();
+    assert_eq!(places.len(), 2, "{error}");
+    assert!(places[0].starts_with("--set ") && places[1].starts_with("macula.toml:1:"), "{error}");
+}
+
+#[test]
+fn location_of_a_key_is_its_table_if_no_source_has_set_either() {
+    assert_eq!(Sources::default().innermost("crdt.limits.keys_max").to_string(), "[crdt]");
 }
 
 /// A file that goes with its test.

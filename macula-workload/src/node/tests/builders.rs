@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::kv::Consistency;
 use crate::names::LocateError;
 use crate::pubsub::{Event, PublishError};
-use crate::remote::{CallError, Context, ReplyTo, ServeError};
+use crate::remote::{CallError, Context, ReplyTo, ServeError, Unavailability};
 use crate::rpc::{StreamReceiver, StreamSender};
 use crate::tests::{congest, node_with, until};
 use crate::{ErrorCode, Node};
@@ -70,7 +70,8 @@ async fn registered_name_lasts_unless_it_is_scoped() {
 
     assert_eq!(call("lasting").await, Ok(8));
     for name in ["scoped", "never"] {
-        assert!(matches!(call(name).await, Err(CallError::Unavailable(_))), "{name} is served");
+        let not_served = Unavailability::NotServed(name.to_owned());
+        assert_eq!(call(name).await, Err(CallError::Unavailable(not_served)));
     }
     let taken = node.register("lasting", &actor, double).await;
     assert_eq!(taken, Err(ServeError::Taken("lasting".to_owned())));

@@ -9,6 +9,7 @@ use crate::node::entity_topics::QueueingPublisher;
 use crate::pubsub::Event;
 use crate::tests::{
     TestFolder, assert_contains, config_of, congest, in_own_process, log_line, logged, node_with,
+    until,
 };
 use crate::{Config, Node};
 
@@ -50,6 +51,31 @@ fn reload_warns_only_of_changes_that_need_a_restart() {
         assert_eq!(logged("ignored configuration changes").len(), 0);
         node.reload_from(config_of("node.name = 'ada'")).unwrap();
         assert_eq!(logged("ignored configuration changes").len(), 1);
+    });
+}
+
+#[test]
+fn builder_of_folder_warns_of_mistyped_variable() {
+    in_own_process(&[("MACULA_NODE_NAME", "red")], async || {
+        let folder = TestFolder::new();
+        folder.write("macula.toml", "");
+        drop(Node::builder().folder(&folder.0).unwrap());
+        assert_contains(logged("MACULA_NODE_NAME is ignored").concat(), "WARN");
+    });
+}
+
+#[test]
+fn open_starts_node_and_keeps_recorder_of_program() {
+    in_own_process(&[], async || {
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        let recorded = recorder.handle();
+        assert!(metrics::set_global_recorder(recorder).is_ok());
+        let folder = TestFolder::new();
+        folder.write("macula.toml", "admin.listen = '127.0.0.1:0'");
+        let node = Node::open(&folder.0).await.unwrap();
+        node.spawn_task("job", || async { Ok::<_, std::io::Error>(()) }).await.unwrap();
+        until(async || recorded.render().contains("macula_supervision_starts_total")).await;
+        node.shutdown().await.unwrap();
     });
 }
 

@@ -61,6 +61,18 @@ fn election_observe_reports_ignored_position_and_replaced_cluster() {
 }
 
 #[test]
+fn election_observe_continues_after_last_event_at_restart() {
+    let node = ScriptedNode::new([
+        stream([json!({}), json!({ "revision": 5, "event_id": "5" })]),
+        stream([json!({ "event_id": "5" }), json!({ "revision": 9 })]),
+    ]);
+    let (out, err) = node.run("election observe job --count 2", 0);
+    assert_eq!(out, "5 no leader\n9 no leader\n");
+    assert!(err.ends_with("runs again; the command continues after its last event\n"), "{err}");
+    assert_eq!(node.requested("last_event_id"), json!([null, "5"]));
+}
+
+#[test]
 fn election_campaign_reports_why_candidate_is_blocked() {
     let blocked = json!({ "notice": "blocked", "why": "no lease" });
     let elected = json!({ "event": "elected", "token": 7 });

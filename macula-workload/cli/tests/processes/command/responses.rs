@@ -29,6 +29,23 @@ fn commands_describe_response_in_words() {
 }
 
 #[test]
+fn status_omits_warnings_that_repeat_loss_of_voters() {
+    let warnings = ["voters_lost", "store_without_quorum", "disk_low"]
+        .map(|kind| json!({ "kind": kind, "subsystem": "any", "reason": kind }));
+    let lost =
+        json!({ "total": 3, "responding": 2, "required": 2, "lost": [{ "node_name": "b" }] });
+    for (voters, expected) in [
+        (lost, &["disk_low"][..]),
+        (Value::Null, &["voters_lost", "store_without_quorum", "disk_low"][..]),
+    ] {
+        let status = json!({ "ready": true, "voters": voters, "warnings": warnings });
+        let (out, _) = ScriptedNode::new([ok(status)]).run("status", 0);
+        let shown = out.lines().filter_map(|line| line.strip_prefix("warning: any: "));
+        assert_eq!(shown.collect::<Vec<_>>(), expected, "{out}");
+    }
+}
+
+#[test]
 fn commands_name_next_step_when_result_is_partial() {
     let elections =
         json!({ "elections": [{ "election": "a" }, { "election": "b" }], "has_more": true });

@@ -70,8 +70,9 @@ async fn registered_name_lasts_unless_it_is_scoped() {
 
     assert_eq!(call("lasting").await, Ok(8));
     for name in ["scoped", "never"] {
-        let not_served = Unavailability::NotServed(name.to_owned());
-        assert_eq!(call(name).await, Err(CallError::Unavailable(not_served)));
+        // The node does not serve the name, so it asks the directory, which it lacks without peers.
+        let error = call(name).await.unwrap_err();
+        assert!(matches!(error, CallError::Unavailable(Unavailability::NotFound(_))), "{error}");
     }
     let taken = node.register("lasting", &actor, double).await;
     assert_eq!(taken, Err(ServeError::Taken("lasting".to_owned())));

@@ -24,6 +24,9 @@ use super::supervision::TreeEventCounter;
 /// Maximum number of stored events. Clients that are further behind miss some.
 const EVENTS_MAX: usize = 2_048;
 
+/// Maximum number of decoded events that one following client holds.
+const BATCH_MAX: usize = 32;
+
 /// Path of the tasks that each handle one call of another node.
 const HANDLERS: &str = "infrastructure/services/handlers/";
 
@@ -41,7 +44,7 @@ struct Shared {
     last: watch::Sender<u64>,
 }
 
-/// Event as JSON text, which takes a tenth of the memory of a [`Value`].
+/// Event as JSON text, which takes less memory than a [`Value`].
 #[derive(Debug)]
 struct StoredEvent {
     sequence: u64,
@@ -101,12 +104,17 @@ impl EventLog {
     /// Returns the stored events after a number, the oldest first, or all of them for 0. If the events after the number
     /// are no longer stored, an event of the kind `missed` comes first.
     pub(crate) fn after(&self, sequence: u64) -> Vec<SequencedEvent> {
+        self.first_after(sequence, EVENTS_MAX)
+    }
+
+    /// As [`after`](Self::after), with at most `max` of the stored events.
+    fn first_after(&self, sequence: u64, max: usize) -> Vec<SequencedEvent> {
         let events = self.0.events.lock();
         let last = self.last();
         let dropped = events.front().map_or(last, |oldest| oldest.sequence - 1);
         if sequence == 0 || (dropped..=last).contains(&sequence) {
             let later = events.iter().filter(|event| event.sequence > sequence);
-            return later.map(StoredEvent::decode).collect();
+            return later.take(max).map(StoredEvent::decode).collect();
         }
         let has_restarted = !(self.0.origin..=last).contains(&sequence);
         let missed = dropped - if has_restarted { self.0.origin } else { sequence };
@@ -114,10 +122,10 @@ impl EventLog {
             "kind": "missed", "at_ms": now_ms(), "events": missed, "restarted": has_restarted,
         });
         let gap = SequencedEvent { sequence: dropped, event };
-        std::iter::once(gap).chain(events.iter().map(StoredEvent::decode)).collect()
+        std::iter::once(gap).chain(events.iter().take(max).map(StoredEvent::decode)).collect()
     }
 
-    /// Waits until there are events after a number, and returns them.
+    /// Waits until there are events after a number, and returns the first ones.
     ///
     /// # Cancel safety
     ///
@@ -126,7 +134,7 @@ impl EventLog {
         let mut last = self.0.last.subscribe();
         loop {
             last.borrow_and_update();
-            let events = self.after(sequence);
+            let events = self.first_after(sequence, BATCH_MAX);
             if !events.is_empty() {
                 return events;
             }
@@ -223,6 +231,7 @@ mod tests {
             log.push("test", json!({ "number": number }));
         }
         let all = log.after(0);
+        assert_eq!(log.next_after(0).await.len(), super::BATCH_MAX);
         assert_eq!((all.len(), &all[0].event["number"]), (EVENTS_MAX, &json!(2)));
         assert_eq!(log.after(all[0].sequence - 1).len(), EVENTS_MAX, "no event was missed");
         let late = log.after(all[0].sequence - 3);

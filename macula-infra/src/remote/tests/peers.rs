@@ -333,7 +333,7 @@ async fn unsupported_notice_ends_only_matching_call() {
     unsupported(&peer, 0x20, id);
     unsupported(&peer, REPLY.0, id);
     peer.control_out.send((PING, HeaderFlags::default(), 9), &EmptyBody {}).unwrap();
-    while peer.control.next().await.unwrap().unwrap().kind != PONG {}
+    next(&mut peer.control, PONG).await;
     peer.rpc.send((REPLY, HeaderFlags::default(), id), &7_u8).unwrap();
     assert_eq!(first.await.unwrap(), Ok(7));
     let second = call();
@@ -343,9 +343,10 @@ async fn unsupported_notice_ends_only_matching_call() {
     assert!(matches!(answer, Err(CallError::Unsupported(_))), "{answer:?}");
     // The node reports the kind of a frame that it does not know.
     peer.rpc.send((MessageKind(0x9f), HeaderFlags::default(), 5), &EmptyBody {}).unwrap();
-    let told = peer.control.next().await.unwrap().unwrap();
+    // Its membership sends on the same lane.
+    let told = next(&mut peer.control, UNSUPPORTED).await;
     let body: Unsupported = from_body(&told.body, &Limits::default()).unwrap();
-    assert_eq!((told.kind, told.id, body.kind), (UNSUPPORTED, 5, 0x9f));
+    assert_eq!((told.id, body.kind), (5, 0x9f));
     one.root.stop().await;
 }
 
@@ -359,7 +360,7 @@ async fn truncated_stream_header_does_not_affect_connection() {
         peer.bulks.send_raw(bytes).await;
     }
     peer.control_out.send((PING, HeaderFlags::default(), 9), &EmptyBody {}).unwrap();
-    while peer.control.next().await.unwrap().unwrap().kind != PONG {}
+    next(&mut peer.control, PONG).await;
     peer.ask(1, "make", &1);
     assert_eq!(peer.answers().await.next().await.unwrap().unwrap().kind, REPLY);
     assert_eq!(node.infra.mesh.links().pop().unwrap().ended(), None);

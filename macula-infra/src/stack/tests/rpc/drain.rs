@@ -90,7 +90,8 @@ async fn drain_waits_for_open_stream_and_refuses_new_ones() {
     assert_eq!(items.next().await, Ok(Some(1)));
     let refused = rpc.stream::<(), u32>(&name).options(long()).await.unwrap_err();
     assert!(matches!(refused, CallError::Unavailable(_)), "{refused:?}");
-    assert_eq!(two.infra.mesh.open_calls(), 1);
+    // A refused stream counts as open until just after its refusal is sent.
+    until(|| two.infra.mesh.open_calls() == 1).await;
     go.finish();
     drain_and_stop(two).await;
     for number in 0..1_000 {
@@ -134,7 +135,8 @@ async fn handler_calls_procedures_of_its_own_node_during_drain() {
     };
     two.infra.mesh.rpc().serve("outer", outer).await.unwrap();
     let drained = async {
-        until(|| two.infra.mesh.open_calls() == 1).await;
+        // `open_calls` already counts a call that a drain can still refuse.
+        until(|| two.infra.mesh.served().iter().any(|name| name.calls > 0)).await;
         drain_and_stop(two).await;
     };
     let (answer, ()) = tokio::join!(call(&one, "outer", &()), drained);

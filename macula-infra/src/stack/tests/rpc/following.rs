@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::super::discovery::{WITHIN, joining};
 use super::super::names::{stop, three};
 use super::super::{Ask, Node, authority, credentials, node_of};
-use super::{advertise_name, call, no_provider, topic};
+use super::{advertise_name, announced, call, no_provider, topic};
 use crate::dht::proto::node::Quorum;
 use crate::dht::validation::space;
 use crate::remote::{CallError, CallRefusal, ServeError};
@@ -140,6 +140,8 @@ async fn request_that_one_provider_cannot_decode_goes_to_another() {
         .unwrap()
         .keep();
     new.rpc().serve("do", |_: NewRequest| async { Ok::<_, Infallible>(3) }).await.unwrap();
+    // `serve` waits for the procedure, and not for the name of the actor.
+    announced(&three).await;
     // More requests than any retry budget allows, also from the old provider's own node.
     for number in 0..60 {
         let caller = if number % 2 == 0 { &one } else { &two };
@@ -172,6 +174,7 @@ async fn request_after_panic_of_actor_waits_for_its_restart() {
     let (rpc, options) = (two.infra.mesh.rpc(), Options::default());
     let add = |number, reply| if number == 0 { Ask::Panic(reply) } else { Ask::Add(number, reply) };
     rpc.serve_actor("add", &two.counter, add).options(options.clone()).scoped().unwrap().keep();
+    announced(&two).await;
     for incarnation in 1..=6 {
         assert_eq!(call::<_, u64>(&one, "add", &0_u64).await, Err(CallError::RemotePanic));
         two.counter.wait_exit(incarnation).await;

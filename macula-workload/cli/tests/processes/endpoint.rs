@@ -14,7 +14,7 @@ use test_needs::needs;
 use super::health::until_found;
 use super::http::{self, Response};
 use super::{
-    Folders, Polling, Running, WAIT_TIMEOUT, consensus, macula, run_json, text, until_done,
+    Folders, Polling, Running, WAIT_TIMEOUT, consensus, macula, run, run_json, text, until_done,
 };
 
 /// Admin endpoint of a running node.
@@ -25,12 +25,15 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub(super) fn of(folders: &Folders, name: &str) -> Self {
-        // The exit code says whether the node is ready, which is not required here.
-        let status = macula(&["status", "--json", "--config", &folders.configuration(name)])
-            .output()
-            .unwrap();
-        let status: Value = serde_json::from_slice(&status.stdout).unwrap();
-        let address = status["endpoint"].as_str().unwrap().trim_start_matches("http://").to_owned();
+        // The start of a node does not wait for its endpoint, which first writes its token to the disk.
+        let url = Polling::DEFAULT.until("the endpoint listens", || {
+            // The exit code says whether the node is ready, which is not required here.
+            let status = run(folders, name, &["status", "--json"]);
+            let status: Value = serde_json::from_slice(&status.stdout).unwrap();
+            let url = status["endpoint"].as_str().map(str::to_owned);
+            url.ok_or(status)
+        });
+        let address = url.trim_start_matches("http://").to_owned();
         let token = std::fs::read_to_string(folders.path.join(name).join("admin.token")).unwrap();
         Self { address, token: token.trim().to_owned() }
     }
@@ -321,9 +324,13 @@ fn drained_raft_leader_transfers_leadership_to_another_voter() {
         until_done(&folders, "a", &["raft", "add-voter", &voter.node]);
     }
     let at_a = folders.configuration("a");
+    // A voter knows no leader between its vote and the first message of the winner.
     let leader = |at: &str| {
-        let config = folders.configuration(at);
-        run_json(&["raft", "status", "--json", "--config", &config])["leader"].clone()
+        Polling::COMMAND.until("the voter knows a leader", || {
+            let status = until_done(&folders, at, &["raft", "status", "--json"]);
+            let status: Value = serde_json::from_str(&status).unwrap();
+            if status["leader"].is_null() { Err(status) } else { Ok(status["leader"].clone()) }
+        })
     };
     assert_eq!(leader("a"), json!(a.node));
     let drained = run_json(&["drain", "--json", "--config", &at_a]);

@@ -12,7 +12,7 @@ use test_needs::needs;
 
 use super::endpoint::Endpoint;
 use super::namespaces::{self, in_namespaces};
-use super::{Folders, Running, macula, text, this_test};
+use super::{Folders, Running, copy_macula, macula, text, this_test};
 
 /// Variable with the folder of a node. A test that finds it acts as a user's program.
 const PROGRAM: &str = "MACULA_TEST_PROGRAM";
@@ -74,6 +74,7 @@ fn repeated_stop_signal_aborts_only_after_a_pause() {
 
 #[test]
 fn second_signal_aborts_drain_and_ends_process() {
+    const RETURNED: &str = "run_until_signal has returned its error";
     if let Ok(folder) = std::env::var(PROGRAM) {
         let _log = telemetry::start_log("info").unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -83,16 +84,22 @@ fn second_signal_aborts_drain_and_ends_process() {
             let error = node.run_until_signal().await.unwrap_err();
             // A failure of this assertion ends the process with code 101.
             assert_eq!(error.to_string(), "a second signal (SIGINT) aborted the shutdown");
+            tracing::info!("{RETURNED}");
             std::future::pending::<()>().await;
         });
     }
     let folders = Folders::new("environment-second-signal");
     folders.init("a", None);
-    let mut program = start_program(this_test(), &folders);
-    program.signal("TERM");
-    program.wait_for_log("shutting down");
-    program.signal("INT");
-    assert_eq!(program.process.wait().unwrap().code(), Some(1));
+    // The process ends 0.3 s after the second signal. On a busy machine the program can miss that time.
+    let has_returned = (0..5).any(|_attempt| {
+        let mut program = start_program(this_test(), &folders);
+        program.signal("TERM");
+        program.wait_for_log("shutting down");
+        program.signal("INT");
+        assert_eq!(program.process.wait().unwrap().code(), Some(1));
+        program.log.iter().any(|line| line.contains(RETURNED))
+    });
+    assert!(has_returned, "run_until_signal has not returned before the end of the process");
 }
 
 #[needs(namespaces)]
@@ -179,7 +186,7 @@ fn run_reports_thread_limit_without_panic() {
     let folder = std::env::temp_dir().join(format!("macula-threads-{}", std::process::id()));
     let program = folder.join("macula");
     std::fs::create_dir(&folder).unwrap();
-    std::fs::copy(env!("CARGO_BIN_EXE_macula"), &program).unwrap();
+    copy_macula(&program);
     chown(&folder, Some(IDLE_USER), None).unwrap();
     let outputs = (1..=14).map(|limit| {
         let mut command = Command::new("prlimit");

@@ -28,6 +28,15 @@ pub(crate) fn macula(arguments: &[&str]) -> Command {
     command
 }
 
+/// Copies the `macula` command, so that another user can run it.
+///
+/// Another process writes the copy. The children of other tests would inherit a file that this process writes, and until
+/// their `exec` the system would refuse to run the copy (`ETXTBSY`).
+pub(crate) fn copy_macula(to: &Path) {
+    let copied = Command::new("cp").args(["-p", env!("CARGO_BIN_EXE_macula")]).arg(to).status();
+    assert!(copied.unwrap().success(), "cannot copy the command to {}", to.display());
+}
+
 /// Returns the command that runs the current test in another process. The test harness names its thread after the test.
 pub(crate) fn this_test() -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());

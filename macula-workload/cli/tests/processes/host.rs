@@ -14,7 +14,7 @@ use test_needs::needs;
 
 use super::endpoint::Endpoint;
 use super::namespaces::{self, in_namespaces};
-use super::{Folders, Running, macula, text, wait_for_line};
+use super::{Folders, Running, copy_macula, macula, text, wait_for_line};
 
 /// A user that owns nothing.
 const NOBODY: u32 = 65_534;
@@ -190,7 +190,7 @@ fn admin_socket_accepts_root_and_refuses_other_users() {
     let folder = std::env::temp_dir().join(format!("macula-users-{}", std::process::id()));
     let program = folder.join("macula");
     std::fs::create_dir_all(&folder).unwrap();
-    std::fs::copy(env!("CARGO_BIN_EXE_macula"), &program).unwrap();
+    copy_macula(&program);
     let a = folder.join("a");
     let made = macula(&["init", a.to_str().unwrap(), "--listen", "127.0.0.1:0"]).output().unwrap();
     assert!(made.status.success(), "{}", text(&made.stderr));

@@ -51,7 +51,7 @@ mod topics;
 mod upgrade;
 
 use harness::{
-    Folders, HANG_TIMEOUT, LINES_MAX, Polling, Running, WAIT_TIMEOUT, assert_echo,
+    Folders, HANG_TIMEOUT, LINES_MAX, Polling, Running, WAIT_TIMEOUT, assert_echo, copy_macula,
     coverage_variable, lines_of, macula, run, run_json, start_watchdog, text, this_test, until,
     until_done, until_failed, wait_for_line,
 };

@@ -105,6 +105,46 @@ fn new_depends_on_named_repository_and_refuses_invalid_source() {
     }
 }
 
+/// Returns the manifest of a new project.
+fn new_manifest(name: &str) -> toml::Table {
+    let (project, output) = Project::create(name, &[]);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    project.read("Cargo.toml").parse().unwrap()
+}
+
+#[test]
+fn new_project_optimizes_cryptography_in_debug_builds() {
+    let manifest = new_manifest("optimized");
+    let packages = manifest["profile"]["dev"]["package"].as_table().unwrap();
+    for name in ["aws-lc-sys", "blake3", "curve25519-dalek", "salsa20", "scrypt", "sha2", "subtle"]
+    {
+        let level = packages.get(name).and_then(|package| package.get("opt-level")?.as_integer());
+        assert!(level.is_some_and(|level| level > 0), "{name} is not optimized");
+    }
+    // Cargo warns at each build of a profile that names an unknown package.
+    let lock = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../Cargo.lock");
+    let lock = std::fs::read_to_string(lock).unwrap();
+    for name in packages.keys().filter(|name| *name != "*") {
+        let entry = format!("name = \"{name}\"");
+        assert!(lock.lines().any(|line| line == entry), "{name} is not in Cargo.lock");
+    }
+}
+
+#[test]
+fn new_project_shares_one_build_between_test_and_run() {
+    let manifest = new_manifest("shared");
+    let profiles = manifest["profile"].as_table().unwrap();
+    assert!(!profiles.contains_key("test"), "the tests have a profile of their own");
+    let defaults = manifest["features"]["default"].as_array().unwrap();
+    for (name, dependency) in manifest["dev-dependencies"].as_table().unwrap() {
+        for feature in dependency["features"].as_array().unwrap() {
+            let feature = format!("{name}/{}", feature.as_str().unwrap());
+            let is_default = defaults.iter().any(|entry| entry.as_str() == Some(feature.as_str()));
+            assert!(is_default, "only the tests have the feature {feature}");
+        }
+    }
+}
+
 /// Runs a program that has to succeed, and returns its output.
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();

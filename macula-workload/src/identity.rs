@@ -140,6 +140,15 @@ pub struct Lock {
     files: Vec<File>,
 }
 
+impl Drop for Lock {
+    /// Closing the files is not enough: a child process shares them, with their locks, until its `exec`.
+    fn drop(&mut self) {
+        for file in &self.files {
+            drop(file.unlock());
+        }
+    }
+}
+
 /// Realm that exists only in this process, and that no other node knows.
 ///
 /// ```no_run

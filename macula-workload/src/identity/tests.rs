@@ -36,6 +36,17 @@ fn missing_identity_folder_has_no_realm_and_no_lock() {
     });
 }
 
+#[test]
+fn dropped_lock_is_free_while_child_process_shares_its_files() {
+    let folder = TestFolder::new();
+    let tls = Tls { directory: Some(folder.0.clone()), ..Tls::default() };
+    let lock = tls.lock().unwrap().unwrap();
+    let _inherited: Vec<_> = lock.files.iter().map(|file| file.try_clone().unwrap()).collect();
+    assert!(matches!(tls.lock(), Err(Error::InUse { .. })));
+    drop(lock);
+    assert!(!tls.lock().unwrap().unwrap().files.is_empty());
+}
+
 #[tokio::test]
 async fn certificate_of_another_realm_is_a_finding() {
     let (issuer, realm) = (EphemeralRealm::new().unwrap(), EphemeralRealm::new().unwrap());

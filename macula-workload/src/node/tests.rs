@@ -125,24 +125,20 @@ fn full_dht_store_is_a_warning() -> crate::test::Result {
     })
 }
 
-#[test]
-fn client_with_the_files_of_a_voter_is_a_warning() {
-    // A process that another test starts would keep the lock of the founder's log until its `exec`.
-    crate::tests::in_own_process(&[], async || {
-        let folder = crate::tests::TestFolder::new();
-        let credentials = EphemeralRealm::new().unwrap().issue().unwrap();
-        let start = async |role: &str| {
-            let mut config = crate::tests::config_of(&format!(
-                "consensus = {{ role = '{role}', ballast_kib = 0 }}"
-            ));
-            config.data_folder = DataPath::At(folder.0.clone());
-            Node::builder().config(config).credentials(credentials.clone()).start().await.unwrap()
-        };
-        let founder = start("founder").await;
-        founder.kv().timeout(WITHIN).put("a", "1").await.unwrap();
-        founder.shutdown().await.unwrap();
-        let client = start("client").await;
-        warns(&client, FindingKind::VoterUnconfigured, async || ()).await;
-        client.shutdown().await.unwrap();
-    });
+#[tokio::test]
+async fn client_with_the_files_of_a_voter_is_a_warning() {
+    let folder = crate::tests::TestFolder::new();
+    let credentials = EphemeralRealm::new().unwrap().issue().unwrap();
+    let start = async |role: &str| {
+        let mut config =
+            crate::tests::config_of(&format!("consensus = {{ role = '{role}', ballast_kib = 0 }}"));
+        config.data_folder = DataPath::At(folder.0.clone());
+        Node::builder().config(config).credentials(credentials.clone()).start().await.unwrap()
+    };
+    let founder = start("founder").await;
+    founder.kv().timeout(WITHIN).put("a", "1").await.unwrap();
+    founder.shutdown().await.unwrap();
+    let client = start("client").await;
+    warns(&client, FindingKind::VoterUnconfigured, async || ()).await;
+    client.shutdown().await.unwrap();
 }

@@ -84,6 +84,13 @@ pub(super) struct LogSegment {
     len: u64,
 }
 
+impl Drop for LogSegment {
+    /// Releases the lock. Closing the file is not enough: a child process shares it, with its lock, until its `exec`.
+    fn drop(&mut self) {
+        drop(self.file.close());
+    }
+}
+
 /// A batch, and the position after it.
 pub(super) struct LogBatch {
     body: Vec<u8>,
@@ -269,7 +276,29 @@ fn len_of(len: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::LogBatch;
+    use std::fs::File;
+    use std::ops::Bound::Unbounded;
+
+    use redb::StorageBackend as _;
+    use redb::backends::FileBackend;
+
+    use super::{LogBatch, LogSegment, name};
+    use crate::raft::media::Folder;
+    use crate::raft::tests::harness::Files;
+
+    #[test]
+    fn dropped_segment_is_unlocked_while_child_process_shares_its_file() {
+        let files = Files::new("inherited");
+        std::fs::create_dir_all(&files.0).unwrap();
+        let inherited = File::create(files.0.join(name(1))).unwrap();
+        let file = FileBackend::new(inherited.try_clone().unwrap()).unwrap();
+        assert!(file.try_lock_range(Unbounded, Unbounded).unwrap());
+        let segment = LogSegment { number: 1, file: Box::new(file), len: 0 };
+        let open = || LogSegment::open(&Folder(files.0.clone()), 1);
+        assert!(open().unwrap_err().to_string().contains("another process"));
+        drop(segment);
+        open().unwrap();
+    }
 
     #[test]
     fn batch_with_unknown_record_is_damage() {

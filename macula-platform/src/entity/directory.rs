@@ -129,7 +129,7 @@ async fn follow(kv: Kv, view: watch::Sender<TableView>, refresh: Arc<Notify>) {
         match read(&kv).await {
             Ok((mut table, watch)) => {
                 if let Ok(before) = &*view.borrow() {
-                    table.moves.clone_from(&before.moves);
+                    table.inherit_moves(before, millis(TokioClock.since_epoch()));
                 }
                 let requested = async {
                     pause.as_mut().await;

@@ -150,16 +150,32 @@ impl PlacementTable {
         let Some(claim) = claim else { return };
         table.claims.insert(shard, claim);
         if let Some(from) = table.released.remove(&shard).filter(|from| *from != claim.node) {
-            if self.moves.len() == MOVES_MAX {
-                self.moves.pop_front();
-            }
-            self.moves.push_back(ShardMove {
-                kind: kind.to_owned(),
-                shard,
-                from,
-                to: claim.node,
-                at_ms,
-            });
+            self.add_move(ShardMove { kind: kind.to_owned(), shard, from, to: claim.node, at_ms });
         }
+    }
+
+    /// Takes over the moves of an earlier table, and adds those that have happened since.
+    pub(super) fn inherit_moves(&mut self, earlier: &Self, at_ms: u64) {
+        self.moves.clone_from(&earlier.moves);
+        for (kind, table) in &earlier.kinds {
+            let owners = table.claims.iter().map(|(shard, claim)| (shard, &claim.node));
+            for (&shard, &from) in owners.chain(&table.released) {
+                let table = self.kinds.entry(Arc::clone(kind)).or_default();
+                match table.claims.get(&shard).map(|claim| claim.node) {
+                    Some(to) if to == from => {}
+                    Some(to) => {
+                        self.add_move(ShardMove { kind: kind.to_string(), shard, from, to, at_ms })
+                    }
+                    None => drop(table.released.insert(shard, from)),
+                }
+            }
+        }
+    }
+
+    fn add_move(&mut self, moved: ShardMove) {
+        if self.moves.len() == MOVES_MAX {
+            self.moves.pop_front();
+        }
+        self.moves.push_back(moved);
     }
 }

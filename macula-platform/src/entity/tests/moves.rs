@@ -17,9 +17,10 @@ use crate::entity::address::ShardId;
 use crate::entity::proto::host::{self, CallResponder, ShardHost};
 use crate::entity::proto::placement::{self, ShardPlacement};
 use crate::entity::proto::{EntityNode, Input, Output};
-use crate::entity::table::{PlacementTable, ShardClaim, StoreMarker};
+use crate::entity::table::{PlacementTable, ShardClaim, StoreMarker, shard_key};
 use crate::entity::wire::{CallAttempt, EntityCallId, Response};
 use crate::entity::{Config, EntityRuntime, Error, HOST_ID};
+use crate::kv::command::KeyValue;
 use crate::raft::tests::harness::node;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -74,6 +75,44 @@ async fn join_drain_and_stop_fail_no_call_and_delay_none_for_long() {
     let longest = load.stop().await;
     assert_eq!(cluster.shards().await, [128, 0]);
     assert!(longest < Duration::from_millis(100), "a call took {longest:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn placement_lists_each_move_once_although_table_is_read_again() {
+    let mut cluster = AccountCluster::of(2).await;
+    call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
+    let new = cluster.add_host().await;
+    sleep(SECOND).await;
+    cluster.caller.0.directory.refresh();
+    sleep(SECOND).await;
+    let moves = cluster.caller.placement().await.unwrap().moves;
+    assert_eq!(moves.iter().map(|moved| moved.to).collect::<Vec<_>>(), [node(new); 42]);
+}
+
+#[test]
+fn table_that_is_read_again_has_moves_that_the_watch_has_missed() {
+    let set_owner = |table: &mut PlacementTable, number, owner: Option<u8>| {
+        let item = owner.map(|owner| KeyValue {
+            value: node(owner).to_string().into(),
+            created: 1,
+            modified: 1,
+            version: 1,
+            lease: Some(1),
+        });
+        table.apply(&shard_key(&ShardId { kind: "account".into(), number }), item.as_ref(), 0);
+    };
+    let (mut earlier, mut later) = (PlacementTable::default(), PlacementTable::default());
+    (0..5).for_each(|shard| set_owner(&mut earlier, shard, Some(1)));
+    // Shard 0 moves before both tables, 1 between them, 2 is free in the earlier one, and 3 in the later one.
+    set_owner(&mut earlier, 0, Some(2));
+    set_owner(&mut earlier, 2, None);
+    (0..3).for_each(|shard| set_owner(&mut later, shard, Some(2)));
+    set_owner(&mut later, 4, Some(1));
+    later.inherit_moves(&earlier, 0);
+    set_owner(&mut later, 3, Some(2));
+    let moves: Vec<_> =
+        later.moves.iter().map(|moved| (moved.shard, moved.from, moved.to)).collect();
+    assert_eq!(moves, [0, 1, 2, 3].map(|shard| (shard, node(1), node(2))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,6 +21,9 @@ pub(super) const SERVERS: usize = 5;
 /// Maximum time until the nodes have found one another.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Time limit of a query: the maximum, because on a busy machine hundreds of concurrent queries take many seconds.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(25);
+
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -75,7 +78,8 @@ impl DhtTestbed {
     ) -> anyhow::Result<Self> {
         let limits =
             limits::Config { rate_per_s: 1_000_000, burst: 1_000_000, ..Default::default() };
-        let dht = node::Config { requests, limits, ..Default::default() };
+        let dht =
+            node::Config { requests, limits, query_timeout: QUERY_TIMEOUT, ..Default::default() };
         let usual = transport::Config::default();
         let mut servers: Vec<DhtBenchNode> = Vec::with_capacity(SERVERS);
         for _ in 0..SERVERS {

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 const VALUE_LEN: usize = 128;
 
 /// TTL of records and providers: longer than any run.
-pub(super) const TTL: Duration = Duration::from_secs(3_600);
+const TTL: Duration = Duration::from_secs(3_600);
 
 /// Operation that a caller repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub(super) enum DhtOperation {
     Get,
     /// Gets the caller's own record, if possible from the cache.
     GetCached,
+    /// Makes the node a provider of the caller's name.
+    Provide,
     /// Finds a provider of the caller's name.
     Find,
     /// Looks up the nodes closest to the caller's name.
@@ -138,6 +140,10 @@ async fn once(dht: &Dht, operation: DhtOperation, name: &[u8], turn: u64) -> any
         DhtOperation::Lookup => {
             let found = dht.lookup(dht.key(space::ANY, name)).await?;
             anyhow::ensure!(!found.closest.is_empty(), "a lookup found no node");
+        }
+        DhtOperation::Provide => {
+            let stored = dht.entry(space::ANY, name).ttl(TTL).provide(Bytes::new()).await?;
+            anyhow::ensure!(stored.is_reached(), "a provider record did not reach its quorum");
         }
         DhtOperation::Find => {
             let found = dht.entry(space::ANY, name).providers(1).await?;

@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bytes::Bytes;
 use macula_workload::dht::Dht;
 use macula_workload::dht::proto::records::RecordCondition;
 use macula_workload::dht::proto::requests;
@@ -13,11 +12,10 @@ use macula_workload::dht::wire::{CONTACTS_MAX, DhtReply, KademliaRpc, OpResult, 
 use macula_workload::identity::EphemeralRealm;
 use macula_workload::remote::RemoteHandle;
 use serde_bytes::ByteBuf;
-use tokio::task::JoinSet;
 
 use super::ROUNDS;
 use super::cluster::DhtTestbed;
-use super::load::{DhtOperation, TTL, call, name, run_operations};
+use super::load::{DhtOperation, call, name, run_operations};
 use crate::bench::report::{Measure, quantile};
 use crate::bench::round_count;
 
@@ -83,17 +81,8 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
 /// Puts all records, and makes the nodes that serve provide under all names.
 async fn prepare(cluster: &DhtTestbed) -> anyhow::Result<()> {
     run_operations(cluster.dht(), DhtOperation::Put { before: 0 }, CALLERS, 1).await?;
-    let mut providing = JoinSet::new();
     for server in cluster.servers() {
-        for caller in 0..CALLERS {
-            let server = server.clone();
-            providing.spawn(async move {
-                server.entry(space::ANY, &name(caller)[..]).ttl(TTL).provide(Bytes::new()).await
-            });
-        }
-    }
-    while let Some(provided) = providing.join_next().await {
-        anyhow::ensure!(provided??.is_reached(), "a provider record did not reach its quorum");
+        run_operations(server, DhtOperation::Provide, CALLERS, 1).await?;
     }
     Ok(())
 }

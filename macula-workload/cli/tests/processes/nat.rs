@@ -39,7 +39,7 @@ fn check_pair(networks: [Network; 2], listen: &str) {
         _ => None,
     };
     let is_direct = Polling::SLOW.until(&format!("the path of {networks:?} with {listen}"), || {
-        assert!(a.calls(&b), "a call has failed between {networks:?}");
+        assert_eq!(a.call(&b), Ok(()), "between {networks:?}");
         let (path, path_reason) = (a.peer_field(&b, "path"), a.peer_field(&b, "path_reason"));
         match reason {
             Some("no_response") if path == "punched" => Ok(true),
@@ -57,7 +57,7 @@ fn check_pair(networks: [Network; 2], listen: &str) {
     until(nat, || a.ask(&["status"])["nat"] == nat);
     if is_direct {
         drop(seed);
-        assert!(a.calls(&b), "no call without the relay between {networks:?}");
+        assert_eq!(a.call(&b), Ok(()), "without the relay between {networks:?}");
     }
     drop((a, b));
     lab::remove_sites();
@@ -247,17 +247,20 @@ fn busy_direct_path_stays_while_it_loses_packets_and_all_probes() {
     in_lab(|| {
         let folders = Folders::new("nat-loss");
         two_sites([Network::Cone; 2]);
-        let [seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        // The seed stays to store the name: the calls can outlast the 30 s for which the caller remembers it.
+        let _seed = LabNode::seed(&folders, &["relay.serve=false"]);
+        let relay = LabNode::relay(&folders);
+        let [a, b] = ["a", "b"].map(|host| LabNode::on(&folders, host, &["transport.listen=[]"]));
         a.until_path(&b, "punched");
         // Without the relay, no lost path could be punched again. Only packets of QUIC have this bit.
-        drop(seed);
+        drop(relay);
         firewall("r1", "add rule inet lab through meta l4proto udp @th,65,1 0 drop");
         firewall(
             "r1",
             "add rule inet lab through meta l4proto udp numgen inc mod 10 == 0 counter drop",
         );
         for call in 0..60 {
-            assert!(a.calls(&b), "call {call} has failed");
+            assert_eq!(a.call(&b), Ok(()), "call {call}");
         }
         assert_eq!(a.peer_field(&b, "path"), "punched");
         assert!(

@@ -1,7 +1,7 @@
 //! Networks with NAT routers, in namespaces of a test. The test's own namespace is the internet, and has the relay.
 
 use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
@@ -144,7 +144,26 @@ impl LabNode {
     /// Starts the first node of the realm, on the internet.
     pub(super) fn seed(folders: &Folders, sets: &[&str]) -> Self {
         let listen = format!("transport.listen={SEED}");
-        Self::start(folders, "", &[], &[&[listen.as_str(), "relay.serve=true"], sets].concat())
+        Self::start(
+            folders,
+            "seed",
+            "",
+            &[],
+            &[&[listen.as_str(), "relay.serve=true"], sets].concat(),
+        )
+    }
+
+    /// Starts a relay on the internet, beside the seed.
+    pub(super) fn relay(folders: &Folders) -> Self {
+        let (seeds, realm) = (format!("mesh.seeds={SEED}"), folders.at("seed"));
+        let listen = format!("transport.listen={}", SEED.replace(":7400", ":7401"));
+        Self::start(
+            folders,
+            "relay",
+            "",
+            &["--join", &realm],
+            &[&listen, &seeds, "relay.serve=true"],
+        )
     }
 
     /// Starts a node that listens on all addresses of its host. Host `b` responds to calls.
@@ -152,11 +171,11 @@ impl LabNode {
         let (seeds, realm) = (format!("mesh.seeds={SEED}"), folders.at("seed"));
         let role = if host == "b" { "callee" } else { "caller" };
         let sets = [&["transport.listen=0.0.0.0:7400", seeds.as_str()], sets].concat();
-        Self::start(folders, host, &["--join", &realm, "--role", role], &sets)
+        Self::start(folders, host, host, &["--join", &realm, "--role", role], &sets)
     }
 
-    fn start(folders: &Folders, host: &str, init: &[&str], sets: &[&str]) -> Self {
-        let folder = folders.at(if host.is_empty() { "seed" } else { host });
+    fn start(folders: &Folders, name: &str, host: &str, init: &[&str], sets: &[&str]) -> Self {
+        let folder = folders.at(name);
         let created =
             run_json(&[&["init", &folder, "--json", "--listen", "127.0.0.1:0"], init].concat());
         let mut command = inside(host, env!("CARGO_BIN_EXE_macula"));
@@ -169,17 +188,29 @@ impl LabNode {
         }
     }
 
+    fn command(&self, words: &[&str]) -> Output {
+        macula(words).args(["--config", &self.folder, "--json"]).output().unwrap()
+    }
+
     /// Runs a command against the node, and returns its object whatever the exit code.
     pub(super) fn ask(&self, words: &[&str]) -> Value {
-        let output = macula(words).args(["--config", &self.folder, "--json"]).output().unwrap();
-        serde_json::from_slice(&output.stdout).unwrap_or_default()
+        serde_json::from_slice(&self.command(words).stdout).unwrap_or_default()
+    }
+
+    /// Calls another node. The error is the output of the command.
+    pub(super) fn call(&self, other: &Self) -> Result<(), String> {
+        let output = self.command(&["rpc", "call", "node.ping", "--within", "5s"]);
+        let response = text(&output.stdout);
+        if response.contains(&other.running.node) {
+            Ok(())
+        } else {
+            Err(response + &text(&output.stderr))
+        }
     }
 
     /// Returns true if a call of another node works.
     pub(super) fn calls(&self, other: &Self) -> bool {
-        self.ask(&["rpc", "call", "node.ping", "--within", "5s"])
-            .to_string()
-            .contains(&other.running.node)
+        self.call(other).is_ok()
     }
 
     /// Returns a field of what `macula peers` shows of another node.

@@ -143,7 +143,10 @@ impl ArenaServers<'_> {
         command
             .args([&self.folders.at(name), "127.0.0.1:0"])
             .stdout(Stdio::piped())
-            .env("MACULA_LOG", "info");
+            .env("MACULA_LOG", "info")
+            // On a busy machine, a drain and the renewal of a lease can take longer than the defaults allow.
+            .env("MACULA_NODE__DRAIN", "50s")
+            .env("MACULA_ENTITIES__LEASE_TTL", "12s");
         command
             .env("MACULA_MESH__SEEDS", format!("{seeds:?}"))
             .env("MACULA_ENTITIES__VERSION", version);
@@ -166,19 +169,22 @@ impl ArenaServers<'_> {
         self.running.remove(name).unwrap()
     }
 
-    fn command(&self, name: &str, arguments: &[&str]) -> Option<Value> {
+    fn command(&self, name: &str, arguments: &[&str]) -> Result<Value, String> {
         let output = macula(arguments)
             .args(["--json", "--config", &self.folders.configuration(name)])
             .output()
             .unwrap();
-        output.status.success().then(|| serde_json::from_str(&text(&output.stdout)).unwrap())
+        if !output.status.success() {
+            return Err(text(&output.stdout) + &text(&output.stderr));
+        }
+        Ok(serde_json::from_slice(&output.stdout).unwrap())
     }
 
     /// Waits until all servers are ready, and `count` of them share the matches evenly.
     fn balanced(&self, count: u64) {
         for name in self.running.keys() {
             until("the shards are balanced", || {
-                let kinds = self.command(name, &["entity", "list"])?;
+                let kinds = self.command(name, &["entity", "list"]).ok()?;
                 let shares = kinds["kinds"]
                     .as_array()?
                     .iter()
@@ -195,8 +201,8 @@ impl ArenaServers<'_> {
         let players = ["ada".to_owned(), "ben".to_owned()];
         let path = self.frontends.begin("pause", 0, &players);
         let any = self.running.keys().next().unwrap();
-        let owner =
-            until("an owner", || self.command(any, &["entity", "where", "match", "pause/0"]));
+        let owner = Polling::DEFAULT
+            .until("an owner", || self.command(any, &["entity", "where", "match", "pause/0"]));
         let name = owner["node_name"].as_str().unwrap();
         let frontend = self.frontends.addresses.lock().unwrap().remove(name).unwrap();
         self.running[name].signal("STOP");
@@ -251,14 +257,14 @@ fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
         play_on();
         servers.start("d", "old", 3);
         servers.balanced(4);
-        servers.command("d", &["drain"]).unwrap();
+        servers.command("d", &["drain", "--within", "50s"]).unwrap();
         servers.balanced(3);
         servers.remove("d").stop();
         for name in ["a", "b", "c"] {
             play_on();
             servers.remove(name).stop();
             servers.start(name, "new", 3);
-            until("the server is ready", || servers.command(name, &["status"]));
+            Polling::DEFAULT.until("the server is ready", || servers.command(name, &["status"]));
         }
         servers.balanced(3);
         assert_eq!(

@@ -1,12 +1,19 @@
 //! `macula bench`: all figures of each suite, in short.
 
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde_json::Value;
 use test_needs::needs;
 
 use super::cli::run;
 use super::{Folders, run_json, text};
+
+/// Waits until no other benchmark runs. Each uses all cores, so several would starve the nodes of other tests.
+fn one_at_a_time() -> MutexGuard<'static, ()> {
+    static RUNNING: Mutex<()> = Mutex::new(());
+    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Each of these is there, and is more than nothing.
 fn has_figures(suite: &Value, names: &[&str]) {
@@ -19,6 +26,7 @@ fn has_figures(suite: &Value, names: &[&str]) {
 
 #[test]
 fn bench_supervision_prints_value_and_baseline_of_each_ratio() {
+    let _alone = one_at_a_time();
     let output = run(&["bench", "supervision", "--json", "--scale", "200"]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let suite: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -45,6 +53,7 @@ fn bench_supervision_prints_value_and_baseline_of_each_ratio() {
 
 #[test]
 fn bench_prints_table_without_json_flag() {
+    let _alone = one_at_a_time();
     let output = run(&["bench", "supervision", "--scale", "200"]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let table = text(&output.stdout);
@@ -54,6 +63,7 @@ fn bench_prints_table_without_json_flag() {
 
 #[test]
 fn bench_pubsub_reports_all_figures() {
+    let _alone = one_at_a_time();
     let suite = run_json(&["bench", "pubsub", "--json", "--scale", "10000"]);
     assert_eq!(suite["suite"], "pubsub");
     has_figures(
@@ -74,6 +84,7 @@ fn bench_pubsub_reports_all_figures() {
 
 #[test]
 fn bench_dht_reports_all_figures_and_seed() {
+    let _alone = one_at_a_time();
     let arguments = ["bench", "dht", "--json", "--scale", "1000", "--seed", "7", "--large"];
     let suite = run_json(&arguments);
     assert_eq!((&suite["suite"], &suite["seed"]), (&"dht".into(), &7.into()));
@@ -111,6 +122,7 @@ fn bench_dht_reports_all_figures_and_seed() {
 
 #[test]
 fn bench_crdt_reports_all_figures() {
+    let _alone = one_at_a_time();
     let suite = run_json(&["bench", "crdt", "--json", "--scale", "1000"]);
     assert_eq!(suite["suite"], "crdt");
     has_figures(
@@ -143,6 +155,7 @@ fn bench_crdt_reports_all_figures() {
 #[needs(disk)]
 #[test]
 fn bench_kv_reports_all_figures_and_disk() {
+    let _alone = one_at_a_time();
     let folder = Folders::new("bench");
     let place = folder.path.to_str().unwrap();
     let output = run(&["bench", "kv", "--json", "--scale", "1000", "--dir", place]);
@@ -176,6 +189,7 @@ fn bench_kv_reports_all_figures_and_disk() {
 #[needs(disk)]
 #[test]
 fn bench_entities_reports_all_figures() {
+    let _alone = one_at_a_time();
     let folders = Folders::new("bench-entities");
     let arguments = ["bench", "entities", "--json", "--scale", "1000", "--dir", &folders.at("")];
     let figures = [

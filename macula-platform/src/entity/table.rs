@@ -164,7 +164,7 @@ impl PlacementTable {
                 match table.claims.get(&shard).map(|claim| claim.node) {
                     Some(to) if to == from => {}
                     Some(to) => {
-                        self.add_move(ShardMove { kind: kind.to_string(), shard, from, to, at_ms })
+                        self.add_move(ShardMove { kind: kind.to_string(), shard, from, to, at_ms });
                     }
                     None => drop(table.released.insert(shard, from)),
                 }

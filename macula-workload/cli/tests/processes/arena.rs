@@ -213,11 +213,11 @@ impl ArenaServers<'_> {
             self.running[name].signal("CONT");
             read.join().unwrap()
         });
-        assert!(
-            read.status != 200 || read.json()["moves"] == json!(vec![3; moves]),
-            "a stale read: {}",
-            read.body
-        );
+        // Without a move, the turn has timed out, which the old owner does not know either.
+        let is_current = |game: Value| {
+            game["moves"] == json!(vec![3; moves]) && (moves > 0 || game["winner"] == "ben")
+        };
+        assert!(read.status != 200 || is_current(read.json()), "a stale read: {}", read.body);
         self.frontends.addresses.lock().unwrap().insert(name.to_owned(), frontend);
     }
 }

@@ -54,7 +54,8 @@ fn check_pair(networks: [Network; 2], listen: &str) {
         Symmetric => "symmetric",
         NoUdp => "udp_blocked",
     };
-    until(nat, || a.ask(&["status"])["nat"] == nat);
+    // The calls keep the name in the cache of the caller, for the call without the seed.
+    until(nat, || a.calls(&b) && a.ask(&["status"])["nat"] == nat);
     if is_direct {
         drop(seed);
         assert_eq!(a.call(&b), Ok(()), "without the relay between {networks:?}");

@@ -316,6 +316,20 @@ fn routing_table_is_restored_from_saved_state() {
 }
 
 #[test]
+fn restore_reads_as_many_entries_as_a_full_table_has() {
+    let now = begin();
+    let mut before = table(now, small(3));
+    enter(&mut before, now, &peers(3));
+    let mut saved = before.save(now);
+    let expected = saved.entries[..2].to_vec();
+    // The second peer is the last entry of a full table, and the third one is beyond it.
+    saved.entries.splice(..1, vec![expected[0].clone(); BITS * 3 - 1]);
+    let mut restored = table(now, small(3));
+    restored.restore(now, &saved);
+    assert_eq!(restored.save(now).entries, expected);
+}
+
+#[test]
 fn saved_peer_that_cannot_be_dialled_is_not_restored() {
     let (now, peers) = (begin(), peers(2));
     let mut before = table(now, small(2));

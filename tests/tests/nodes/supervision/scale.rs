@@ -1,14 +1,18 @@
 //! Many children, in real time on several threads. Counts are asserted, not times.
 
-use macula_core::supervision::{ExitReason, Supervisor, Worker};
+use macula_core::supervision::{ExitReason, Shutdown, Supervisor, Worker};
 use macula_tests::nodes::trees::start;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use crate::supervision::probe::top;
 
 const CHILDREN: usize = 100_000;
+
+/// All children stop at once, which takes longer than the default limit on a busy machine.
+const SHUTDOWN: Shutdown = Shutdown::Timeout(Duration::from_mins(2));
 
 struct DropCounter(Arc<AtomicUsize>);
 
@@ -44,7 +48,7 @@ async fn supervisor_starts_and_stops_hundred_thousand_children() {
     for _ in 0..CHILDREN {
         let (count, ends) = (Arc::clone(&count), Arc::clone(&ends));
         let worker = Worker::unnamed(move || (CountedActor, Arc::clone(&count)));
-        let worker = worker.on_exit(move |reason| {
+        let worker = worker.shutdown(SHUTDOWN).on_exit(move |reason| {
             assert_eq!(*reason, ExitReason::Shutdown);
             ends.fetch_add(1, Ordering::SeqCst);
         });

@@ -201,7 +201,7 @@ impl LabNode {
     pub(super) fn call(&self, other: &Self) -> Result<(), String> {
         let output = self.command(&["rpc", "call", "node.ping", "--within", "5s"]);
         let response = text(&output.stdout);
-        if response.contains(&other.running.node) {
+        if output.status.success() && response.contains(&other.running.node) {
             Ok(())
         } else {
             Err(response + &text(&output.stderr))

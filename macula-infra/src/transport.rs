@@ -33,6 +33,7 @@ mod path;
 mod peer;
 #[cfg(any(test, feature = "test-util"))]
 pub mod raw;
+mod send_windows;
 mod shared_socket;
 #[cfg(feature = "turmoil")]
 mod simulated;

@@ -8,16 +8,18 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use s2n_quic::connection::Error as QuicError;
 use s2n_quic::provider::event::events::{
-    ActivePathUpdated, ConnectionClosed, ConnectionStarted, EndpointType, PacketHeader, PacketLost,
-    PacketReceived, RecoveryMetrics, TlsExporterReady,
+    ActivePathUpdated, ConnectionClosed, ConnectionStarted, EndpointType, FrameReceived,
+    PacketHeader, PacketLost, PacketReceived, RecoveryMetrics, TlsExporterReady,
+    TransportParametersReceived,
 };
 use s2n_quic::provider::event::{ConnectionInfo, ConnectionMeta, Location, Subscriber};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::admission::{HandshakeGuard, ListenerAdmission};
 use super::close::ALERT_BASE;
 use super::metrics;
 use super::path::{OnPathEvent, PathEvent, PathStallDetector};
+use super::send_windows::SendWindows;
 use super::sockets::canonical;
 use super::tls::{ChannelBinding, Credentials, PeerVerifyError};
 
@@ -63,7 +65,18 @@ pub(super) struct DialCloseSender(pub(super) mpsc::Sender<QuicError>);
 
 /// Subscriber to handshake events, which also counts the handshakes that peers begin.
 #[derive(Debug)]
-pub(super) struct HandshakeSubscriber(pub(super) Credentials, pub(super) Option<ListenerAdmission>);
+pub(super) struct HandshakeSubscriber {
+    credentials: Credentials,
+    admission: Option<ListenerAdmission>,
+    /// Is dropped together with the library's endpoint.
+    endpoint: watch::Sender<()>,
+}
+
+impl HandshakeSubscriber {
+    pub(super) fn new(credentials: Credentials, admission: Option<ListenerAdmission>) -> Self {
+        Self { credentials, admission, endpoint: watch::Sender::new(()) }
+    }
+}
 
 /// Properties of one connection, as far as events have reported them.
 pub(super) struct ConnectionProperties {
@@ -83,6 +96,7 @@ pub(super) struct ConnectionProperties {
     pub(super) received_at: Option<Instant>,
     stalls: PathStallDetector,
     pub(super) on_path_event: Option<OnPathEvent>,
+    pub(super) send_windows: SendWindows,
 }
 
 impl Subscriber for HandshakeSubscriber {
@@ -93,7 +107,7 @@ impl Subscriber for HandshakeSubscriber {
         _: &ConnectionMeta,
         info: &ConnectionInfo<'_>,
     ) -> ConnectionProperties {
-        let unfinished = self.1.as_ref().map(ListenerAdmission::begin_handshake);
+        let unfinished = self.admission.as_ref().map(ListenerAdmission::begin_handshake);
         let dial = info.application.and_then(|context| context.downcast_ref()).cloned();
         ConnectionProperties {
             chain: None,
@@ -105,6 +119,7 @@ impl Subscriber for HandshakeSubscriber {
             received_at: None,
             stalls: PathStallDetector::default(),
             on_path_event: None,
+            send_windows: SendWindows::new(self.endpoint.subscribe()),
         }
     }
 
@@ -115,6 +130,15 @@ impl Subscriber for HandshakeSubscriber {
         event: &ConnectionStarted<'_>,
     ) {
         properties.address = Some(canonical((&event.path.remote_addr).into()));
+    }
+
+    fn on_transport_parameters_received(
+        &mut self,
+        properties: &mut ConnectionProperties,
+        _meta: &ConnectionMeta,
+        event: &TransportParametersReceived<'_>,
+    ) {
+        properties.send_windows.initial = event.transport_parameters.initial_max_stream_data_uni;
     }
 
     fn on_tls_exporter_ready(
@@ -170,6 +194,15 @@ impl Subscriber for HandshakeSubscriber {
         }
     }
 
+    fn on_frame_received(
+        &mut self,
+        properties: &mut ConnectionProperties,
+        _meta: &ConnectionMeta,
+        event: &FrameReceived<'_>,
+    ) {
+        properties.send_windows.on_frame_received(&event.frame);
+    }
+
     fn on_packet_lost(
         &mut self,
         _facts: &mut ConnectionProperties,
@@ -185,12 +218,13 @@ impl Subscriber for HandshakeSubscriber {
         meta: &ConnectionMeta,
         event: &ConnectionClosed,
     ) {
+        properties.send_windows.on_connection_closed();
         // The verifiers have already counted the refusals that they decided.
         let is_dialler = matches!(meta.endpoint_type, EndpointType::Client { .. });
         if let Some(refusal) = refused_by_library(&event.error, is_dialler) {
             let address =
                 properties.address.map_or_else(|| "unknown".to_owned(), |at| at.to_string());
-            self.0.refuse_always(&refusal, address);
+            self.credentials.refuse_always(&refusal, address);
         }
         if let Some(DialCloseSender(dial)) = properties.dial.take() {
             // The dial may have been aborted.

@@ -13,6 +13,7 @@ use super::admission::ConnectionPermit;
 use super::close::{CloseCode, Closed, Side};
 use super::events::ConnectionProperties;
 use super::path::{ConnectionPath, OnPathEvent};
+use super::send_windows::SendWindow;
 use super::sockets::canonical;
 use super::tls::{CertificateChain, Credentials, JoinToken, PeerVerifyError};
 
@@ -72,6 +73,13 @@ impl PeerHandle {
     pub(super) async fn open(&self) -> Result<SendStream, Closed> {
         let mut handle = self.handle.clone();
         handle.open_send_stream().await.map_err(|error| Closed::from_quic(&error))
+    }
+
+    /// Returns the flow-control window of a stream on which nothing has been sent. `None` after a panic in the library.
+    pub(super) fn send_window(&self, stream: &SendStream) -> Option<SendWindow> {
+        let id = stream.id();
+        let track = |properties: &mut ConnectionProperties| properties.send_windows.track(id);
+        self.handle.clone().query_event_context_mut(track).ok()
     }
 
     /// Returns the smoothed round-trip time to the peer. `None` before the first measurement.

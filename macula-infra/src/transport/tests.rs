@@ -39,7 +39,15 @@ pub(super) fn local_node(seed: u8, incarnation: u64) -> LocalNode {
 }
 
 pub(super) async fn endpoint(seed: u8, incarnation: u64) -> (Endpoint, Receiver<Connection>) {
-    let config = Config { handshake_timeout: Duration::from_secs(60), ..Config::default() };
+    endpoint_with(Config::default(), seed, incarnation).await
+}
+
+async fn endpoint_with(
+    config: Config,
+    seed: u8,
+    incarnation: u64,
+) -> (Endpoint, Receiver<Connection>) {
+    let config = Config { handshake_timeout: Duration::from_secs(60), ..config };
     let sockets = Arc::new(Sockets::bind(&config).unwrap());
     let me = LocalNode { listen: sockets.listening(), ..local_node(seed, incarnation) };
     Endpoint::start(config, sockets, me).await.unwrap()
@@ -75,7 +83,7 @@ pub(crate) struct BarePeer {
     control_out: SendStream,
     handle: Arc<PeerHandle>,
     streams: IncomingStreams,
-    _endpoint: Endpoint,
+    endpoint: Endpoint,
 }
 
 impl BarePeer {
@@ -83,7 +91,7 @@ impl BarePeer {
         let (endpoint, _) = endpoint(seed, incarnation).await;
         let (handle, streams, control, control_out) =
             endpoint.dial(address, None).await.unwrap().into_parts();
-        Self { control, control_out, handle, streams, _endpoint: endpoint }
+        Self { control, control_out, handle, streams, endpoint }
     }
 
     /// Writes to the control lane.

@@ -274,7 +274,7 @@ async fn call_fails_as_busy_and_unsent_when_lane_is_full() {
         ..transport::Config::default()
     };
     let one = node_with(&authority, 1, config()).await;
-    let mut peer = Peer::dial(&authority, &one).await;
+    let peer = Peer::dial(&authority, &one).await;
     let remote = one.infra.mesh.remote(peer.node);
     let deaf = remote.handle::<ByteBuf, ()>("deaf");
     // The peer reads none of its lanes.
@@ -307,8 +307,6 @@ async fn call_fails_as_busy_and_unsent_when_lane_is_full() {
     busy(deaf.timeout(LONG).try_call(&zeros(4 * MIB)).await);
     busy(deaf.timeout(Duration::from_millis(50)).call(&zeros(4 * MIB)).await);
     drop((waiting, long));
-    // The peer may have closed the connection by now: see the head of `lane/bulk.rs`.
-    drop(peer.streams.next().await);
     one.root.stop().await;
 }
 

@@ -54,7 +54,7 @@ macro_rules! start {
         let role = if side == Side::Acceptor { "listener" } else { "dialler" };
         let name = format!("{role} {}", binding.role.address);
         let builder = $builder
-            .with_event(HandshakeSubscriber(credentials.clone(), $admission))?
+            .with_event(HandshakeSubscriber::new(credentials.clone(), $admission))?
             .with_limits(quic_limits(&shared.config)?)?
             .with_congestion_controller(EndpointCongestion(shared.config.congestion))?
             .with_connection_id(TaggedIds::new(shared.id_key.clone(), side))?

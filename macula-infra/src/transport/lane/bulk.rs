@@ -1,9 +1,4 @@
 //! Bodies that are too long for a frame, each on a stream of its own.
-//!
-//! An aborted stream is reset. In s2n-quic 1.91 the reset of a stream that is blocked by flow
-//! control can name a final size beyond the peer's window. The size is the one acquired from the
-//! connection's window. The peer then closes the connection. So aborting a body that the peer does
-//! not read may cost the connection, and interrupt everything else on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::reader::{ReadError, receive, receive_some};
 use crate::memory::{MemoryPermit, MemoryPurpose, PeerMemory};
-use crate::transport::close::Closed;
+use crate::transport::close::{CloseCode, Closed};
 use crate::transport::peer::PeerHandle;
+use crate::transport::send_windows::SendWindow;
 use crate::transport::wire::BULK;
 
 /// Maximum number of long bodies that a side sends at once on a connection.
@@ -90,7 +86,8 @@ impl BodyStreams {
     pub async fn open(&self) -> Result<BulkSender, Closed> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         let stream = self.peer.open().await?;
-        Ok(BulkSender { stream: ResetOnDrop(Some(stream)), _permit: permit })
+        let window = self.peer.send_window(&stream).ok_or(Closed::Here(CloseCode::Dropped))?;
+        Ok(BulkSender { stream: ResetOnDrop(Some(stream)), window, _permit: permit })
     }
 
     /// Sends bytes as they are on a stream of their own, and ends it.
@@ -112,6 +109,7 @@ impl BodyStreams {
 #[derive(Debug)]
 pub struct BulkSender {
     stream: ResetOnDrop,
+    window: SendWindow,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -143,18 +141,22 @@ impl BulkSender {
         mut self,
         (kind, flags, id): (MessageKind, HeaderFlags, u64),
         about: &T,
-        mut body: Bytes,
+        body: Bytes,
         limits: &Limits,
     ) -> Result<(), BulkError> {
         let Some(stream) = &mut self.stream.0 else { return Ok(()) };
         let mut head = BytesMut::from(&[BULK][..]);
         encode_frame(&mut head, kind, flags, id, about, limits)?;
-        stream.send(head.freeze()).await.map_err(|error| BulkError::from_quic(&error))?;
-        while !body.is_empty() {
-            let part = body.split_to(PART_LEN_MAX.min(body.len()));
-            let sent = tokio::time::timeout(WRITE_TIMEOUT, stream.send(part)).await;
-            let sent = sent.map_err(|_elapsed| BulkError::Stopped)?;
-            sent.map_err(|error| BulkError::from_quic(&error))?;
+        for mut bytes in [head.freeze(), body] {
+            while !bytes.is_empty() {
+                let send_part = async {
+                    let len = self.window.reserve(PART_LEN_MAX.min(bytes.len())).await;
+                    stream.send(bytes.split_to(len)).await
+                };
+                let sent = tokio::time::timeout(WRITE_TIMEOUT, send_part).await;
+                let sent = sent.map_err(|_elapsed| BulkError::Stopped)?;
+                sent.map_err(|error| BulkError::from_quic(&error))?;
+            }
         }
         stream.finish().map_err(|error| BulkError::from_quic(&error))?;
         self.stream.0 = None;

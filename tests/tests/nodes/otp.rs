@@ -22,6 +22,7 @@
 )]
 
 mod admin;
+mod cpu_time;
 mod dynamic;
 mod failing_restarts;
 mod puppet;

@@ -7,7 +7,9 @@ use macula_core::supervision::{
     AdminError, Availability, ChildState, ExitReason, Restart, Start, Strategy, Supervisor, Worker,
 };
 use macula_tests::nodes::trees::{id, start};
+use test_needs::needs;
 
+use crate::otp::cpu_time::cpu_time;
 use crate::otp::puppet::{
     Command, Log, Puppet, STRATEGIES, all, boom, counts, incarnations, permanent, settle, states,
     stop, top, with_restart,
@@ -92,12 +94,11 @@ async fn temporary_bystander() {
     }
 }
 
-/// Returns the real time that `count` temporary children take to start and end.
-#[expect(clippy::disallowed_methods, reason = "the cost of the work is the subject")]
+/// Returns the CPU time that `count` temporary children take to start and end.
 async fn churn(count: u64) -> Duration {
     let log = Log::default();
     let root = start(crate::otp::puppet::pool()).await;
-    let before = std::time::Instant::now();
+    let before = cpu_time();
     let mut handles = Vec::new();
     for _ in 0..count {
         let (spec, handle) = Worker::temporary(Puppet, Puppet::state("once", &log)).split();
@@ -110,11 +111,12 @@ async fn churn(count: u64) -> Duration {
     }
     settle().await;
     assert_eq!(counts(root.handle()).await, [0, 0, 0, 0]);
-    let took = before.elapsed();
+    let took = cpu_time().saturating_sub(before);
     stop(&root).await;
     took
 }
 
+#[needs(procfs)]
 #[tokio::test(start_paused = true)]
 async fn simple_one_for_one_scale_many_temporary_children() {
     let few = churn(200).await.max(Duration::from_millis(5));

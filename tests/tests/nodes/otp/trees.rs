@@ -8,7 +8,9 @@ use macula_core::supervision::{
     SupervisorHandle,
 };
 use macula_tests::nodes::trees::{id, start, timed};
+use test_needs::needs;
 
+use crate::otp::cpu_time::cpu_time;
 use crate::otp::puppet::{
     Command, Log, PuppetHandle, StartOutcome, all, counts, incarnations, permanent, pool, settle,
     states, stop, top, with_restart,
@@ -172,21 +174,21 @@ async fn order_of_children() {
     assert_eq!(log.ended(), ["k5", "k4", "k3", "k2", "k1"]);
 }
 
-/// Returns the real time that `count` children take to start and stop.
-#[expect(clippy::disallowed_methods, reason = "the cost of the work is the subject")]
+/// Returns the CPU time that `count` children take to start and stop.
 async fn churn(count: usize) -> Duration {
     let log = Log::default();
     let root = start(top()).await;
-    let before = std::time::Instant::now();
+    let before = cpu_time();
     for number in 0..count {
         root.handle().start_child(permanent(&format!("k{number}"), &log).0).await.unwrap();
     }
     assert_eq!(counts(root.handle()).await, [count, count, 0, count]);
     stop(&root).await;
     assert_eq!(log.ends().len(), count);
-    before.elapsed()
+    cpu_time().saturating_sub(before)
 }
 
+#[needs(procfs)]
 #[tokio::test(start_paused = true)]
 async fn scale_start_stop_many_children() {
     let few = churn(300).await.max(Duration::from_millis(5));

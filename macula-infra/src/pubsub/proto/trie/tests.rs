@@ -1,9 +1,7 @@
 //! Tests of the trie against a check of each single pattern.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::{Pattern, Topic};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -53,11 +51,11 @@ proptest! {
     }
 }
 
-/// Measures the lookup of a topic beside `others` patterns that do not match it.
-fn time_with(others: usize) -> Duration {
+#[test]
+fn trie_lookup_visits_only_nodes_that_match_a_part_of_the_topic() {
     let mut trie = Trie::default();
-    trie.insert(&"game.*.chat".parse().unwrap(), usize::MAX);
-    for other in 0..others {
+    trie.insert(&"game.*.chat".parse().unwrap(), 0);
+    for other in 0..100_000 {
         let text = match other % 3 {
             0 => format!("game.room{other}.score"),
             1 => format!("sensor{other}.*.temp"),
@@ -65,22 +63,13 @@ fn time_with(others: usize) -> Duration {
         };
         trie.insert(&text.parse().unwrap(), other);
     }
-    let topic: Topic = "game.room7.chat".parse().unwrap();
-    let once = || {
-        let began = TokioClock.now();
-        for _ in 0..1_000 {
-            assert_eq!(found(&trie, &topic), [usize::MAX]);
-        }
-        TokioClock.now() - began
-    };
-    (0..5).map(|_| once()).min().unwrap()
-}
-
-#[test]
-fn trie_lookup_time_is_independent_of_other_patterns() {
-    let (few, many) = (time_with(1), time_with(100_000));
-    println!("1,000 topics: {few:?} with 1 other pattern, {many:?} with 100,000");
-    assert!(many < few * 5, "{few:?} with one, {many:?} with 100,000");
+    // A lookup reports `rest` for each node that it visits.
+    for (index, node) in trie.nodes.iter_mut().enumerate() {
+        (node.values, node.rest) = (BTreeSet::new(), BTreeSet::from([index]));
+    }
+    // The root, `game`, `game.*` and `game.*.chat`, and for the second topic also `game.room6`.
+    assert_eq!(found(&trie, &"game.room7.chat".parse().unwrap()).len(), 4);
+    assert_eq!(found(&trie, &"game.room6.chat".parse().unwrap()).len(), 5);
 }
 
 #[test]

@@ -134,7 +134,7 @@ async fn blocked_body_fails_when_own_endpoint_is_killed() {
     assert!(matches!(error, BulkError::Closed(_)), "{error:?}");
 }
 
-/// When this fails with a new version of the library, the module `send_windows` can be removed.
+/// The module `send_windows` can be removed once a new version of s2n-quic fails this test.
 #[tokio::test]
 async fn library_breaks_flow_control_on_reset_of_stream_with_data_beyond_window() {
     let mut connection = SmallWindows::connect().await;

@@ -7,7 +7,7 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
 use tracing::Subscriber;
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::{FilterExt as _, LevelFilter, Targets, dynamic_filter_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 use tracing_subscriber::registry::{LookupSpan, Registry};
 use tracing_subscriber::reload;
@@ -149,9 +149,26 @@ where
         }
     };
     let lines = start_writer().map_err(LogSetupError::Thread)?;
-    let writer = lines.clone();
+    let (layer, change) = filtered_layer(filter.clone(), format, lines.clone());
+    on_log_level(move |text| {
+        let is_reset = text.trim() == RESET_FILTER;
+        let filter = if is_reset { filter.clone() } else { parse(text)? };
+        change.reload(filter).map_err(|error| error.to_string())
+    });
+    Ok((layer, LogGuard(lines)))
+}
+
+/// Returns the layer that queues the lines of the log, and the handle that changes its filter.
+fn filtered_layer<S>(
+    filter: Targets,
+    format: Format,
+    lines: SyncSender<LogEntry>,
+) -> (Box<dyn Layer<S> + Send + Sync>, reload::Handle<Targets, S>)
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+{
     let layer = tracing_subscriber::fmt::layer::<S>()
-        .with_writer(move || LineWriter(writer.clone()))
+        .with_writer(move || LineWriter(lines.clone()))
         // Internal errors would be printed, and a print to a closed standard error panics.
         .log_internal_errors(false)
         // The format adds the colours, after all fields are escaped.
@@ -161,14 +178,11 @@ where
         Format::Text { .. } => layer.boxed(),
         Format::Json => layer.fmt_fields(JsonFields).boxed(),
     };
-    let at_start = filter.clone();
     let (filter, change) = reload::Layer::new(filter);
-    on_log_level(move |filter| {
-        let is_reset = filter.trim() == RESET_FILTER;
-        let filter = if is_reset { at_start.clone() } else { parse(filter)? };
-        change.reload(filter).map_err(|error| error.to_string())
-    });
-    Ok((layer.with_filter(filter).boxed(), LogGuard(lines)))
+    // If a library asks whether a level is enabled, `tracing-subscriber` keeps a refusal for the thread's next event.
+    // Only a new check clears it, and a dynamic filter causes one for each event that is logged.
+    let check_each_event = dynamic_filter_fn(|_, _| true).with_max_level_hint(LevelFilter::TRACE);
+    (layer.with_filter(filter.and(check_each_event)).boxed(), change)
 }
 
 /// Returns an environment variable. An empty one counts as unset.
@@ -241,12 +255,13 @@ fn after_span(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use tracing::Level;
-    use tracing_subscriber::layer::SubscriberExt as _;
+    use tracing_subscriber::filter::LevelFilter;
+    use tracing_subscriber::layer::{Identity, SubscriberExt as _};
     use tracing_subscriber::registry::Registry;
 
     use super::super::log_level::set_log_level;
-    use super::format::SUBSCRIBER;
-    use super::{log_layer, parse, select};
+    use super::format::{Format, SUBSCRIBER};
+    use super::{filtered_layer, log_layer, parse, select};
 
     #[test]
     fn log_filter_has_levels_and_modules() {
@@ -313,6 +328,28 @@ mod tests {
             assert!(set_log_level("info=debug=").unwrap().is_err());
             set_log_level("default").unwrap().unwrap();
             assert!(!tracing::enabled!(target: "program", Level::ERROR));
+        });
+    }
+
+    #[test]
+    fn log_keeps_line_after_library_asks_for_refused_level() {
+        crate::tests::in_own_process(&[], async || {
+            let (lines, queue) = super::sync_channel(2);
+            let filter = parse("info,program=debug").unwrap();
+            let (layer, _change) = filtered_layer::<Registry>(filter, Format::Json, lines);
+            // The command has such a layer if it exports no traces.
+            let subscriber = tracing_subscriber::registry().with(layer).with(None::<Identity>);
+            tracing::subscriber::with_default(subscriber, || {
+                assert_eq!(LevelFilter::current(), LevelFilter::DEBUG);
+                let _is_enabled = tracing::enabled!(target: "openraft", Level::DEBUG);
+                tracing::warn!("logged");
+                tracing::debug!("refused");
+            });
+            let queued: Vec<_> = queue.try_iter().collect();
+            let [super::LogEntry::Line(line)] = &queued[..] else {
+                panic!("{} lines", queued.len())
+            };
+            assert!(String::from_utf8_lossy(line).contains("logged"));
         });
     }
 

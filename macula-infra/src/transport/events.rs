@@ -1,5 +1,5 @@
-//! Subscriber to the QUIC library's events: captures the peer's certificates, its traffic, and the
-//! reasons of failed handshakes.
+//! Subscriber to the QUIC library's events: captures the peer's certificates, its traffic, its flow-control
+//! windows, and the reasons of failed handshakes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -63,16 +63,16 @@ pub(super) fn refused_by_dialler(error: &QuicError) -> Option<PeerVerifyError> {
 #[derive(Debug, Clone)]
 pub(super) struct DialCloseSender(pub(super) mpsc::Sender<QuicError>);
 
-/// Subscriber to handshake events, which also counts the handshakes that peers begin.
+/// Subscriber to the events of one endpoint, which also counts the handshakes that peers begin.
 #[derive(Debug)]
-pub(super) struct HandshakeSubscriber {
+pub(super) struct EventSubscriber {
     credentials: Credentials,
     admission: Option<ListenerAdmission>,
     /// Is dropped together with the library's endpoint.
     endpoint: watch::Sender<()>,
 }
 
-impl HandshakeSubscriber {
+impl EventSubscriber {
     pub(super) fn new(credentials: Credentials, admission: Option<ListenerAdmission>) -> Self {
         Self { credentials, admission, endpoint: watch::Sender::new(()) }
     }
@@ -99,7 +99,7 @@ pub(super) struct ConnectionProperties {
     pub(super) send_windows: SendWindows,
 }
 
-impl Subscriber for HandshakeSubscriber {
+impl Subscriber for EventSubscriber {
     type ConnectionContext = ConnectionProperties;
 
     fn create_connection_context(

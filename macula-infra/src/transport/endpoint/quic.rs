@@ -16,7 +16,7 @@ use crate::transport::config::Config;
 use crate::transport::congestion::EndpointCongestion;
 use crate::transport::connection_ids::{ResetTokens, TaggedIds};
 use crate::transport::event_loop::EventLoop;
-use crate::transport::events::HandshakeSubscriber;
+use crate::transport::events::EventSubscriber;
 use crate::transport::tls::{client_config, server_config};
 
 /// Number of packets that one stream sends in a row when several have data. Large enough to send
@@ -54,7 +54,7 @@ macro_rules! start {
         let role = if side == Side::Acceptor { "listener" } else { "dialler" };
         let name = format!("{role} {}", binding.role.address);
         let builder = $builder
-            .with_event(HandshakeSubscriber::new(credentials.clone(), $admission))?
+            .with_event(EventSubscriber::new(credentials.clone(), $admission))?
             .with_limits(quic_limits(&shared.config)?)?
             .with_congestion_controller(EndpointCongestion(shared.config.congestion))?
             .with_connection_id(TaggedIds::new(shared.id_key.clone(), side))?

@@ -18,7 +18,7 @@ const TOOLS: &str = "MACULA_TOOLS";
 /// | `root` | the tests run as root |
 /// | `postgres` | the programs of a PostgreSQL server |
 /// | `disk` | Linux, and a checkout that is not only in memory |
-/// | `procfs` | the memory of processes under `/proc` |
+/// | `procfs` | the memory of processes and the CPU time of threads under `/proc` |
 /// | `MACULA_…` | this variable of the environment, even with `MACULA_TOOLS=required` |
 /// | another name | this program |
 #[proc_macro_attribute]
@@ -53,7 +53,7 @@ fn is_available(tool: &str) -> bool {
         "root" => "test $(id -u) = 0",
         "postgres" => "command -v initdb || ls /usr/lib/postgresql/*/bin/initdb",
         "disk" => "stat --file-system --format=%T . | grep -v -e tmpfs -e ramfs",
-        "procfs" => "test -r /proc/self/mem",
+        "procfs" => "test -r /proc/self/mem && test -r /proc/thread-self/schedstat",
         program => &format!("command -v {program}"),
     };
     Command::new("sh").args(["-c", check]).output().is_ok_and(|output| output.status.success())

@@ -131,3 +131,17 @@ fn dial_error(failed: HelloError, address: SocketAddr) -> DialError {
         },
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_that_ends_without_refusal_makes_peer_unreachable() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 4433));
+        for closed in [Closed::Silent, Closed::Reset, Closed::Here(CloseCode::Dropped)] {
+            let error = dial_error(closed.clone().into(), address);
+            assert_eq!(error, DialError::Unreachable { address, closed });
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! The log as JSON, and the trace of a call in the logs of two processes.
+//! The log of a node: JSON, the trace of a call in two processes, and reports of a wrong configuration.
 
 use std::collections::VecDeque;
 use std::process::{Command, Stdio};
@@ -55,6 +55,21 @@ fn json_log_has_node_path_and_trace_of_call() {
     let answered = parsed(&a.wait_for_log(trace));
     assert_eq!(answered["message"], "answered", "{answered}");
     assert_eq!(answered["path"], "workload/ping", "{answered}");
+    a.stop();
+}
+
+#[test]
+fn nodes_with_same_name_warn_about_each_other() {
+    let folders = Folders::new("log-name");
+    let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
+    let a = Running::start(&folders, "a", a);
+    let seed = format!("mesh.seeds={}", a.address);
+    let b = Running::start_with(&folders, "b", b, &[&seed, "node.name=a"]);
+    for (node, other) in [(&a, &b), (&b, &a)] {
+        let warning = node.wait_for_log("another node has the same name as this node");
+        assert!(warning.contains("WARN") && warning.contains(&other.node), "{warning}");
+    }
+    b.stop();
     a.stop();
 }
 

@@ -36,9 +36,12 @@ impl BroadcastQueue {
         }
     }
 
-    /// Returns up to `count` updates for one message. Each update is sent `limit` times altogether.
-    pub(super) fn take(&mut self, count: usize, limit: u32) -> Vec<Update> {
-        let first: Vec<BroadcastPriority> = self.order.iter().take(count).copied().collect();
+    /// Returns up to `count` updates for one message. Each update is sent `limit` times altogether. This message
+    /// gets none of the last `reserved` transmissions.
+    pub(super) fn take(&mut self, count: usize, limit: u32, reserved: u32) -> Vec<Update> {
+        // The limit falls with the number of members, so an update may have exceeded it.
+        let is_free = |(sent, ..): &&BroadcastPriority| reserved == 0 || sent + reserved < limit;
+        let first: Vec<_> = self.order.iter().take(count).take_while(is_free).copied().collect();
         let mut taken = Vec::with_capacity(first.len());
         for before in first {
             let (sent, number, node) = before;
@@ -88,17 +91,26 @@ mod tests {
             queue.add(claim(seed, 0));
         }
         let [one, two, three] = [1, 2, 3].map(|seed| claim(seed, 0).node());
-        assert_eq!(nodes(&queue.take(2, 2)), [three, two]);
+        assert_eq!(nodes(&queue.take(2, 2, 0)), [three, two]);
         assert!(queue.is_fresh(1));
-        assert_eq!(nodes(&queue.take(2, 2)), [one, three]);
+        assert_eq!(nodes(&queue.take(2, 2, 0)), [one, three]);
         assert!(!queue.is_fresh(1));
         // A new update about a node replaces the old one, and is counted from zero.
         queue.add(claim(2, 1));
-        assert_eq!(queue.take(9, 2), [claim(2, 1), claim(1, 0)]);
-        assert_eq!(queue.take(9, 2), [claim(2, 1)]);
+        assert_eq!(queue.take(9, 2, 0), [claim(2, 1), claim(1, 0)]);
+        assert_eq!(queue.take(9, 2, 0), [claim(2, 1)]);
         assert_eq!(queue.len(), 0);
         queue.add(claim(1, 0));
         queue.remove(one);
-        assert_eq!(queue.take(9, 2), []);
+        assert_eq!(queue.take(9, 2, 0), []);
+    }
+
+    #[test]
+    fn broadcast_queue_removes_update_after_limit_has_fallen() {
+        let mut queue = BroadcastQueue::default();
+        queue.add(claim(1, 0));
+        assert_eq!(queue.take(9, 6, 0), [claim(1, 0)]);
+        assert_eq!(queue.take(9, 1, 0), [claim(1, 0)]);
+        assert_eq!(queue.len(), 0);
     }
 }

@@ -41,7 +41,9 @@ impl Swim {
         }
         // Each update is sent lambda times the logarithm of the number of nodes.
         let limit = self.config.transmit_factor * ((self.members.len() + 1).ilog2() + 1);
-        updates.extend(self.broadcasts.take(UPDATES_MAX - updates.len(), limit));
+        // A burst of responses to one node must not use up the transmissions of a push that is due.
+        let reserved = if self.timers.get(Timer::Push).is_some() { self.push_len() } else { 0 };
+        updates.extend(self.broadcasts.take(UPDATES_MAX - updates.len(), limit, reserved));
         self.out.push_back(Output::Send { to, message: Message { updates, body } });
     }
 
@@ -82,9 +84,13 @@ impl Swim {
         for node in self.probe_list.pick(fanout, None, &mut self.entropy) {
             self.send(node, GossipBody::Gossip);
         }
-        let pushed = u32::try_from(fanout.min(self.members.len())).unwrap_or(u32::MAX);
-        if self.broadcasts.is_fresh(pushed) {
+        if self.broadcasts.is_fresh(self.push_len()) {
             self.schedule_push(now);
         }
+    }
+
+    /// Returns the number of messages of one push.
+    fn push_len(&self) -> u32 {
+        u32::try_from(self.config.push_fanout.min(self.members.len())).unwrap_or(u32::MAX)
     }
 }

@@ -24,9 +24,22 @@ fn update_is_retransmitted_by_logarithm_of_mesh_size() {
     for (members, expected) in [(1, 6), (2, 6), (3, 9), (7, 12)] {
         let mut local = LocalNode::new(members);
         local.gossip(1, vec![alive(1, 1, 1)]);
-        let transmissions: usize = (0..20).map(|_| piggybacked(&mut local, 1).len()).sum();
-        assert_eq!(transmissions, expected, "{members} members");
+        let pushed = receivers(&local.advance(ms(0))).len();
+        let responses: usize = (0..20).map(|_| piggybacked(&mut local, 1).len()).sum();
+        assert_eq!(pushed + responses, expected, "{members} members");
     }
+}
+
+#[test]
+fn update_is_pushed_to_other_members_after_burst_of_responses_to_one() {
+    let mut local = LocalNode::new(3);
+    local.gossip(1, vec![alive(1, 1, 1)]);
+    let responses: usize = (0..20).map(|_| piggybacked(&mut local, 1).len()).sum();
+    let pushed = local.advance(ms(0));
+    for member in 1..=3 {
+        assert_eq!(sent(&pushed, member)[0].updates, [alive(1, 1, 1)], "member {member}");
+    }
+    assert_eq!((responses, local.swim.stats().broadcasts), (6, 0));
 }
 
 #[test]

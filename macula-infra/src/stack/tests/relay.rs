@@ -162,27 +162,33 @@ async fn shared_relay_isolates_realms() {
     let counter = here.infra.mesh.remote(to).handle::<u64, u64>("counter").wait_for_ready();
     assert_eq!(counter.timeout(WITHIN).call(&5).await, Ok(5));
     let away = stranger.infra.mesh.node();
-    here.infra.mesh.connect(away).await.unwrap_err();
-    stranger.infra.mesh.connect(to).await.unwrap_err();
+    let tried = || -> BTreeSet<_> {
+        let audit = relay.infra.mesh.access().audit().recent();
+        let relayed = audit.iter().filter(|entry| entry.action == "relay");
+        relayed.map(|entry| (entry.node, entry.name.clone())).collect()
+    };
+    // Both attempts are in the relay's audit log. The nodes are told no more than of any absent
+    // node. So a node that has probed the other before its reservation avoids the relay for a while.
+    for (from, to) in [(&here.infra.mesh, away), (&stranger.infra.mesh, to)] {
+        let crossed = (Some(from.node()), to.to_string());
+        let audited = async {
+            from.connect(to).await.unwrap_err();
+            while !tried().contains(&crossed) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                from.connect(to).await.unwrap_err();
+            }
+        };
+        let is_audited = tokio::time::timeout(WITHIN, audited).await.is_ok();
+        assert!(is_audited, "{crossed:?} is not of {:?}", tried());
+    }
     assert_eq!(relaying.carried(), ForwardingStats { reservations: 3, circuits: 1 });
     let links = stranger.infra.mesh.links();
     assert!(links.iter().all(|link| link.node() == relay.infra.mesh.node()), "{links:?}");
-    // Both attempts are in the relay's audit log. The nodes are told no more than of any absent
-    // node.
-    let audit = relay.infra.mesh.access().audit().recent();
-    let tried: BTreeSet<_> = audit
-        .iter()
-        .filter(|entry| entry.action == "relay")
-        .map(|entry| (entry.node, entry.name.clone()))
-        .collect();
     let here_id = here.infra.mesh.node();
-    for crossed in [(Some(here_id), away.to_string()), (Some(away), to.to_string())] {
-        assert!(tried.contains(&crossed), "{crossed:?} is not of {tried:?}");
-    }
     let is_of_home = |node: &str| [here_id, to].iter().any(|home| home.to_string() == node);
     let within_home =
         |(node, to): &&(Option<NodeId>, String)| *node != Some(away) && is_of_home(to);
-    assert_eq!(tried.iter().find(within_home), None, "what stays in a realm is carried");
+    assert_eq!(tried().iter().find(within_home), None, "what stays in a realm is carried");
     for node in [here, there, stranger, relay] {
         node.root.stop().await;
     }

@@ -139,6 +139,8 @@ async fn ipv6_wildcard_accepts_ipv4_unless_ipv6_only_is_set() {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     dialler().await.dial(address, Some(one.node)).await.unwrap();
     one.root.stop().await;
+    // A port that the system picks for IPv6 only may be in use on IPv4. So a dual-stack socket picks it.
+    let listen = Sockets::bind(&Config { listen, ..Config::default() }).unwrap().listening();
     let only = Sockets::bind(&Config { listen, ipv6_only: true, ..Config::default() }).unwrap();
     let port = only.listening()[0].port();
     // The port is free for others.

@@ -170,3 +170,26 @@ impl RelayReason {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::RelayReason;
+
+    #[test]
+    fn relay_reasons_have_their_documented_names() {
+        for (reason, name) in [
+            (RelayReason::Punching, "punching"),
+            (RelayReason::Disabled, "disabled"),
+            (RelayReason::Declined, "declined"),
+            (RelayReason::Unsupported, "unsupported"),
+            (RelayReason::UdpBlocked, "udp_blocked"),
+            (RelayReason::BothSymmetric, "both_symmetric"),
+            (RelayReason::SymmetricNat, "symmetric_nat"),
+            (RelayReason::NoResponse, "no_response"),
+            (RelayReason::HandshakeFailed, "handshake_failed"),
+            (RelayReason::Stalled, "stalled"),
+        ] {
+            assert_eq!(reason.name(), name);
+        }
+    }
+}

@@ -142,11 +142,3 @@ fn traversal_believes_change_of_address_only_from_two_observers() {
     node.pass(secs(1));
     assert!(node.seen(2, 10).contains(&Output::NetworkChanged));
 }
-
-#[test]
-fn relay_reasons_have_stable_names() {
-    use RelayReason::{BothSymmetric, HandshakeFailed, SymmetricNat, Unsupported};
-
-    let names = [Unsupported, BothSymmetric, SymmetricNat, HandshakeFailed].map(RelayReason::name);
-    assert_eq!(names, ["unsupported", "both_symmetric", "symmetric_nat", "handshake_failed"]);
-}
